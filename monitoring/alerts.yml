@@ -93,6 +93,45 @@ groups:
           finding: member-lags
           remedy: Wait while it catches up. If the gap grows, check the disk and the network of {{ $labels.instance }}.
 
+      # Three calls in five seconds.
+      - alert: DaymarkCallsFail
+        expr: sum by (job, instance) (rate(daymark_troubled_calls_total{outcome=~"failed|refused"}[2m])) >= 0.6
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Calls of clients fail on {{ $labels.instance }}. `daymark status` says why.
+          finding: calls-fail
+          remedy: >-
+            `daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, check CPU, disk
+            and network of the members.
+
+      - alert: DaymarkCallsSlow
+        expr: |
+          sum by (job, instance) (rate(daymark_troubled_calls_total{outcome="slow"}[5m]))
+            / sum by (job, instance) (rate(grpc_server_started_total{grpc_service="etcdserverpb.KV"}[5m])) >= 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the calls on {{ $labels.instance }} are slow.'
+          finding: calls-slow
+          remedy: >-
+            `daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, check CPU, disk
+            and network of the members.
+
+      - alert: DaymarkLogHangs
+        expr: daymark_log_stalled_seconds >= 2
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The disk of {{ $labels.instance }} hangs, so the member does not count towards the quorum.
+          finding: log-hangs
+          remedy: >-
+            Repair the disk of {{ $labels.instance }}, or the way to it. The member goes on by itself once its disk
+            answers.
+
       - alert: DaymarkDataCorrupt
         expr: |
           max by (job, server_id) (

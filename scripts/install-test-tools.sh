@@ -313,10 +313,11 @@ install_packaging_tools() {
 
 install_api_server() {
     local dir="$tools_dir/kube-apiserver-1.34.3"
-    [ -x "$dir/kube-apiserver" ] && return 0
+    [ -x "$dir/kube-apiserver" ] && [ -x "$dir/bin/kube-controller-manager" ] && return 0
+    rm -rf "$dir"
     [ "$(uname -m)" = x86_64 ] ||
         fail "kube-apiserver is pinned for x86-64 only: put another on PATH, and give it to compare.py with --kube-apiserver"
-    install_conda "$dir" 'take bin/kube-apiserver' \
+    install_conda "$dir" 'take bin/kube-apiserver bin/kube-controller-manager' \
         kubernetes-server=1.34.3=h6950dcc_0@631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907
     ln -sf bin/kube-apiserver "$dir/kube-apiserver"
 }

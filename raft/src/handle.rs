@@ -86,6 +86,11 @@ impl Handle {
         }
     }
 
+    /// Makes this member put the time of `clock` into the log whenever it leads. Only the first call counts.
+    pub fn set_clock(&self, clock: crate::stamps::Clock) {
+        self.inner.shared.stamps.clock.get_or_init(|| clock);
+    }
+
     /// The fast path of [`Self::read_barrier`]. This path costs one atomic load. Returns the read index if this member
     /// leads and the cluster has no other member, and `None` otherwise.
     pub fn read_barrier_now(&self) -> Option<u64> {

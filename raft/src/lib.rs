@@ -42,6 +42,7 @@ mod log_retention;
 mod membership;
 mod pending;
 mod read_gate;
+mod stamps;
 
 mod shared;
 
@@ -75,6 +76,7 @@ pub use membership::{MemberInfo, MembershipInfo, encode_members, membership_of};
 pub use membership_change::{ChangeError, MemberChange};
 pub use runtime::BoxFuture;
 pub use shared::AppliedProgress;
+pub use stamps::Clock;
 pub use state_machine::{Applied, Apply, Committed, EntryBody, Installed};
 pub use status::RaftStatus;
 pub use transport::call::ask;

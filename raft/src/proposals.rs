@@ -56,7 +56,7 @@ pub(crate) async fn propose(
         let view = shared.leadership.view();
         let term = if view.is_leader { view.term } else { 0 };
         if let Some(batch) = shared.pending.admit(proposal, term)
-            && let Err(fatal) = append(&raft, batch, shared.pending.clone()).await
+            && let Err(fatal) = append(&raft, &shared, batch, shared.pending.clone()).await
         {
             return fatal;
         }
@@ -68,9 +68,14 @@ pub(crate) async fn propose(
 /// member does not lead, `origin` is notified later. An error means that openraft has ended.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
+    shared: &Shared,
     batch: SealedBatch,
     origin: Arc<dyn RefusalHandler>,
 ) -> Result<(), String> {
+    if let Some(stamp) = shared.stamps.due(shared.leadership.term()) {
+        let responder = BatchResponder::new(shared.stamps.clone(), 0, refusal_of);
+        Box::pin(raft.client_write_ff(stamp, Some(responder))).await.map_err(|fatal| fatal.to_string())?;
+    }
     let responder = BatchResponder::new(origin, batch.id().sequence, refusal_of);
     raft.client_write_ff(batch, Some(responder)).await.map_err(|fatal| fatal.to_string())
 }
@@ -92,7 +97,7 @@ pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc
         let (leader, term) = shared.leadership.wait_for_leader().await;
         if leader == shared.member_id {
             while let Some(batch) = shared.pending.take_held(term, 0) {
-                if let Err(fatal) = append(&raft, batch, shared.pending.clone()).await {
+                if let Err(fatal) = append(&raft, &shared, batch, shared.pending.clone()).await {
                     return fatal;
                 }
             }

@@ -24,6 +24,7 @@ use crate::log_retention::LogRetention;
 use crate::pending::Pending;
 use crate::read_gate::ReadGate;
 use crate::runtime::{self, Offload};
+use crate::stamps::Stamps;
 use crate::transport::interface::Calls;
 use crate::transport::snapshot::Snapshots;
 
@@ -91,6 +92,8 @@ pub struct Shared {
     pub(crate) retention: LogRetention,
     /// Measures how far the applied state is behind the leader's commits.
     pub(crate) lag: LagMeter,
+    /// Puts this member's clock into the log while it leads.
+    pub(crate) stamps: Arc<Stamps>,
 
     pub(crate) applied: AppliedProgress,
     /// One more than [`Self::committed_index`]; 0 if that is `None`.
@@ -133,6 +136,7 @@ impl Shared {
             doubt: LeaderDoubt::default(),
             retention: LogRetention::default(),
             lag: LagMeter::new(),
+            stamps: Arc::default(),
             applied,
             committed_next: AtomicU64::new(0),
             is_installing: AtomicBool::new(false),

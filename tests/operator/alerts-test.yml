@@ -167,6 +167,28 @@ tests:
         eval_time: 25m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: calls fail and are slow, while a tenant of another member meets its limits
+    interval: 1m
+    input_series:
+      - { series: 'daymark_troubled_calls_total{job="j", instance="m:1", outcome="refused"}', values: 0+60x20 }
+      - { series: 'daymark_troubled_calls_total{job="j", instance="m:1", outcome="slow"}', values: 0+120x20 }
+      - { series: 'daymark_troubled_calls_total{job="j", instance="m:2", outcome="limited"}', values: 0+600x20 }
+      - { series: 'daymark_troubled_calls_total{job="j", instance="m:2", outcome="slow"}', values: 0+6x20 }
+      - { series: 'grpc_server_started_total{job="j", instance="m:1", grpc_service="etcdserverpb.KV"}', values: 0+600x20 }
+      - { series: 'grpc_server_started_total{job="j", instance="m:2", grpc_service="etcdserverpb.KV"}', values: 0+600x20 }
+      - { series: 'daymark_log_stalled_seconds{job="j", instance="m:1"}', values: 0+60x20 }
+      - { series: 'daymark_log_stalled_seconds{job="j", instance="m:2"}', values: 0 0 0 0 3 0x20 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCallsFail", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCallsSlow", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkLogHangs", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
   - name: slow syncs
     interval: 1m
     input_series:

@@ -63,6 +63,20 @@ export async function startApiServer(member) {
     return answer.startsWith('{') ? JSON.parse(answer) : answer;
   }
   await eventually(() => api('/readyz')).catch((error) => assert.fail(`${error}\n${readFileSync(log)}`));
+  /** Starts the controllers that empty a Namespace, and that delete objects without an owner. */
+  api.startControllers = () => {
+    const cluster = { server: `https://127.0.0.1:${port}`, 'certificate-authority': cert };
+    const configuration = {
+      clusters: [{ name: 'it', cluster }],
+      users: [{ name: 'it', user: { token } }],
+      contexts: [{ name: 'it', context: { cluster: 'it', user: 'it' } }],
+      'current-context': 'it',
+    };
+    const program = join(TOOLS, 'kube-apiserver-1.34.3/bin/kube-controller-manager');
+    const flags = ['--controllers=namespace,garbagecollector', '--leader-elect=false', '--secure-port=0'];
+    const kubeconfig = `--kubeconfig=${file('kubeconfig', JSON.stringify(configuration))}`;
+    run([existsSync(program) ? program : 'kube-controller-manager', kubeconfig, ...flags], log);
+  };
   return api;
 }
 

@@ -41,6 +41,19 @@ group('a cluster with faults', () => {
     await assert.rejects(fetch(b.console));
   });
 
+  it('plots all members, and tells of their election', async (t) => {
+    const page = await open(t, `${a.console}/#plots?minutes=5`);
+    await shows(page, /[abc] leads, in term \d+/);
+    // Only a member without a console serves calls.
+    await eventually(async () => {
+      await c.put('plotted', '');
+      assert.equal(await page.getByRole('img', { name: /^Requests a second: at most (0\.\d|[1-9])/ }).count(), 1);
+    });
+    await fitsBothWidths(page, 'plots-of-three');
+    await page.locator('#member').selectOption('b');
+    await page.getByRole('img', { name: /^Requests a second: at most 0$/ }).waitFor();
+  });
+
   it('names consumers that lag or are lost', async (t) => {
     const range = { key: base64('jobs/'), range_end: base64('jobs0') };
     await a.call('bookmark/create', { name: 'slow', ...range, max_lag: { revisions: 4 } });

@@ -2,6 +2,7 @@
 //   DAYMARK_BIN=~/.cache/daymark-target/release/daymark node tests/operator/console.mjs
 
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer, get } from 'node:http';
@@ -370,6 +371,43 @@ group('one member', () => {
     await page.getByLabel('Order by').selectOption('NAME');
     await showsRows(page, 'Tenants', [0], [amber, blue]);
     assert.equal(await page.locator('main img, main b').count(), 0);
+  });
+
+  it('leads from a large delete to the command that undoes it, also in a tenant', async (t) => {
+    const inAmber = { 'daymark-tenant': 'amber' };
+    const keys = Array.from({ length: 120 }, (_, index) => `it's/${index}${index ? '' : 'x'.repeat(300)}`);
+    await m.call('kv/txn', { success: keys.map((key) => ({ request_put: { key: base64(key) } })) }, inAmber);
+    const { header } = await m.call('kv/deleterange', { key: base64("it's/"), range_end: base64("it's0") }, inAmber);
+    const page = await open(t, `${m.console}/#plots`);
+    await shows(page, /127.0.0.1:\d+ deleted 120 keys in the tenant amber/);
+    await fitsBothWidths(page, 'timeline');
+    await page.getByRole('link', { name: "it's/*" }).click();
+    const command = `daymark undo 'it'\\''s/' --prefix --revision ${header.revision} --tenant amber`;
+    await showsRows(page, 'Revisions', [2, 4], [['120 deleted', command]]);
+    await page.locator('#show').click();
+    await showsRows(page, 'Revisions', [2], [['120 deleted'], ['120 created']]);
+    await shows(page, /in the tenant amber[^]*\d\d:\d\d:\d\d[^]*it's\/0x+…x+\s/);
+    await fitsBothWidths(page, 'history');
+    execFileSync('bash', ['-c', `${command.replace('daymark', '"$DAYMARK_BIN"')} --apply --endpoints ${m.client}`]);
+    await page.locator('#to-keys').click();
+    await showsRows(
+      page,
+      'Keys',
+      [0, 1],
+      [
+        ["it's/", '120'],
+        ['k', ''],
+      ],
+    );
+    await page.locator('#to-watch').click();
+    await shows(page, /live/);
+    await m.put('outside', '');
+    await m.call('kv/put', { key: base64('inside') }, inAmber);
+    await showsRows(page, 'Events', [3], [['inside']]);
+    await eventually(async () => assert.match((await rows(page, 'Events'))[0][0], /^\d\d:\d\d:\d\d$/));
+    await page.locator('#tenant').click();
+    await shows(page, /Sum of quotas/);
+    assert.equal(await page.locator('#tenant').count(), 0);
   });
 
   it('needs a login, and keeps to the rights of the user', async (t) => {

@@ -2,9 +2,11 @@
 // `tests/tests/console.rs` runs this file. With DAYMARK_PICTURES=DIRECTORY it leaves a picture of each page there.
 
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { before, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { PASSWORD, createShop, rollOut, startApiServer } from './api-server.mjs';
 import { fitsBothWidths, group, open, post, shows, showsRows } from './browser.mjs';
@@ -135,6 +137,7 @@ group('a store of Kubernetes', () => {
       ['members', '', /Cluster id/],
       ['keys', '?prefix=/registry/', /clusterroles\//],
       ['keys', '?prefix=/registry/events/&flat=1', /shop\/web.1/],
+      ['changes', '?prefix=/registry/', /daymark undo \/registry\/ --prefix --revision/],
       ['lag', '', /scheduler/],
       ['leases', '', /\/registry\/events\/shop\/web.1/],
       ['locks', '', /\/elections\/scheduler[^]*worker-1/],
@@ -151,5 +154,35 @@ group('a store of Kubernetes', () => {
     await page.goto(`${m.console}/#keys?prefix=/registry/pods/shop/`);
     const link = page.getByRole('link', { name: 'web-7d9c6b5f4-x2k9p' });
     await eventually(async () => assert.equal(await link.evaluate((it) => it.getClientRects().length), 1));
+  });
+
+  it('gets a deleted Namespace back, as the manual says', async () => {
+    const lists = ['configmaps', 'secrets', 'services', 'podtemplates'].map((it) => `/api/v1/namespaces/shop/${it}`);
+    // With `resourceVersion=0`, the API server answers from its cache.
+    const objects = async () => {
+      const paths = [...lists, '/apis/example.org/v1/namespaces/shop/carts'].map((it) => `${it}?resourceVersion=0`);
+      const items = (await Promise.all(paths.map((path) => api(path)))).flatMap((list) => list.items);
+      return items.map(({ metadata, ...rest }) => ({ name: metadata.name, uid: metadata.uid, ...rest }));
+    };
+    const before = await objects();
+    assert.equal(before.length, 5);
+    api.startControllers();
+    await sleep(2000);
+    const deleted = Date.now();
+    await api('/api/v1/namespaces/shop', 'DELETE');
+    await api('/api/v1/namespaces/default/configmaps', 'POST', { metadata: { name: 'later' } });
+    await eventually(() => assert.rejects(api('/api/v1/namespaces/shop'), /NotFound/));
+    await eventually(async () => assert.deepEqual(await objects(), []));
+    const manual = readFileSync(new URL('../../docs/undo.md', import.meta.url), 'utf8');
+    const [, words] = /^daymark (undo \/registry\/.* --apply)$/m.exec(manual);
+    const since = words.replace('10m', new Date(deleted).toISOString());
+    execFileSync(process.env.DAYMARK_BIN, [...since.split(' '), '--endpoints', m.client]);
+    await eventually(async () => assert.deepEqual(await objects(), before));
+    // The controllers have nothing to delete again.
+    await sleep(7000);
+    assert.deepEqual(await objects(), before);
+    assert.equal((await api('/api/v1/namespaces/shop')).status.phase, 'Active');
+    await api('/api/v1/namespaces/default/configmaps/later');
+    await api('/api/v1/namespaces/shop/configmaps/web', 'PATCH', { data: { more: 'works' } });
   });
 });

@@ -20,6 +20,7 @@ mod etcd_tests;
 mod faults;
 mod http;
 mod idle;
+mod incidents;
 mod install;
 mod jobs;
 mod joins;

@@ -472,6 +472,139 @@ pub mod bookmarks_client {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimesRequest {
+    /// The revisions whose times are wanted. Only the first 1,000 count.
+    #[prost(int64, repeated, tag = "1")]
+    pub revisions: ::prost::alloc::vec::Vec<i64>,
+    /// Unless 0: the second, counted from 1970, at whose end the revision is wanted.
+    #[prost(int64, tag = "2")]
+    pub unix_seconds: i64,
+    /// The member answers from its own state, which may be out of date.
+    #[prost(bool, tag = "3")]
+    pub serializable: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimesResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The time of each of the `revisions`, or 0 if it has none.
+    #[prost(int64, repeated, tag = "2")]
+    pub unix_seconds: ::prost::alloc::vec::Vec<i64>,
+    /// The revision that was current at the end of the wanted second. It is 0 if that is not known, because the history
+    /// does not reach back so far, or has no times there.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// If `revision` is 0: all revisions from this one on have a time, and it is later than the wanted one.
+    #[prost(int64, tag = "4")]
+    pub first_later_revision: i64,
+    /// The oldest revision that can be read.
+    #[prost(int64, tag = "5")]
+    pub oldest_revision: i64,
+}
+/// Generated client implementations.
+pub mod history_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// A revision has the second, by the leader's clock, in which it entered the log. It has none if a version before 0.4.0
+    /// led then, or if it came here by a restore or a move. A time goes when its revision is compacted.
+    #[derive(Debug, Clone)]
+    pub struct HistoryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> HistoryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> HistoryClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            HistoryClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Tells the times of revisions, and the revision of a time. Every user may call it.
+        pub async fn times(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TimesRequest>,
+        ) -> std::result::Result<tonic::Response<super::TimesResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/daymark.v1.History/Times");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.History", "Times"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopRequest {
     #[prost(enumeration = "top_request::Order", tag = "1")]
     pub order: i32,
@@ -496,6 +629,9 @@ pub struct TopRequest {
     /// Asks no other member.
     #[prost(bool, tag = "8")]
     pub local: bool,
+    /// Counts only the calls in this tenant, and shows its keys as its clients see them. Only root may ask that.
+    #[prost(string, tag = "9")]
+    pub tenant: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `TopRequest`.
 pub mod top_request {
@@ -578,6 +714,13 @@ pub struct TopResponse {
     /// Whether the rights of the caller restrict what it sees.
     #[prost(bool, tag = "11")]
     pub restricted: bool,
+    /// The calls for keys and leases that went wrong in the last 5 seconds, the most frequent first. These are exact
+    /// counts. Members before 0.4.0 report none.
+    #[prost(message, repeated, tag = "12")]
+    pub troubles: ::prost::alloc::vec::Vec<Trouble>,
+    /// `TopRequest.tenant`. A member before 0.4.0 ignores that field, and leaves this one empty.
+    #[prost(string, tag = "13")]
+    pub tenant: ::prost::alloc::string::String,
 }
 /// Estimated sums over `TopResponse.seconds`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -650,6 +793,74 @@ pub struct SlowRequest {
     /// The name of its gRPC status code, such as `OK`.
     #[prost(string, tag = "7")]
     pub code: ::prost::alloc::string::String,
+}
+/// Calls of one client and method that went wrong in the same way, through no fault of their requests.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Trouble {
+    /// With the keys of one of the calls. The client is empty if there were too many to tell them apart.
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<Origin>,
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(enumeration = "trouble::Outcome", tag = "3")]
+    pub outcome: i32,
+    /// The text of the error.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub calls: u64,
+    /// The longest time that one of them took.
+    #[prost(uint64, tag = "6")]
+    pub worst_micros: u64,
+}
+/// Nested message and enum types in `Trouble`.
+pub mod trouble {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        /// No result in time, or the member was unavailable.
+        Failed = 0,
+        /// The member is overloaded, lacks space, or has an alarm.
+        Refused = 1,
+        /// A limit or the state of its tenant has refused the call.
+        Limited = 2,
+        /// A small call has succeeded, but was a `SlowRequest`.
+        Slow = 3,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Failed => "FAILED",
+                Self::Refused => "REFUSED",
+                Self::Limited => "LIMITED",
+                Self::Slow => "SLOW",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "FAILED" => Some(Self::Failed),
+                "REFUSED" => Some(Self::Refused),
+                "LIMITED" => Some(Self::Limited),
+                "SLOW" => Some(Self::Slow),
+                _ => None,
+            }
+        }
+    }
 }
 /// A watch stream with watchers that lack events. `origin` has the range of the one that is furthest behind.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

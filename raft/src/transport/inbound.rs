@@ -287,7 +287,7 @@ impl Inbound {
             // If this member does not lead any more, the next leader may take the batch.
             let why = if shared.leadership.view().is_leader { why } else { ProposeError::NoLeader };
             self.outbox.clone().refused(id.sequence, why);
-        } else if proposals::append(&self.raft, batch, self.outbox.clone()).await.is_err() {
+        } else if proposals::append(&self.raft, shared, batch, self.outbox.clone()).await.is_err() {
             // openraft has ended before it took the batch.
             self.outbox.clone().refused(id.sequence, ProposeError::NoLeader);
         }

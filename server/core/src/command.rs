@@ -110,6 +110,17 @@ pub struct LeaseCheckpoint {
     /// The term of the proposing leader, as in [`LeaseExpire::term`].
     #[prost(uint64, tag = "4")]
     pub term: u64,
+    /// Only in a [`stamp`]: the leader's time, in seconds since 1970.
+    #[prost(int64, tag = "5")]
+    pub unix_secs: i64,
+}
+
+/// The batch by which the leader of `term` puts its time into the log. It is a checkpoint without leases, which earlier
+/// versions apply without an effect. So times need no new format, and do not stand in the way of an upgrade or its undoing.
+pub fn stamp(term: u64, unix_secs: u64) -> Vec<u8> {
+    let (mut batch, unix_secs) = (Vec::new(), unix_secs as i64);
+    append(&mut batch, Kind::LeaseCheckpoint, None, &LeaseCheckpoint { term, unix_secs, ..Default::default() });
+    batch
 }
 
 impl LeaseCheckpoint {

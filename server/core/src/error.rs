@@ -5,6 +5,8 @@
 //! begin with `daymark:` are Daymark's own. The call of the macro `errors!` lists the variants that carry no value,
 //! each with its code and its text.
 
+use daymark_api::daymark::v1::trouble::Outcome;
+
 use crate::failure::Failure;
 
 /// gRPC status codes, by their numbers on the wire.
@@ -324,6 +326,18 @@ impl Error {
     /// An error that stops the member.
     pub fn internal(failure: impl Into<Failure>) -> Self {
         Self::Internal(Box::new(failure.into()))
+    }
+
+    /// How `daymark status` counts a call with this error. `None` if the request itself is the cause.
+    pub fn outcome(&self) -> Option<Outcome> {
+        match self {
+            Self::Limited(_) | Self::TenantSuspended | Self::Arriving => Some(Outcome::Limited),
+            Self::TooManyRequests | Self::AnswersTooLarge(_) | Self::NoSpace | Self::Corrupt => Some(Outcome::Refused),
+            // The caller is sent elsewhere, or has to wait for a moment that an operator has chosen.
+            Self::TenantChanged | Self::Frozen | Self::Moved => None,
+            Self::Canceled | Self::DeadlineExceeded | Self::AnswerLost => Some(Outcome::Failed),
+            error => (error.code() == Code::Unavailable).then_some(Outcome::Failed),
+        }
     }
 
     /// Wraps the error in [`Error::Inner`], which changes its code to `Unknown`. The Lock and Election services return

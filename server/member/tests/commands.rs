@@ -85,7 +85,7 @@ pub fn command() -> impl Strategy<Value = Generated> {
         3 => prop::collection::vec((lease(), 1..8u64, 0..5i64), 0..4).prop_map(|of| {
             let (ids, grants) = of.iter().map(|(id, grant, _)| (*id, *grant)).unzip();
             let remaining_secs = of.iter().map(|(_, _, remaining)| *remaining).collect();
-            Generated::Checkpoint(LeaseCheckpoint { ids, grants, remaining_secs, term: 0 })
+            Generated::Checkpoint(LeaseCheckpoint { ids, grants, remaining_secs, ..Default::default() })
         }),
         1 => (0..3i32, 0..2u64, prop_oneof![5 => Just(0), 2 => Just(1)])
             .prop_map(|(action, member_id, alarm)| Generated::Alarm(pb::AlarmRequest { action, member_id, alarm })),

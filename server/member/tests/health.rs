@@ -45,12 +45,15 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
     let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
     let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
-    let expected: [(&str, &str, String); 21] = [
+    let expected: [(&str, &str, String); 24] = [
         ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
         ("MemberLost", "member-down", remedies::MEMBER_DISCONNECTED.into()),
         ("NoLeader", "quorum-lost", quorum),
         ("MemberLagging", "member-lags", remedies::catch_up(member)),
         ("ReplicaBehind", "replica-behind", remedies::replica_behind(member)),
+        ("CallsFail", "calls-fail", remedies::CALLS_FAIL.into()),
+        ("CallsSlow", "calls-slow", remedies::CALLS_FAIL.into()),
+        ("LogHangs", "log-hangs", remedies::log_hangs(member)),
         ("DataCorrupt", "corrupt", remedies::corrupt("")),
         ("DiskNearlyFull", "disk-low", remedies::disk_low(member)),
         ("DiskFull", "disk-full", remedies::disk_full(member)),
@@ -72,6 +75,8 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("DiskNearlyFull", format!("< {reserves} * daymark_disk_reserve_bytes ")),
         ("DiskNearlyFull", format!("< {reserves} * {assumed_mib} * 2^20 ")),
         ("ReplicaBehind", format!("> {} ", health::survey::REPLICA_LAG_SECS_MAX)),
+        ("CallsSlow", format!(">= {} ", health::calls::SLOW_PERCENT_MIN as f64 / 100.0)),
+        ("LogHangs", format!(">= {} ", health::report::LOG_STALL_SECS_MAX)),
         ("QuotaNearlyReached", format!(">= {} ", space::QUOTA_PERCENT_MAX as f64 / 100.0)),
         ("CertificateExpiresSoon", format!("< {} * 86400 ", certificates::NOTICE_SECS / 86_400)),
         ("BookmarkLagging", format!("_seconds[10m])) >= {} ", consumers::LAG_TIME.as_secs())),
@@ -111,6 +116,8 @@ fn names_are_escaped_and_quoted_in_findings() {
     let evidence = Evidence {
         survey,
         earlier: None,
+        top: None,
+        tenant: None,
         bookmarks: &bookmarks,
         tenants: None,
         bookmarks_of_tenants: &[],

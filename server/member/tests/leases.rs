@@ -78,6 +78,7 @@ fn a_checkpoint_survives_a_restart_until_a_renewal() {
     grant(&member, 7, 1000);
     grant(&member, 8, 1000);
     let checkpoint = LeaseCheckpoint {
+        unix_secs: 0,
         ids: vec![7, 8, 9],
         grants: vec![record(&member, 7).expect("it is there").grant, 99, 1],
         remaining_secs: vec![400, 300, 200],
@@ -187,7 +188,13 @@ fn lease_commands_of_another_term_have_no_effect() {
     assert!(leads > led);
     let (ids, grants) = (vec![7], vec![record(&member, 7).expect("it is there").grant]);
     let expire = |term| LeaseExpire { ids: ids.clone(), grants: grants.clone(), term, keys_max: 0 };
-    let checkpoint = |term| LeaseCheckpoint { ids: ids.clone(), grants: grants.clone(), remaining_secs: vec![5], term };
+    let checkpoint = |term| LeaseCheckpoint {
+        ids: ids.clone(),
+        grants: grants.clone(),
+        remaining_secs: vec![5],
+        term,
+        unix_secs: 0,
+    };
     for (term, left) in [(led, 0), (leads, 5)] {
         let note = checkpoint(term);
         member
@@ -273,7 +280,8 @@ fn a_lease_that_has_lost_keys_is_expired_for_a_new_leader() {
     let lease = GrantedLease { id: 7, grant: record(&member, 7).expect("it is there").grant };
     let expire = LeaseExpire { ids: vec![7], keys_max: 1, ..Default::default() };
     // A renewal that was faster resets the checkpoint like this.
-    let renewed = LeaseCheckpoint { ids: vec![7], grants: vec![lease.grant], remaining_secs: vec![0], term: 0 };
+    let renewed =
+        LeaseCheckpoint { ids: vec![7], grants: vec![lease.grant], remaining_secs: vec![0], ..Default::default() };
     member.wait(async |frontend| {
         frontend.proposer.propose_own(Kind::LeaseExpire, &expire).await.expect("applied");
         frontend.proposer.propose_own(Kind::LeaseCheckpoint, &renewed).await.expect("applied");

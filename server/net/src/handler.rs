@@ -76,6 +76,9 @@ pub trait Handler: 'static {
 
     /// Counts a unary call that has ended in any way. It is called for every call, so it must be cheap.
     fn count(&self, call: &Served<'_>);
+
+    /// Counts a call that was refused with the error `text` before its request was read.
+    fn count_refusal(&self, _rpc: Rpc, _context: &Context, _outcome: v1::trouble::Outcome, _text: &str) {}
 }
 
 /// A unary call that has ended.
@@ -92,6 +95,8 @@ pub struct Served<'a> {
     pub is_slow: bool,
     /// The number of the gRPC status code.
     pub code: u8,
+    /// The text of its error, unless the request itself is the cause.
+    pub trouble: Option<(v1::trouble::Outcome, &'a str)>,
 }
 
 /// The state of a member, for health checks and `/debug/vars`.

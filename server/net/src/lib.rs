@@ -41,7 +41,7 @@ use tokio::runtime::LocalOptions;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 
-pub use self::http::console::{ConsoleOptions, ConsoleSource, Scan};
+pub use self::http::console::{ConsoleOptions, ConsoleSource, Scan, UserView};
 pub use grpc::call_bytes;
 pub use grpc::txn_size::check_size as check_txn_size;
 use handler::Handler;

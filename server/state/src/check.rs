@@ -207,6 +207,7 @@ pub fn needs_read_barrier(request: &Request) -> bool {
         Request::Range(range) => !range.serializable,
         Request::Txn(txn) => is_read_only(txn) && !is_serializable(txn),
         Request::TenantList(list) => !list.serializable,
+        Request::Times(times) => !times.serializable,
         Request::BookmarkCreate(create) => create.id != 0 || !create.owner.is_empty(),
         Request::LeaseTimeToLive(request) => request.keys,
         // A method that the table leaves to its request, and that is missing above, is on the safe side.

@@ -26,3 +26,4 @@ mod silent_members;
 pub mod source;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
+mod times;

@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use daymark_api::daymark::v1::ListedTenant;
 use daymark_api::etcdserverpb::ResponseHeader;
-use daymark_api::mvccpb::Event;
+use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_core::error::{Code, Error};
@@ -96,6 +96,11 @@ pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i6
         Ok((id, granted.max(0)))
     };
     stream::iter(ids).map(ask).buffer_unordered(LEASE_CALLS_MAX).try_collect().await
+}
+
+/// A copy of `pair` that keeps no larger buffer in memory.
+pub fn owned(pair: &KeyValue) -> KeyValue {
+    KeyValue { key: Bytes::copy_from_slice(&pair.key), value: Bytes::copy_from_slice(&pair.value), ..*pair }
 }
 
 /// Whether `error` is a refusal by the server, and the error message contains `words`.

@@ -81,7 +81,7 @@ impl Droppable {
         match family {
             Family::Current => drops_tombstones && layout::is_old_tombstone(value, floor),
             Family::Undo | Family::Next => layout::is_below_floor(key, floor),
-            Family::Meta => layout::is_old_shortcut(key, floor),
+            Family::Meta => layout::is_old_own_row(key, floor),
             Family::Large => self.values.contains(key),
             Family::Lease | Family::Tenants => false,
         }

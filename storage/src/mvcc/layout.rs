@@ -62,6 +62,10 @@ pub const USAGE_NOTE_PREFIX: &[u8] = b"mvcc/own/n";
 pub const REPLACED_PREFIX: &[u8] = b"mvcc/own/r";
 /// Prefix of the rows in `meta` that lead into the history of a key, see [`shortcut_key`].
 const SHORTCUT_PREFIX: &[u8] = b"mvcc/own/s";
+/// Prefix of the rows in `meta` about times, see the module `times`.
+pub(super) const TIMES_PREFIX: &[u8] = b"mvcc/own/t";
+/// Prefix of those that have the time of some revisions. The last of these revisions follows.
+pub(super) const SPAN_PREFIX: &[u8] = b"mvcc/own/t/";
 /// Prefix of the keys in `meta` that belong to the keyspace.
 pub const RESERVED_PREFIX: &[u8] = b"mvcc/";
 
@@ -356,9 +360,11 @@ pub fn shortcut_key(key: &[u8], at: Revision) -> Vec<u8> {
     [SHORTCUT_PREFIX, &xxh3_64(key).to_be_bytes(), &revision_key(at)].concat()
 }
 
-/// Whether `key` of `meta` is a shortcut that no read needs, because its change is at or below `floor`.
-pub fn is_old_shortcut(key: &[u8], floor: i64) -> bool {
-    key.starts_with(SHORTCUT_PREFIX) && revision_of_row(key).is_some_and(|at| at.main <= floor)
+/// Whether no read needs the row `key` of `meta`: a shortcut to a change at or below `floor`, or the time of revisions
+/// below it.
+pub fn is_old_own_row(key: &[u8], floor: i64) -> bool {
+    let is_up_to = |last| revision_of_row(key).is_some_and(|at| at.main <= last);
+    (key.starts_with(SHORTCUT_PREFIX) && is_up_to(floor)) || (key.starts_with(SPAN_PREFIX) && is_up_to(floor - 1))
 }
 
 /// Whether a key of `log` or `fwd` is a revision below `floor`, the oldest revision whose history is kept.

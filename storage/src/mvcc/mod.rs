@@ -16,6 +16,7 @@ pub mod layout;
 pub mod range;
 pub mod revision;
 pub mod tenants;
+pub mod times;
 
 mod compaction;
 mod deleted_runs;

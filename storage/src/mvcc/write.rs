@@ -805,5 +805,8 @@ impl Drop for WriteTxn<'_> {
 fn check_table(family: Family, key: &[u8]) {
     assert!(matches!(family, Family::Lease | Family::Meta), "{family:?} holds no tables of others");
     let reserved = family == Family::Meta && key.starts_with(layout::RESERVED_PREFIX);
-    assert!(!reserved, "keys of meta that begin with mvcc/ belong to the keyspace");
+    assert!(
+        !reserved || key.starts_with(layout::TIMES_PREFIX),
+        "keys of meta that begin with mvcc/ belong to the keyspace"
+    );
 }

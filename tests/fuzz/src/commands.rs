@@ -62,7 +62,10 @@ fn seeds() -> Vec<Vec<u8>> {
             Kind::LeaseExpire,
             &command::LeaseExpire { ids: ids.clone(), grants: grants.clone(), term: 2, keys_max: 9 },
         ),
-        batch(Kind::LeaseCheckpoint, &command::LeaseCheckpoint { ids, grants, remaining_secs: vec![9], term: 2 }),
+        batch(
+            Kind::LeaseCheckpoint,
+            &command::LeaseCheckpoint { ids, grants, remaining_secs: vec![9], term: 2, unix_secs: 0 },
+        ),
         batch(Kind::MemberUpdate, &command::MemberPeerUrls { id: 1, peer_urls: urls.clone() }),
         batch(
             Kind::MemberAttributes,

@@ -31,6 +31,7 @@ fn arguments(command: &str, endpoint: &str) -> Option<String> {
     Some(match command {
         "put" => "key value".into(),
         "watch" => "key".into(),
+        "undo" => "key --revision=2".into(),
         "elect" => "key proposal".into(),
         "role grant-permission" => "role read key".into(),
         "member add" | "member update" => "1 --peer-urls=http://127.0.0.1:1".into(),

@@ -84,6 +84,11 @@ impl Metrics {
         self.net.iter().map(|net| count(net)).sum()
     }
 
+    /// The durations of all calls for keys that have begun.
+    pub fn key_calls(&self) -> HistogramSample {
+        HistogramSample::sum(self.net.iter().flat_map(|net| net.key_calls()))
+    }
+
     /// Counts the result of the health check `name`: for `/readyz` if `is_readyz` is set, otherwise for `/livez`.
     pub fn check(&self, is_readyz: bool, name: &str, succeeded: bool) {
         let Some(index) = CHECKS.iter().position(|check| *check == name) else { return };

@@ -160,6 +160,11 @@ impl NetCounters {
         }
     }
 
+    /// The histograms of `Range`, `Put`, `DeleteRange` and `Txn`.
+    pub(super) fn key_calls(&self) -> impl Iterator<Item = &Histogram> {
+        self.requests[..4].iter().chain(self.requests.last()).flatten()
+    }
+
     /// Counts a read-only transaction that has `ranges` range operations. Transactions that write are not counted here,
     /// but by the thread that applies them.
     pub fn read_only_txn(&self, ranges: usize) {

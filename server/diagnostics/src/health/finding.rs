@@ -78,6 +78,12 @@ pub fn span(secs: u64) -> String {
     }
 }
 
+/// Formats a short time: `0.4 ms`, `1230 ms`.
+pub fn millis(time: std::time::Duration) -> String {
+    let millis = time.as_secs_f64() * 1000.0;
+    format!("{millis:.*} ms", usize::from(millis < 10.0))
+}
+
 /// Formats a number of bytes: `512 B`, `1.50 GiB`.
 pub fn size(bytes: u64) -> String {
     match bytes.checked_ilog2().unwrap_or(0) / 10 {

@@ -5,6 +5,7 @@
 //!
 //! Nothing here makes a call or reads a clock. Names in a finding are escaped, and quoted within a command.
 
+pub mod calls;
 pub mod certificates;
 pub mod consumers;
 pub mod finding;
@@ -20,9 +21,9 @@ pub mod tenants;
 
 use std::time::Duration;
 
-use daymark_api::daymark::v1::{Bookmark, ListedTenant};
+use daymark_api::daymark::v1::{Bookmark, ListedTenant, TopResponse};
 
-use finding::{Finding, Severity};
+use finding::{Finding, Severity, listing};
 use survey::Survey;
 
 /// The default of `daymark status --max-backup-age`.
@@ -33,6 +34,10 @@ pub struct Evidence<'a> {
     pub survey: &'a Survey,
     /// A survey from a moment before. Without it, slow watchers are not reported.
     pub earlier: Option<&'a Survey>,
+    /// The load of the whole cluster, ordered by time. It is needed only if [`calls::any_go_wrong`].
+    pub top: Option<&'a TopResponse>,
+    /// The tenant that the caller looks into. Other stores then have no findings, and `bookmarks` are this one's.
+    pub tenant: Option<&'a str>,
     /// The bookmarks that the caller may see, in the order of [`consumers::sort`].
     pub bookmarks: &'a [Bookmark],
     /// All tenants, if the caller may list them.
@@ -45,9 +50,11 @@ pub struct Evidence<'a> {
     pub now_secs: i64,
 }
 
-/// Returns all findings, problems first. `of_files` are the findings about the caller's own certificates.
+/// Returns all findings: first what stops the store, then the other problems, then warnings. `of_files` are the findings
+/// about the caller's own certificates.
 pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
-    let Evidence { survey, earlier, bookmarks, tenants, bookmarks_of_tenants, lag_time, now_secs } = *evidence;
+    let Evidence { survey, earlier, top, tenant, bookmarks, tenants, bookmarks_of_tenants, lag_time, now_secs } =
+        *evidence;
     // Causes come before their effects.
     let mut findings = certificates::findings(survey, now_secs);
     findings.extend(of_files);
@@ -55,10 +62,42 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(space::findings(survey));
     findings.extend(repairs::findings(survey, now_secs));
     findings.extend(peers::findings(survey, has_expired));
-    findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
-    let lost_in_tenants = tenants::Totals::known(survey, tenants, now_secs).map_or(0, |totals| totals.lost_bookmarks);
-    findings.extend(consumers::findings_of_tenants(bookmarks_of_tenants, lost_in_tenants, lag_time));
-    findings.extend(tenants::findings(survey, tenants, now_secs));
-    findings.sort_by_key(|finding| finding.severity);
+    findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));
+    findings.extend(calls::findings(survey, top, tenant, &findings));
+    if let Some(name) = tenant {
+        findings.extend(consumers::findings_of_tenants(&[(name.to_owned(), bookmarks.to_vec())], 0, lag_time));
+    } else {
+        findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
+        let lost = tenants::Totals::known(survey, tenants, now_secs).map_or(0, |totals| totals.lost_bookmarks);
+        findings.extend(consumers::findings_of_tenants(bookmarks_of_tenants, lost, lag_time));
+        findings.extend(tenants::findings(survey, tenants, now_secs));
+    }
+    keep_the_quorum(survey, &mut findings);
+    // If enough voters run and elect nobody, an expired certificate is the likely cause.
+    let has_no_leader = findings.iter().any(|finding| finding.kind == "no-leader");
+    findings.sort_by_key(|finding| {
+        let rank = match finding.kind {
+            "certificate-expired" if has_no_leader => 0,
+            "tenant-corrupt" if tenant.is_none() => usize::MAX,
+            "quorum-endangered" | "overload" => 1 + calls::STOPS.len(),
+            kind => calls::STOPS.iter().position(|stop| *stop == kind).map_or(usize::MAX, |place| 1 + place),
+        };
+        (finding.severity, rank)
+    });
     findings
+}
+
+/// The remedy for damage stops a member. That would end the quorum while other voters are missing.
+fn keep_the_quorum(survey: &Survey, findings: &mut [Finding]) {
+    let is_missing = |member: &&survey::Member| {
+        !survey.stores_log(member) || member.answer().is_some_and(|report| survey.has_leader() && !report.has_leader())
+    };
+    let missing: Vec<_> = survey.voters().filter(is_missing).map(survey::Member::label).collect();
+    if missing.is_empty() || survey.voters().count() - missing.len() > survey.quorum() {
+        return;
+    }
+    let first = format!("Unless the damaged member is among them, first bring back {}. ", listing(missing));
+    for finding in findings.iter_mut().filter(|finding| ["corrupt", "tenant-corrupt"].contains(&finding.kind)) {
+        finding.remedy.insert_str(0, &first);
+    }
 }

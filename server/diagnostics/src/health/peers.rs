@@ -29,12 +29,21 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     let mut findings = other_clusters(survey);
     // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.
     let is_misconfigured = !findings.is_empty();
-    if !survey.members.is_empty() && !survey.has_leader() && !is_misconfigured {
-        findings.push(no_leader(survey, after_certificates));
+    let of_disks = quorum_without_disks(survey).filter(|_| !is_misconfigured);
+    let lacks_voters = survey.voters().filter(|member| survey.runs(member)).count() < survey.quorum();
+    // For a moment, members still name a leader that has lost its quorum.
+    let has_none = !survey.has_leader() || (survey.is_stopped() && lacks_voters);
+    let is_stopped = of_disks.is_some() || (has_none && !is_misconfigured);
+    if !survey.members.is_empty() && is_stopped {
+        findings.push(of_disks.unwrap_or_else(|| no_leader(survey, after_certificates)));
     }
+    let is_stopped = is_stopped && survey.is_stopped();
     for member in &survey.members {
         if member.has_served || survey.has_leader() && !is_misconfigured {
-            findings.extend(of_member(survey, member, after_certificates).map(|it| it.about(member.listed.id)));
+            // Without a quorum, leaders come and go, and the network is not why a member knows none.
+            let finding =
+                of_member(survey, member, after_certificates).filter(|it| !is_stopped || it.kind != "cut-off");
+            findings.extend(finding.map(|it| it.about(member.listed.id)));
         }
     }
     findings.extend(too_far(survey));
@@ -163,6 +172,36 @@ fn one_way(survey: &Survey, member: &Member) -> Option<Finding> {
     Some(finding.about(member.listed.id))
 }
 
+/// Reports that too few voters can store the log, if the disk of one that runs is among the causes.
+fn quorum_without_disks(survey: &Survey) -> Option<Finding> {
+    let (able, unable): (Vec<_>, Vec<_>) = survey.voters().partition(|member| survey.stores_log(member));
+    let lacking = survey.quorum().checked_sub(able.len()).filter(|lacking| *lacking > 0)?;
+    unable.iter().find(|member| survey.runs(member))?;
+    let explain = |member: &&Member| match (member.label(), member.answer().filter(|_| survey.runs(member))) {
+        (name, Some(report)) if report.is_log_full() => (
+            format!("the disk of {name} is full"),
+            format!("delete other files on the volume of {name}, or enlarge it"),
+        ),
+        (name, Some(_)) => (format!("the disk of {name} hangs"), format!("repair the disk of {name}")),
+        (name, None) => (format!("{name} is missing"), format!("bring back {name}")),
+    };
+    let (causes, steps): (Vec<_>, Vec<_>) = unable.iter().map(explain).unzip();
+    let (needed, voters) = (survey.quorum(), able.len() + unable.len());
+    let cause = format!("It needs {needed} of its {voters} voters to store the log, but {}.", listing(causes));
+    let remedy = match lacking < steps.len() {
+        true => format!("Do at least {lacking} of these: {}. Writes then resume by themselves.", steps.join("; ")),
+        false => sentence(&steps.join("; ")),
+    };
+    let hangs = unable.iter().any(|member| member.answer().is_some_and(Report::does_log_hang));
+    Some(match survey.is_stopped() || hangs {
+        true => Problem.of("quorum-lost", "The cluster has no quorum. It serves no writes.".into(), cause, remedy),
+        false => {
+            let summary = "The cluster is about to lose its quorum: a full disk takes only a few more writes.";
+            Problem.of("quorum-endangered", summary.into(), cause, remedy)
+        }
+    })
+}
+
 fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
     let (present, missing): (Vec<_>, Vec<_>) = survey.voters().partition(|member| survey.runs(member));
     let names = |members: &[&Member]| listing(members.iter().map(|member| member.label()));
@@ -234,6 +273,10 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
     }
     if let Some(finding) = of_replica(survey, &name, report, &why) {
         return Some(finding);
+    }
+    // A member that cannot store the log falls behind, and loses its leader. Its disk has the finding.
+    if (report.does_log_hang() || report.is_log_full()) && report.failure.is_none() {
+        return None;
     }
     if survey.has_leader() && !report.has_leader() {
         let first = if after_certificates { CERTIFICATES_FIRST } else { "" };

@@ -11,11 +11,14 @@ pub const TENANT_BOOKMARK_LOST: &str = "`daymark status` as root names them. Eac
                                         again and list its keys.";
 pub const TENANT_FILL_STUCK: &str = "Repeat the command that has stopped, or delete the unfinished tenant. `daymark \
                                      tenant list` shows it.";
+pub const CALLS_FAIL: &str = "`daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, \
+                              check CPU, disk and network of the members.";
 /// Follows [`bring_back`] where it is safe.
 pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup, or restart one surviving member with \
                                --force-new-cluster. Both may lose the newest writes.";
 
 const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
+const KEEP_HISTORY: &str = "While a mistake is still to be undone, raise the quota and do not compact.";
 const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
 
 /// For the alarm CORRUPT. `flag` selects the tenant, if it is that of one.
@@ -42,6 +45,10 @@ pub fn replica_behind(replica: &str) -> String {
     )
 }
 
+pub fn log_hangs(member: &str) -> String {
+    format!("Repair the disk of {member}, or the way to it. The member goes on by itself once its disk answers.")
+}
+
 pub fn disk_low(member: &str) -> String {
     format!("Delete other files on the volume of {member}, or enlarge that volume.")
 }
@@ -52,11 +59,11 @@ pub fn disk_full(member: &str) -> String {
 }
 
 pub fn quota_near() -> String {
-    format!("{SHRINK}. {SHRINK_MORE}")
+    format!("{SHRINK}. {SHRINK_MORE} {KEEP_HISTORY}")
 }
 
 pub fn quota_reached() -> String {
-    format!("{SHRINK}, then `daymark alarm disarm`. {SHRINK_MORE}")
+    format!("{SHRINK}, then `daymark alarm disarm`. {SHRINK_MORE} {KEEP_HISTORY}")
 }
 
 /// `tenant` is its name.
@@ -71,7 +78,7 @@ pub fn tenant_quota_reached(tenant: &str) -> String {
 }
 
 fn raise_quota(tenant: &str) -> String {
-    format!("If that frees too little, run `daymark tenant update {tenant} --quota-bytes BYTES`.")
+    format!("If that frees too little, run `daymark tenant update {tenant} --quota-bytes BYTES`. {KEEP_HISTORY}")
 }
 
 /// `files` is the flag that names the certificate, or other words for it.

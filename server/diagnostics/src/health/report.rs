@@ -3,6 +3,8 @@
 //! Most methods of the report take their value from the answer to `Status` if there is one, and from the metrics
 //! otherwise. They return `None` if neither source has the value.
 
+use std::time::Duration;
+
 use daymark_api::etcdserverpb as pb;
 use daymark_core::messages::is_disk_error;
 use daymark_tls::Time;
@@ -23,9 +25,25 @@ pub struct Report {
     pub listed: Vec<pb::Member>,
     /// When the endpoint's TLS certificate expires. `None` without TLS.
     pub certificate_expiry: Option<Time>,
-    /// Why there is no `status`. `None` if there is one.
+    /// The answer to `Status` within the caller's tenant. A user of a tenant gets no other.
+    pub in_tenant: Option<pb::StatusResponse>,
+    /// Why neither of the two is there. `None` if one is.
     pub failure: Option<Failure>,
+    /// What has become of a commit and a read through this member, if they were tried.
+    pub trial: Option<Trial>,
 }
+
+/// How long a commit and a linearizable read have taken, or why they have failed.
+#[derive(Clone, Debug)]
+pub struct Trial {
+    pub commit: Result<Duration, String>,
+    pub read: Result<Duration, String>,
+}
+
+/// A log in which entries have waited for this long hangs.
+pub const LOG_STALL_SECS_MAX: f64 = 2.0;
+/// A member that does not tell whether its log is full has a full one with less free space than this.
+const LOG_FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// Why an endpoint has not returned its status. The strings are details for the operator.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,6 +166,29 @@ impl Report {
     pub fn is_disk_full(&self) -> bool {
         self.metrics.value("daymark_disk_writes_refused") == Some(1.0)
             || self.status.iter().flat_map(|status| &status.errors).any(|error| is_disk_error(error))
+    }
+
+    /// Whether the disk has no space for more of the log than its present segment takes.
+    pub fn is_log_full(&self) -> bool {
+        match self.metrics.value("daymark_log_is_full") {
+            Some(is_full) => is_full > 0.0,
+            None => self.free_bytes().is_some_and(|free| free < LOG_FREE_BYTES_MIN),
+        }
+    }
+
+    /// For how many seconds entries have waited in the log while none became durable.
+    pub fn log_stalled_secs(&self) -> f64 {
+        self.metrics.value("daymark_log_stalled_seconds").unwrap_or(0.0)
+    }
+
+    /// Whether the disk of the log does not finish a write or a sync.
+    pub fn does_log_hang(&self) -> bool {
+        self.log_stalled_secs() >= LOG_STALL_SECS_MAX
+    }
+
+    /// Whether the caller's calls are answered, outside the tenants or in its own.
+    pub fn takes_calls(&self) -> bool {
+        self.status.is_some() || self.in_tenant.is_some()
     }
 
     /// For a replica: how many seconds ago it was last known to be current.

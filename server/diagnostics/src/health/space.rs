@@ -1,4 +1,4 @@
-//! The part of the health rules that looks for problems with storage: a disk that is full or nearly full, data at or
+//! The part of the health rules that looks for problems with storage: a disk that is full, slow or hangs, data at or
 //! near its quota, the alarm CORRUPT, and other errors in a member's status. This module makes no calls itself. It
 //! evaluates a [`Survey`], which holds each member's status and metrics.
 
@@ -6,11 +6,11 @@ use daymark_core::error::Error;
 use daymark_core::messages::is_disk_error;
 
 use super::finding::Severity::{Problem, Warning};
-use super::finding::{Finding, size};
+use super::finding::{Finding, size, span};
 use super::remedies;
 use super::report::Report;
 use super::stopped::Stop;
-use super::survey::Survey;
+use super::survey::{Member, Survey};
 
 /// A disk is nearly full if its free space is less than this many times its reserve, at which writes are refused.
 pub const FREE_RESERVES_MIN: u64 = 2;
@@ -19,14 +19,14 @@ pub const RESERVE_BYTES_ASSUMED: u64 = 512 << 20;
 /// Data that fills at least this percentage of the quota causes a warning.
 pub const QUOTA_PERCENT_MAX: u64 = 80;
 
-/// Returns the findings about disks, the quota, alarms and errors. Only members that have answered are checked.
+/// Syncs of the log that take this long on average are slow.
+const SYNC_SECS_MAX: f64 = 0.1;
+
+/// Returns the findings about disks, and errors. Only members that have answered are checked.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
-    let disks =
-        survey.answers().filter_map(|(member, report)| Some(disk(&member.label(), report)?.about(member.listed.id)));
-    let mut findings: Vec<_> = disks.collect();
-    findings.extend(quota(survey));
-    findings
-        .extend(survey.answers().filter_map(|(_, report)| Stop::of_report(report)).max().map(|it| it.finding(None)));
+    let of_member =
+        |(member, report): (&Member, _)| Some(disk(survey, &member.label(), report)?.about(member.listed.id));
+    let mut findings: Vec<_> = survey.answers().filter_map(of_member).collect();
     let is_explained = |error: &&String| {
         error.contains(" alarm:")
             || error.starts_with(&*Error::Moved.text())
@@ -44,16 +44,46 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-fn disk(name: &str, report: &Report) -> Option<Finding> {
+/// Returns the findings about the store outside the tenants: its quota and its alarms.
+pub fn of_store(survey: &Survey) -> Vec<Finding> {
+    let stop = survey.answers().filter_map(|(_, report)| Stop::of_report(report)).max();
+    stop.map(|stop| stop.finding(None)).into_iter().chain(quota(survey)).collect()
+}
+
+/// Returns a warning for each member whose disk is slow. That matters only while calls suffer.
+pub fn slow_disks(survey: &Survey) -> Vec<Finding> {
+    let of_member = |(member, report): (&Member, &Report)| {
+        let secs = report.metrics.value("daymark_log_recent_sync_seconds").filter(|secs| *secs >= SYNC_SECS_MAX)?;
+        let (name, millis) = (member.label(), (secs * 1000.0) as u64);
+        let cause = format!("A sync of its log takes {millis} ms. A write waits for the syncs of a quorum.");
+        let remedy = format!("Stop other programs that load the disk of {name}, or give it a faster one.");
+        Some(Warning.of("disk-slow", format!("The disk of {name} is slow."), cause, remedy).about(member.listed.id))
+    };
+    survey.answers().filter_map(of_member).collect()
+}
+
+fn disk(survey: &Survey, name: &str, report: &Report) -> Option<Finding> {
     let free = report.free_bytes().map(|bytes| format!("Its data directory has {} of free space. ", size(bytes)));
     let free = free.unwrap_or_default();
     if report.is_disk_full() {
+        let reserve = report.reserve_bytes().unwrap_or(RESERVE_BYTES_ASSUMED);
+        // A compaction needs a commit, and gives up the history. It is not worth that for a small store.
+        let may_compact = !survey.is_stopped() && !report.is_log_full() && report.size_bytes() > Some(reserve / 4);
+        let effect = match report.is_log_full() {
+            true => "It cannot extend its log, so it will stop counting towards the quorum.".to_owned(),
+            false => format!("It keeps {} free to merge its files.", size(reserve)),
+        };
         return Some(Problem.of(
             "disk-full",
             format!("The disk of {name} is full. {name} refuses writes."),
-            format!("{free}The member needs that much to merge its files, so it answers writes with `database space exceeded`."),
-            remedies::disk_full(name),
+            format!("{free}{effect} It answers writes with `database space exceeded`."),
+            if may_compact { remedies::disk_full(name) } else { remedies::disk_low(name) },
         ));
+    }
+    if report.does_log_hang() {
+        let time = span(report.log_stalled_secs() as u64);
+        let cause = format!("Its log has made no entry durable for {time}, so it does not count towards the quorum.");
+        return Some(Problem.of("log-hangs", format!("The disk of {name} hangs."), cause, remedies::log_hangs(name)));
     }
     let (summary, cause) =
         (format!("The disk of {name} is nearly full."), format!("{free}It will soon refuse writes."));

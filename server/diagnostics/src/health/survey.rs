@@ -122,9 +122,23 @@ impl Survey {
             _ if !report.has_leader() => "no leader",
             _ if report.replica_lag_secs() > Some(REPLICA_LAG_SECS_MAX) => "behind",
             _ if report.is_disk_full() => "disk full",
+            _ if report.does_log_hang() => "disk hangs",
             _ if report.has_alarm("") => "alarm",
+            _ if report.trial.as_ref().is_some_and(|it| it.commit.is_err() || it.read.is_err()) => "calls fail",
             _ => "ok",
         }
+    }
+
+    /// Whether `member` counts towards a quorum: it runs, and can store the log.
+    pub fn stores_log(&self, member: &Member) -> bool {
+        self.runs(member) && member.answer().is_none_or(|report| !report.is_log_full() && !report.does_log_hang())
+    }
+
+    /// Whether the cluster is known to commit nothing: it has no leader, or each commit that was tried has failed.
+    pub fn is_stopped(&self) -> bool {
+        let mut commits =
+            self.answers().filter_map(|(_, report)| Some(report.trial.as_ref()?.commit.is_ok())).peekable();
+        !self.has_leader() || (commits.peek().is_some() && !commits.any(|is_ok| is_ok))
     }
 
     /// Whether `member` seems to be running: it has answered, or another member has a connection to it. Connections do

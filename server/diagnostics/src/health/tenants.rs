@@ -10,7 +10,7 @@ use daymark_api::daymark::v1::fence::State;
 use daymark_api::daymark::v1::{Fence, ListedTenant, TenantUsage};
 use daymark_api::etcdserverpb::AlarmType;
 
-use super::finding::Severity::Warning;
+use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, count, listing, size, span};
 use super::remedies;
 use super::report::Report;
@@ -243,6 +243,28 @@ pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64
     }
     findings.extend(overcommitted(survey, &totals));
     findings
+}
+
+/// Returns the findings about the tenant `name` for a caller who looks into it. They come from its own `Status`.
+pub fn from_within(survey: &Survey, name: &str) -> Vec<Finding> {
+    let Some(status) = survey.leader().into_iter().chain(survey.answers()).find_map(|(_, it)| it.in_tenant.clone())
+    else {
+        return Vec::new();
+    };
+    let report = Report { status: Some(status), ..Report::default() };
+    let stop = Stop::of_report(&report).map(|stop| Finding { severity: Problem, ..stop.finding(Some(name)) });
+    let (bytes, quota) = (report.size_bytes().unwrap_or(0), report.quota_bytes());
+    let percent = quota.map_or(0, |quota| bytes.saturating_mul(100) / quota);
+    let figures = format!("It has {} of data, and its quota is {}.", size(bytes), quota.map_or("none".into(), size));
+    let of_quota = if report.has_alarm("NOSPACE") {
+        let summary = format!("The tenant {name} has reached its quota, and refuses writes.");
+        Some(Problem.of("tenant-quota-reached", summary, figures, remedies::tenant_quota_reached(name)))
+    } else {
+        let summary = format!("The data of the tenant {name} fills {percent} % of its quota.");
+        (percent >= QUOTA_PERCENT_MAX)
+            .then(|| Warning.of("tenant-quota-near", summary, figures, remedies::tenant_quota_near(name)))
+    };
+    stop.into_iter().chain(of_quota).collect()
 }
 
 /// A colon and the first names, or nothing if there are none.

@@ -10,12 +10,15 @@
 //! ```
 //!
 //! Reading order: [`sampler`], [`recorder`], [`report`], [`summary`], [`prefixes`]. `services::top` asks the members.
+//! Calls that go wrong are counted exactly, in [`troubles`]. [`samples`] has the totals for the console's plots.
 
 pub mod prefixes;
 pub mod recorder;
 pub mod report;
 pub mod sampler;
+pub mod samples;
 pub mod summary;
+pub mod troubles;
 
 use std::iter::Sum;
 use std::ops::{Add, Mul};

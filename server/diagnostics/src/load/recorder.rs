@@ -34,7 +34,7 @@ pub struct Source {
 
 impl Source {
     /// Keeps the keys of a tenant apart from those of other stores.
-    fn shown(self) -> Self {
+    pub(super) fn shown(self) -> Self {
         if self.client.is_tenant { Self { subject: self.subject.of_tenant(&self.client.user), ..self } } else { self }
     }
 }

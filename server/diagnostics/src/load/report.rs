@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
-use daymark_core::subject::{Client, Subject, address_text};
+use daymark_core::subject::{Client, Subject, TENANT_PREFIX, address_text};
 
 use super::Amounts;
 use super::recorder::{KEPT, Sample, SlowRequest};
@@ -41,6 +41,8 @@ pub struct Report {
     pub slow_requests: Vec<v1::SlowRequest>,
     #[prost(message, repeated, tag = "3")]
     pub slow_watchers: Vec<v1::SlowWatcher>,
+    #[prost(message, repeated, tag = "4")]
+    pub troubles: Vec<v1::Trouble>,
 }
 
 /// A sampled request, and the amounts that it stands for.
@@ -102,6 +104,9 @@ impl Report {
         self.slow_requests.truncate(count_max);
         self.slow_watchers.sort_by_key(|slow| Reverse(slow.revisions_behind));
         self.slow_watchers.truncate(count_max);
+        // The health rules add these up, so a caller's limit does not apply.
+        self.troubles.sort_by_key(|trouble| Reverse(trouble.calls));
+        self.troubles.truncate(SLOW_MAX);
     }
 
     /// Keeps everything whose origin `keeps` accepts. That function may also change the origin.
@@ -109,6 +114,7 @@ impl Report {
         self.records.retain_mut(|record| keeps(&mut record.origin));
         self.slow_requests.retain_mut(|slow| slow.origin.as_mut().is_some_and(&keeps));
         self.slow_watchers.retain_mut(|slow| slow.origin.as_mut().is_some_and(&keeps));
+        self.troubles.retain_mut(|trouble| trouble.origin.as_mut().is_some_and(&keeps));
     }
 }
 
@@ -118,6 +124,25 @@ pub fn selects(request: &v1::TopRequest, origin: &v1::Origin) -> bool {
     origin.key.starts_with(prefix)
         && (client.is_empty() || *client == origin.client || *client == host_of(&origin.client))
         && (user.is_empty() || *user == origin.user)
+}
+
+/// The filters that select what `request` does within its tenant. Members before 0.4.0 know these, too.
+pub fn in_tenant(request: &v1::TopRequest) -> v1::TopRequest {
+    let user = format!("{TENANT_PREFIX}{}", request.tenant);
+    let prefix = match request.prefix.is_empty() {
+        true => Default::default(),
+        false => [user.as_bytes(), b":", &request.prefix].concat().into(),
+    };
+    v1::TopRequest { user, prefix, tenant: String::new(), ..request.clone() }
+}
+
+/// Undoes [`Subject::of_tenant`], so that `origin` has the keys that the clients of its tenant see.
+pub fn show_as_in_tenant(origin: &mut v1::Origin) {
+    let length = origin.user.len();
+    let is_open = origin.range_end.get(length..) == Some(b";");
+    let inner = |key: &bytes::Bytes| key.slice(key.len().min(length + 1)..);
+    origin.range_end = if is_open { vec![0].into() } else { inner(&origin.range_end) };
+    origin.key = inner(&origin.key);
 }
 
 /// A client's address without its port.

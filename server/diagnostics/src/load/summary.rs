@@ -38,7 +38,7 @@ struct Ranking {
 pub fn summarize(mut all: Report, mut members: Vec<v1::TopMember>, request: &v1::TopRequest) -> v1::TopResponse {
     let limit = if request.limit == 0 { ROWS_DEFAULT } else { (request.limit as usize).min(ROWS_MAX) };
     all.keep_slowest(limit);
-    let Report { mut records, slow_requests, slow_watchers } = all;
+    let Report { mut records, slow_requests, slow_watchers, troubles } = all;
     if request.by_host {
         records.iter_mut().for_each(|record| record.origin.client = host_of(&record.origin.client));
     }
@@ -71,6 +71,8 @@ pub fn summarize(mut all: Report, mut members: Vec<v1::TopMember>, request: &v1:
         methods: rows(Dimension::Method),
         slow_requests,
         slow_watchers,
+        troubles,
+        tenant: request.tenant.clone(),
         members,
         ..Default::default()
     }

@@ -150,7 +150,12 @@ impl Lessor {
         let mut times = self.times.lock();
         self.follow(&mut times)?;
         let grant = times.stale_checkpoint(id);
-        Ok(grant.map(|grant| LeaseCheckpoint { ids: vec![id], grants: vec![grant], remaining_secs: vec![0], term: 0 }))
+        Ok(grant.map(|grant| LeaseCheckpoint {
+            ids: vec![id],
+            grants: vec![grant],
+            remaining_secs: vec![0],
+            ..Default::default()
+        }))
     }
 
     /// Dequeues the due checkpoints of at most `max` leases. Returns them as one command, which the caller must

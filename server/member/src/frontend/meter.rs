@@ -5,8 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::trouble::Outcome;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
+use daymark_core::error::Code;
 use daymark_core::metrics::CODE_NAMES;
 use daymark_core::request::{Context, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
@@ -14,6 +16,7 @@ use daymark_core::subject::{Client, Subject};
 use daymark_diagnostics::load::Amounts;
 use daymark_diagnostics::load::recorder::{Recorder, Source};
 use daymark_diagnostics::load::report::{SLOW_MAX, ThreadLoad};
+use daymark_diagnostics::load::troubles::{self, Troubled};
 use daymark_net::handler::Served;
 use daymark_state::watch::load::{OnEvents, SlowStream, slow_streams};
 use daymark_storage::mvcc::{KeyRange, RangeEnd};
@@ -21,10 +24,14 @@ use futures_util::StreamExt;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::Frontend;
+use super::{Frontend, Shared};
 
 /// The method that events count for.
 const EVENTS: &str = "WatchEvents";
+/// A client that cancels a call after this long has waited in vain.
+const GIVEN_UP_AFTER: Duration = Duration::from_millis(500);
+/// A larger call may be slow by its size alone.
+const SMALL_BYTES_MAX: usize = 256 << 10;
 
 impl Frontend {
     /// Counts a unary call that has ended. `client` tells who has made it.
@@ -37,6 +44,9 @@ impl Frontend {
             method: call.rpc.name(),
         };
         self.recorder.count(Amounts { requests: 1.0, bytes, seconds: call.took.as_secs_f64() }, source);
+        if call.is_slow || call.trouble.is_some() {
+            count_trouble(&self.shared, call, &client);
+        }
         if call.is_slow {
             self.recorder.note_slow(call.took, || {
                 let (request_bytes, response_bytes) = (call.request_bytes as u64, call.response_bytes as u64);
@@ -83,6 +93,30 @@ impl Frontend {
             // This fails if the caller has gone.
             let _ = answer.send(ThreadLoad { samples, slow_requests, slow_watchers: slow_watchers.collect() });
         }
+    }
+}
+
+/// Counts a unary call that is slow, or has failed through no fault of its request.
+#[cold]
+fn count_trouble(shared: &Shared, call: &Served<'_>, client: &dyn Fn() -> Client) {
+    let (outcome, reason) = match call.trouble {
+        // Clients cancel calls for reasons of their own, too.
+        Some(_) if call.code == Code::Canceled as u8 && call.took < GIVEN_UP_AFTER => return,
+        Some(trouble) => trouble,
+        None if call.code == 0 && call.request_bytes + call.response_bytes <= SMALL_BYTES_MAX => (Outcome::Slow, ""),
+        None => return,
+    };
+    if troubles::counts(call.rpc) {
+        let call = Troubled { client: client(), rpc: call.rpc, range: call.range, outcome, reason, took: call.took };
+        shared.work.top.troubles.note(call, Instant::now());
+    }
+}
+
+/// Counts a call of which only the error is known.
+pub fn count_refusal(shared: &Shared, rpc: Rpc, client: Client, outcome: Outcome, reason: &str) {
+    if troubles::counts(rpc) {
+        let call = Troubled { client, rpc, range: (&[], &[]), outcome, reason, took: Duration::ZERO };
+        shared.work.top.troubles.note(call, Instant::now());
     }
 }
 

@@ -8,9 +8,10 @@
 //! transport -> quota -> validate -> read barrier, if the reply must be current -> identify and authorize -> service
 //! ```
 
+mod audit;
 mod event_loop;
 pub mod leaderless;
-mod meter;
+pub mod meter;
 mod peer_requests;
 mod quota;
 mod transport;
@@ -26,8 +27,9 @@ use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
-use daymark_core::rpc::Scope;
+use daymark_core::rpc::{Rpc, Scope};
 use daymark_diagnostics::load::recorder::Recorder;
+use daymark_diagnostics::load::samples::Samples;
 use daymark_raft::Handle;
 use daymark_state::auth::authorize::Streaming;
 use daymark_state::auth::password::Passwords;
@@ -100,6 +102,19 @@ pub struct SharedWork {
     pub expired_leases: LongWork,
     /// Collects the load of the net threads.
     pub top: Arc<SharedTop>,
+    /// The member's statistics of the last hour.
+    pub samples: Arc<Samples>,
+    /// Bounds the log lines about destructive calls.
+    pub audit: Arc<audit::AuditBudget>,
+}
+
+impl Shared {
+    /// The samples and the happenings of this member, for the console of any member.
+    pub fn last_hour(&self) -> serde_json::Value {
+        let mut json = self.work.samples.to_json();
+        json["happenings"] = self.published.happenings.to_json();
+        json
+    }
 }
 
 /// Whether the quota has space for what a request may add.
@@ -370,6 +385,9 @@ impl Frontend {
         }
         let identity = self.access.admit(context, &request).await?;
         let mut reply = match &*request {
+            call if audit::may_destroy(call) => {
+                Box::pin(self.payer(context).pays_for(self.audited(context, identity, request))).await?
+            }
             write if check::is_write_to_keys(write) => self.kv.write(identity, request).await?,
             Request::Range(range) => {
                 let read = Box::pin(self.kv.range(identity, range));
@@ -425,9 +443,8 @@ impl Frontend {
         let caller = identity.as_ref();
         match request {
             Request::Txn(txn) => self.kv.read_only_txn(identity, txn).await,
-            Request::Compact(compact) => self.kv.compact(identity, compact).await,
+            Request::Times(times) => self.kv.times(times).await.map(Reply::Times),
             Request::LeaseGrant(grant) => self.leases.grant(identity, grant).await,
-            Request::LeaseRevoke(revoke) => self.leases.revoke(identity, revoke).await,
             Request::LeaseTimeToLive(request) => {
                 self.leases.time_to_live(caller, &request).await.map(Reply::LeaseTimeToLive)
             }
@@ -452,7 +469,7 @@ impl Frontend {
             Request::BookmarkDelete(request) => self.bookmarks.delete(identity, &request).await,
             Request::BookmarkRewind(request) => self.bookmarks.rewind(request).await.map(Reply::BookmarkRewind),
             Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
-            Request::Top(request) => self.top.answer(identity, request).await.map(|top| Reply::Top(Box::new(top))),
+            Request::Top(request) => self.top.answer(identity, *request).await.map(|top| Reply::Top(Box::new(top))),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),
             Request::Unlock(request) => {
@@ -495,7 +512,11 @@ impl Frontend {
             | Request::TenantBranch(_)
             | Request::TenantFence(_)
             | Request::TenantFill(_) => Err(Error::NotInTenant),
-            Request::Put(_) | Request::DeleteRange(_) | Request::Range(_) => unreachable!("`answer` serves these"),
+            Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Range(_)
+            | Request::Compact(_)
+            | Request::LeaseRevoke(_) => unreachable!("`answer` serves these"),
         }
     }
 
@@ -573,9 +594,16 @@ impl Frontend {
     pub async fn serve_stream(&self, context: Context, request: StreamRequest, sink: Sink) {
         // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
         let (is_snapshot, requires_leader) = (matches!(request, StreamRequest::Snapshot(_)), context.requires_leader);
+        let is_range = matches!(request, StreamRequest::RangeStream(_));
         let served = self.payer(&context).pays_for(self.answer_with_stream(context, request, &sink));
         let served = std::pin::pin!(served);
-        self.finish(if is_snapshot { served.await } else { self.while_served(served, requires_leader).await }, &sink);
+        let end = if is_snapshot { served.await } else { self.while_served(served, requires_leader).await };
+        if let Some((outcome, error)) = end.as_ref().err().and_then(|error| Some((error.outcome()?, error)))
+            && is_range
+        {
+            meter::count_refusal(&self.shared, Rpc::RangeStream, sink.client(), outcome, &error.text());
+        }
+        self.finish(end, &sink);
     }
 
     /// Ends as `serving` does, or with an error if the store moves, or if it `requires_leader` and there has been none

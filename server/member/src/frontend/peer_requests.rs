@@ -46,6 +46,7 @@ impl Frontend {
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),
+            PeerRequest::LastHour => Ok(PeerReply::Report(self.shared.last_hour().to_string())),
             PeerRequest::Load(request) => {
                 self.top.report(request).await.map(|report| PeerReply::Load(report.encode_to_vec().into()))
             }

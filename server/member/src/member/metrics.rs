@@ -147,6 +147,18 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
         .row(&[("name", &name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
     replicas(shared, out);
     super::repair::expose(out);
+    let log = published.diagnosis.log_health(Instant::now());
+    out.gauge("daymark_log_is_full", "1: the disk has no space for the next segment of the log", u8::from(log.is_full));
+    out.gauge("daymark_log_unsynced_entries", "entries of the log that are not durable yet", log.unsynced_entries);
+    let stalled = log.stalled_for.as_secs_f64();
+    out.gauge("daymark_log_stalled_seconds", "how long these have waited while none became durable", stalled);
+    let sync_secs = shared.work.samples.recent_sync_secs().unwrap_or(0.0);
+    out.gauge(
+        "daymark_log_recent_sync_seconds",
+        "mean duration of the syncs of the log in 5 recent seconds",
+        sync_secs,
+    );
+    shared.work.top.troubles.expose(tokio::time::Instant::now(), out);
     let serving = u8::from(published.diagnosis.is_serving());
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();

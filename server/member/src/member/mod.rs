@@ -20,6 +20,7 @@ mod metrics;
 mod net;
 pub mod repair;
 mod report;
+mod sampling;
 mod settings;
 mod start_log;
 mod storage;
@@ -227,6 +228,7 @@ impl Member {
             snapshots: Some(storage::state_snapshots(config, &disk, published.clone(), on_fatal.clone())),
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
+        raft.set_clock(daymark_raft::Clock { unix_secs: machine::unix_secs, stamp: daymark_core::command::stamp });
         storage::renew_pairing(config, &*disk, identity);
         if is_initialized {
             identity::warn_of_ignored_flags(config, identity, &raft.members());

@@ -34,6 +34,7 @@ use tokio::sync::mpsc;
 use super::certificates::OwnCertificates;
 use super::console::Console;
 use super::report::Reporter;
+use super::sampling;
 use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
 use super::{metrics, storage, texts};
 use crate::background::formats::Formats;
@@ -144,7 +145,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         certificates: certificates.clone(),
     };
     let console = (!config.listen_console.is_empty()).then(|| Console::new(reporter.clone()));
-    let sampled = console.clone().map(|console| (console, metrics.clone(), parts.wal.clone()));
+    let sampled = (metrics.clone(), parts.wal.clone());
     let attributes = MemberAttributes {
         id: published.member_id,
         name: config.name.clone(),
@@ -190,9 +191,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
                 let report = Rc::new(move || reporter.report().to_string());
                 tokio::task::spawn_local(router.clone().answer_members(asked, report));
             }
-            if let Some((console, metrics, wal)) = sampled.clone() {
-                tokio::task::spawn_local(console.keep_samples(metrics, wal));
-            }
+            tokio::task::spawn_local(sampling::keep_samples(reporter.clone(), sampled.0.clone(), sampled.1.clone()));
+            tokio::task::spawn_local(sampling::note_leaders(shared.clone(), attributes.name.clone()));
             if let Some(peer_monitor) = peer_monitor.lock().take() {
                 tokio::task::spawn_local(peer_monitor.run());
             }

@@ -60,6 +60,9 @@ pub enum PeerRequest {
     /// Asks what the tenants use on that member. The answer is [`PeerReply::Load`] with a `ListTenantsResponse`. Members
     /// older than Daymark 0.4.0 do not answer.
     TenantLoad,
+    /// Asks for the member's statistics of the last hour, and its timeline. The answer is [`PeerReply::Report`]. Members
+    /// older than Daymark 0.4.0 do not answer.
+    LastHour,
     /// Asks the member to answer once it has applied the entry `index`. Only members that know tenants are asked.
     Applied { index: u64 },
     /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark

@@ -46,6 +46,7 @@ const APPLIED: u8 = 15;
 const IN_TENANT: u8 = 16;
 const HAS_MEMBER: u8 = 17;
 const TENANT_LOAD: u8 = 18;
+const LAST_HOUR: u8 = 19;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -99,6 +100,7 @@ pub fn encode_request(request: &PeerRequest) -> Bytes {
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
         PeerRequest::Report => out.put_u8(REPORT),
         PeerRequest::TenantLoad => out.put_u8(TENANT_LOAD),
+        PeerRequest::LastHour => out.put_u8(LAST_HOUR),
         PeerRequest::Load(request) => {
             out.put_u8(LOAD);
             put_bytes(&mut out, &request.encode_to_vec());
@@ -143,6 +145,7 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
         KEYSPACE_FORMAT => PeerRequest::Format,
         REPORT => PeerRequest::Report,
         TENANT_LOAD => PeerRequest::TenantLoad,
+        LAST_HOUR => PeerRequest::LastHour,
         LOAD => PeerRequest::Load(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
         _ => return Err("an unknown question: a newer version asks"),
     };

@@ -14,6 +14,7 @@ pub mod bookmark_watch;
 pub mod cluster;
 pub mod corruption;
 mod election;
+mod history;
 mod inner_watch;
 pub mod kv;
 pub mod lease;

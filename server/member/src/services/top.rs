@@ -15,6 +15,7 @@ use daymark_core::subject::KEY_BYTES_MAX;
 use daymark_core::subject::TENANT_PREFIX;
 use daymark_diagnostics::load::report::{self, Report, ThreadLoad};
 use daymark_diagnostics::load::summary;
+use daymark_diagnostics::load::troubles::Troubles;
 use daymark_raft::Handle;
 use daymark_state::auth::authorize;
 use daymark_state::auth::table::AuthTable;
@@ -43,11 +44,14 @@ pub struct SharedTop {
     calls: Semaphore,
     /// Sorts and adds up. The pool is of no use here, because long reads fill it during an overload.
     work: LongWork,
+    /// The calls that went wrong, on any net thread.
+    pub troubles: Troubles,
 }
 
 impl Default for SharedTop {
     fn default() -> Self {
-        Self { threads: Mutex::default(), calls: Semaphore::new(CALLS_MAX), work: LongWork::default() }
+        let (threads, work, troubles) = Default::default();
+        Self { threads, calls: Semaphore::new(CALLS_MAX), work, troubles }
     }
 }
 
@@ -77,22 +81,24 @@ impl Top {
     ) -> Result<v1::TopResponse, Error> {
         // Samples have no longer names, and the filters go to every member.
         request.prefix.truncate(KEY_BYTES_MAX);
-        for name in [&mut request.client, &mut request.user] {
+        for name in [&mut request.client, &mut request.user, &mut request.tenant] {
             name.truncate(name.floor_char_boundary(KEY_BYTES_MAX));
         }
         let _turn = self.shared.calls.acquire().await.map_err(|_| Error::Stopped)?;
         let mut asked = self.published.known_members();
         asked.retain(|member| !request.local || member.id == self.published.member_id);
         asked.sort_by_key(member_name);
-        let reports = join_all(asked.iter().map(|member| self.report_of(member.id, &request))).await;
+        let filters = if request.tenant.is_empty() { request.clone() } else { report::in_tenant(&request) };
+        let reports = join_all(asked.iter().map(|member| self.report_of(member.id, &filters))).await;
         let (mut all, mut listed) = (Report::default(), Vec::new());
         for (member, report) in asked.iter().zip(reports) {
             let state = report.as_ref().err().copied().unwrap_or(State::Counted).into();
             listed.push(v1::TopMember { id: member.id, name: member_name(member), state, usage: None });
-            let Report { records, slow_requests, slow_watchers } = report.unwrap_or_default();
+            let Report { records, slow_requests, slow_watchers, troubles } = report.unwrap_or_default();
             all.records.extend(records);
             all.slow_requests.extend(slow_requests);
             all.slow_watchers.extend(slow_watchers);
+            all.troubles.extend(troubles);
         }
         // The rights are read after the reports, so they are at least as new.
         let table = self.published.auth.load_full();
@@ -100,7 +106,12 @@ impl Top {
         let summarize = move || {
             if restricted {
                 // The filters apply again, because they would otherwise reveal the names that were removed.
-                all.retain(|origin| restrict(origin, &table, caller.as_ref()) && report::selects(&request, origin));
+                all.retain(|origin| restrict(origin, &table, caller.as_ref()) && report::selects(&filters, origin));
+            } else if !request.tenant.is_empty() {
+                all.retain(|origin| {
+                    report::show_as_in_tenant(origin);
+                    true
+                });
             }
             Ok(summary::summarize(all, listed, &request))
         };
@@ -117,7 +128,9 @@ impl Top {
             threads.push(answered.await.map_err(|_| Error::Stopped)?);
         }
         let member_id = self.published.member_id;
-        self.shared.work.run(move || Ok(Report::of(threads, member_id, &request))).await
+        let mut troubles = self.shared.troubles.list(member_id, tokio::time::Instant::now());
+        troubles.retain(|trouble| trouble.origin.as_ref().is_some_and(|origin| report::selects(&request, origin)));
+        self.shared.work.run(move || Ok(Report { troubles, ..Report::of(threads, member_id, &request) })).await
     }
 
     async fn report_of(&self, member_id: u64, request: &v1::TopRequest) -> Result<Report, State> {

@@ -87,6 +87,8 @@ pub(super) struct Seat {
     begins: [Position; LANES],
     /// Held by the long read that is under way. The next one has to know what it has cost.
     long_read: Arc<tokio::sync::Mutex<()>>,
+    /// When the rate has last made it wait.
+    held: Mutex<Option<Instant>>,
 }
 
 /// The account of one call.
@@ -113,6 +115,11 @@ impl Seat {
     /// Whether a rate holds this connection back.
     pub fn has_rate(&self) -> bool {
         !self.is_host && self.gate.rate().is_some()
+    }
+
+    /// Whether the rate has made this connection wait in the last `time`.
+    pub fn was_held_within(&self, time: Duration) -> bool {
+        self.held.lock().is_some_and(|held| held.elapsed() <= time)
     }
 
     /// Counts a call, and waits until the rate lets it in. Fails if that would take too long.
@@ -166,6 +173,7 @@ impl Seat {
                 return Err(self.gate.refuse(Error::TooManyRequests, "requests_per_second"));
             }
             let secs = secs.clamp(0.001, LOOK_SECS_MAX);
+            *self.held.lock() = Some(Instant::now());
             tokio::time::sleep(Duration::from_secs_f64(secs)).await;
             self.gate.waited_micros.fetch_add((secs * 1e6) as u64, Ordering::Relaxed);
             secs_left -= secs;
@@ -273,7 +281,17 @@ impl Gate {
             .as_ref()
             .map_or([0; LANES], |debts| debts.lanes.each_ref().map(|lane| lane.position(CLOSED)));
         let number = self.seats.fetch_add(1, Ordering::Relaxed);
-        (others, Arc::new(Seat { gate: self.clone(), is_host, number, begins, long_read: Arc::default() }))
+        (
+            others,
+            Arc::new(Seat {
+                gate: self.clone(),
+                is_host,
+                number,
+                begins,
+                long_read: Arc::default(),
+                held: Mutex::default(),
+            }),
+        )
     }
 
     fn count(&self) {

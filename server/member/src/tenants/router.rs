@@ -29,7 +29,7 @@ use super::kamaji::Kamaji;
 use super::select::Selected;
 use super::store::Store;
 use crate::access;
-use crate::frontend::Frontend;
+use crate::frontend::{Frontend, meter};
 use crate::peers::serve::{self, Question};
 use crate::peers::{PeerReply, PeerRequest};
 use crate::pool::Payer;
@@ -362,6 +362,16 @@ impl Handler for Router {
 
     #[inline]
     fn count(&self, call: &Served<'_>) {
+        let seat = || gate::seat_of(call.context.route.as_ref()?);
+        // A call that has waited for the rate of its tenant is not late through a fault of the cluster.
+        if (call.is_slow || call.trouble.is_some()) && seat().is_some_and(|seat| seat.was_held_within(call.took)) {
+            let trouble = Some((v1::trouble::Outcome::Limited, call.trouble.map_or("", |(_, text)| text)));
+            return self.zero.count_call(&Served { trouble, ..*call }, || self.client(call.context));
+        }
         self.zero.count_call(call, || self.client(call.context));
+    }
+
+    fn count_refusal(&self, rpc: Rpc, context: &Context, outcome: v1::trouble::Outcome, text: &str) {
+        meter::count_refusal(&self.zero.shared, rpc, self.client(context), outcome, text);
     }
 }

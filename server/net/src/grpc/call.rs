@@ -191,6 +191,9 @@ impl<D: Handler> Call<D> {
     /// Ends a call that is refused before it is served.
     pub fn refuse(mut self, error: Error) -> Status {
         let status = Status::from(error);
+        if let Some(outcome) = status.outcome {
+            self.thread.handler.count_refusal(self.rpc, &self.context, outcome, &status.text);
+        }
         self.count_end(status.code);
         status
     }
@@ -242,6 +245,7 @@ impl<D: Handler> Call<D> {
             took,
             is_slow,
             code,
+            trouble: failure.and_then(|status| Some((status.outcome?, &*status.text))),
         });
         if result.is_ok() {
             self.count_sent(answer_bytes);

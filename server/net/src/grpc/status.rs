@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use ::http::StatusCode;
+use daymark_api::daymark::v1::trouble::Outcome;
 use daymark_core::error::{Code, Error};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
@@ -29,13 +30,15 @@ pub(crate) struct Status {
     pub text: Cow<'static, str>,
     /// Which limit of which tenant has refused the call. It is sent as `daymark-limit`.
     pub limit: Option<Box<str>>,
+    /// See [`Error::outcome`].
+    pub outcome: Option<Outcome>,
 }
 
 impl Status {
-    pub const OK: Self = Self { code: 0, text: Cow::Borrowed(""), limit: None };
+    pub const OK: Self = Self { code: 0, text: Cow::Borrowed(""), limit: None, outcome: None };
 
     pub fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
-        Self { code: code as u8, text: text.into(), limit: None }
+        Self { code: code as u8, text: text.into(), limit: None, outcome: None }
     }
 
     /// Returns the headers of a response that consists only of this status (gRPC's Trailers-Only).
@@ -71,7 +74,7 @@ impl Status {
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         let limit = if let Error::Limited(limited) = &error { Some(limited.whose.as_str().into()) } else { None };
-        Self { limit, ..Self::new(error.code(), error.text()) }
+        Self { limit, outcome: error.outcome(), ..Self::new(error.code(), error.text()) }
     }
 }
 

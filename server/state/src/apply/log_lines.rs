@@ -3,6 +3,8 @@
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{AuthCommand, Command};
+use daymark_core::messages::member_name;
+use serde_json::{Value, json};
 
 use crate::published::Published;
 
@@ -10,11 +12,18 @@ use crate::published::Published;
 pub(super) fn alarms(published: &Published, active: &[pb::AlarmMember]) {
     let (before, record) = (published.alarms.load(), published.tenant.as_ref().map(|tenant| tenant.record()));
     let tenant = record.as_ref().map(|record| &record.name);
+    let tell = |alarm: &pb::AlarmMember, what: &str| {
+        let store = tenant.map(|name| format!(" of the tenant {name}")).unwrap_or_default();
+        let text = format!("The alarm {}{store} was {what}.", alarm.alarm().as_str_name());
+        tell(published, "alarm", json!({ "text": text, "tenant": tenant }));
+    };
     for raised in active.iter().filter(|alarm| !before.contains(alarm)) {
         tracing::warn!(alarm = raised.alarm().as_str_name(), from = hex(raised.member_id), tenant, "alarm raised");
+        tell(raised, "raised");
     }
     for ended in before.iter().filter(|alarm| !active.contains(alarm)) {
         tracing::warn!(alarm = ended.alarm().as_str_name(), from = hex(ended.member_id), tenant, "alarm disarmed");
+        tell(ended, "disarmed");
     }
 }
 
@@ -23,6 +32,9 @@ pub(super) fn members(published: &Published, members: &[pb::Member]) {
     let (before, cluster, local) = (published.members.load(), hex(published.cluster_id), hex(published.member_id));
     for member in members {
         let (id, urls) = (hex(member.id), &member.peer_ur_ls);
+        if before.get(member.id).is_none() {
+            tell(published, "member", json!({ "text": format!("The member {id} was added.") }));
+        }
         match before.get(member.id) {
             None => tracing::info!(
                 "cluster-id" = cluster, "local-member-id" = local, "added-peer-id" = id,
@@ -46,6 +58,14 @@ pub(super) fn members(published: &Published, members: &[pb::Member]) {
             "cluster-id" = cluster, "local-member-id" = local, "removed-remote-peer-id" = hex(gone.id),
             "removed-remote-peer-urls" = ?gone.peer_ur_ls, "removed member"
         );
+        tell(published, "member", json!({ "text": format!("The member {} was removed.", member_name(gone)) }));
+    }
+}
+
+/// Adds to the console's timeline. What a member applies before it serves has happened earlier.
+fn tell(published: &Published, kind: &'static str, details: Value) {
+    if published.diagnosis.is_serving() {
+        published.happenings.note(kind, details);
     }
 }
 

@@ -33,6 +33,7 @@ use daymark_core::machine::{self, unix_secs};
 use daymark_core::request::Reply;
 use daymark_raft::{Applied, AppliedProgress, Committed, EntryBody, Waiter};
 use daymark_storage::backend::CopyMode;
+use daymark_storage::mvcc::times::Clock;
 use daymark_storage::mvcc::{Keyspace, Waiting, Writer};
 use daymark_storage::snapshot::Received;
 use daymark_storage::wal::Wal;
@@ -77,6 +78,8 @@ pub struct Applier {
     /// The store outside the tenants. Its writer commits for all.
     zero: Space,
     tenants: Tenants,
+    /// The time that leaders have put into the log.
+    clock: Clock,
     /// The last applied entry.
     last: Option<LogId>,
     /// This member's log. It may be behind `last`, because a quorum of other members can commit an entry.
@@ -111,6 +114,7 @@ impl Applier {
             progress,
             slow_after: Duration::MAX,
             batch_bytes_max: limits::queue_bytes(WRITE_BATCH_BYTES_MAX, machine::memory_bytes()),
+            clock: Clock::open(zero.writer.keyspace())?,
             zero,
             tenants,
             last,
@@ -157,6 +161,7 @@ impl Applier {
     /// that the log has synced every applied entry.
     pub fn follow_log(&mut self, log: Wal) {
         self.replay_end = log.durable_end();
+        self.published.diagnosis.follow_log(log.clone());
         self.log = Some(log);
     }
 
@@ -179,7 +184,7 @@ impl Applier {
         // Permissions must be published before the data that was written under them. Replacing the keyspace publishes
         // the data, so the tables are first read through a temporary keyspace.
         let (aside, writer) = Keyspace::open(live.clone())?;
-        self.zero.state = ReplicatedState::open(&aside)?;
+        (self.zero.state, self.clock) = (ReplicatedState::open(&aside)?, Clock::open(&aside)?);
         drop((aside, writer));
         let auth = self.zero.state.auth();
         if auth.revision() != self.published.auth.load().revision() {
@@ -301,7 +306,15 @@ impl Applier {
 
     fn apply_commands(&mut self, id: LogId, bytes: Bytes, waiter: Option<Box<dyn Waiter>>) -> Result<()> {
         self.command_bytes += bytes.len() as u64;
+        if let [(_, Command::LeaseCheckpoint(stamp))] = &self.decoded[..]
+            && stamp.unix_secs != 0
+        {
+            self.clock.set(&mut self.zero.writer, stamp.term, stamp.unix_secs);
+            return Ok(());
+        }
+        let unix_secs_of_entry = self.clock.in_term(id.term);
         self.zero.state.begin_entry(id);
+        self.zero.state.unix_secs = unix_secs_of_entry;
         let mut commands = std::mem::take(&mut self.decoded);
         let mut results = Vec::with_capacity(if waiter.is_some() { commands.len() } else { 0 });
         let mut last = Instant::now();
@@ -309,7 +322,9 @@ impl Applier {
             let (operation, line) = (counts::operation(&command), AuthLine::of(&command));
             let who = identity.as_ref();
             let result = match command {
-                Command::InTenant(tenant, command) => self.tenants.apply_in(tenant, id, who, *command)?,
+                Command::InTenant(tenant, command) => {
+                    self.tenants.apply_in(tenant, (id, unix_secs_of_entry), who, *command)?
+                }
                 Command::Tenants(_) => self.tenants.administer(&mut self.zero, who, command)?,
                 _ => match self.tenants.directory.permits(&command) {
                     Ok(()) => self.zero.state.apply(&mut self.zero.writer, who, command)?,

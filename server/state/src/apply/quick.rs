@@ -35,6 +35,8 @@ pub(super) fn is_quick<'a>(command: &'a Command, checks_leases: bool, keys: &mut
             compared.chain(used).all(add)
         }
         Command::LeaseGrant(_) => true,
+        // A stamp.
+        Command::LeaseCheckpoint(checkpoint) => checkpoint.ids.is_empty(),
         _ => false,
     }
 }

@@ -86,11 +86,11 @@ impl Tenants {
         Ok(space.writer.read_ahead_at_once(keys.into_iter())?.then_some(count))
     }
 
-    /// Applies a command of the entry `entry` in the tenant `id`.
+    /// Applies a command of the entry `entry`, whose time is `unix_secs`, in the tenant `id`.
     pub fn apply_in(
         &mut self,
         id: u64,
-        entry: LogId,
+        (entry, unix_secs): (LogId, i64),
         who: Option<&Identity>,
         command: Command,
     ) -> Result<CommandResult> {
@@ -113,6 +113,7 @@ impl Tenants {
         self.busiest.count(id);
         self.change(id, |Space { writer, state, .. }| {
             state.begin_entry(entry);
+            state.unix_secs = unix_secs;
             state.apply(writer, who, command)
         })?
     }

@@ -1,11 +1,13 @@
-//! Facts that help an operator find out why a cluster does not form: whether this member serves clients yet, and signs
-//! that members were configured for different clusters. The member exports these facts as metrics, which
-//! `daymark status` reads.
+//! Facts that help an operator find out why a cluster does not form or commit: whether this member serves clients yet,
+//! signs that members were configured for different clusters, and whether its log takes entries. The member exports
+//! these facts as metrics, which `daymark status` reads.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use daymark_storage::wal::Wal;
 use parking_lot::Mutex;
 
 /// Requests for the member list belong to one series if they are at most this far apart. A member of another cluster
@@ -20,9 +22,38 @@ pub struct Diagnosis {
     other_clusters: Mutex<BTreeMap<u64, (String, String)>>,
     /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
+    log: OnceLock<Wal>,
+    /// The durable end of the log when entries were first seen to wait behind it, and when that was.
+    waiting: Mutex<Option<(u64, Instant)>>,
+}
+
+/// Whether the member's log takes entries.
+#[derive(Default)]
+pub struct LogHealth {
+    /// The disk has no space for the next segment. Entries are taken until the present one is full.
+    pub is_full: bool,
+    pub unsynced_entries: u64,
+    /// For at least this long, entries have waited and none has become durable.
+    pub stalled_for: Duration,
 }
 
 impl Diagnosis {
+    /// Sets the log that [`Diagnosis::log_health`] looks at.
+    pub fn follow_log(&self, log: Wal) {
+        self.log.get_or_init(|| log);
+    }
+
+    /// Looks at the log. A stall counts from the first look that has met it, so it takes two looks to find one.
+    pub fn log_health(&self, now: Instant) -> LogHealth {
+        let Some(log) = self.log.get() else { return LogHealth::default() };
+        let (end, durable_end) = (log.last().map_or(0, |last| last.index + 1), log.durable_end());
+        let (unsynced_entries, mut waiting) = (end.saturating_sub(durable_end), self.waiting.lock());
+        let known = waiting.filter(|(behind, _)| *behind == durable_end);
+        *waiting = (unsynced_entries > 0).then_some(known.unwrap_or((durable_end, now)));
+        let stalled_for = waiting.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since));
+        LogHealth { is_full: log.check_space().is_err(), unsynced_entries, stalled_for }
+    }
+
     /// Records that the member serves clients from now on.
     pub fn note_serving(&self) {
         self.is_serving.store(true, Ordering::Relaxed);

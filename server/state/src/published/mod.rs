@@ -14,6 +14,7 @@ pub mod data_size;
 pub mod diagnosis;
 pub mod durability_lag;
 pub mod fence;
+pub mod happenings;
 pub mod journals;
 pub mod leases;
 pub mod mailbox;
@@ -40,6 +41,7 @@ use activity::Activity;
 use data_size::DataSize;
 use diagnosis::Diagnosis;
 use fence::PublishedFence;
+use happenings::Happenings;
 use journals::JournalRanges;
 use leases::LeaseFeed;
 use mailbox::Mailbox;
@@ -129,6 +131,8 @@ pub struct MemberState {
     pub activity: Activity,
     /// Facts that show why a cluster does not form. `daymark status` reads them through metrics.
     pub diagnosis: Diagnosis,
+    /// For the console's timeline.
+    pub happenings: Happenings,
     /// Counts of the applied commands (replicated write requests), for metrics.
     pub counters: AppliedCounters,
     /// Counts of commands that timed out and of failed or slow read indexes, for metrics.
@@ -186,6 +190,7 @@ impl Published {
             log_volume_bytes: AtomicU64::new(u64::MAX),
             activity: Activity::default(),
             diagnosis: Diagnosis::default(),
+            happenings: Happenings::default(),
             counters: AppliedCounters::default(),
             failures: FailureCounters::default(),
             durations: MemberDurations::default(),

@@ -25,7 +25,7 @@ pub struct Choice {
     pub time: Option<Time>,
     /// Restore the state at this revision.
     #[arg(long, conflicts_with = "time", value_parser = clap::value_parser!(i64).range(1..))]
-    revision: Option<i64>,
+    pub revision: Option<i64>,
     /// Look only at this series, as daymark backup list names it. Each restore or rebuild of a cluster begins a new one.
     #[arg(long, value_name = "NAME", value_parser = series_id)]
     pub series: Option<u32>,
@@ -42,7 +42,7 @@ pub struct Wanted {
     pub time: Option<Time>,
 }
 
-fn series_id(text: &str) -> Result<u32, &'static str> {
+pub fn series_id(text: &str) -> Result<u32, &'static str> {
     u32::from_str_radix(text, 16)
         .map_err(|_| "eight hexadecimal digits are expected, as daymark backup list shows them")
 }

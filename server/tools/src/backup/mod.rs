@@ -33,6 +33,7 @@ mod list;
 mod metrics;
 mod newest;
 mod parts;
+pub mod past;
 mod place;
 mod recorder;
 mod replay;

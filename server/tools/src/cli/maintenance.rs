@@ -3,11 +3,12 @@
 //! An operator needs all three when the data has reached its quota: compact the history, defragment to free the space,
 //! and disarm the alarm NOSPACE.
 
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
-use daymark_client::ClientError;
+use daymark_client::{Client, ClientError};
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
 use indicatif::BinaryBytes;
@@ -16,6 +17,7 @@ use serde_json::json;
 use super::connection::{Connection, ConnectionArgs, Contact};
 use super::output::{self, Form};
 use crate::client_flags::server_error;
+use crate::times;
 
 #[derive(Args)]
 pub struct AlarmArgs {
@@ -72,6 +74,9 @@ pub struct CompactArgs {
     /// The oldest revision that stays readable. Default: the current one.
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
+    /// Do not ask. Outside a terminal, the command never asks.
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -86,6 +91,9 @@ impl CompactArgs {
                 Some(revision) => revision,
                 None => client.maintenance().status(&endpoint).await?.header.map_or(1, |header| header.revision),
             };
+            if !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+                confirm_compaction(connection, &client, revision).await?;
+            }
             // The answer waits for the removal, because a defragmentation that follows would free less without it.
             let text = match client.kv().compact(revision, true).await {
                 Ok(_) => format!("Compacted the history before revision {revision}.\n"),
@@ -98,6 +106,29 @@ impl CompactArgs {
             Ok(ExitCode::SUCCESS)
         })
     }
+}
+
+/// Says what a compaction at `revision` gives up, and fails unless the user agrees.
+async fn confirm_compaction(connection: &Connection, client: &Client, revision: i64) -> anyhow::Result<()> {
+    let oldest = connection.in_time(times::ask(client, Default::default())).await?.map(|times| times.oldest_revision);
+    if oldest >= Some(revision) {
+        return Ok(());
+    }
+    // Revision 1 is the empty store, and has no time.
+    let ends = [oldest.unwrap_or(1).max(2), revision];
+    let known = connection.in_time(times::of(client, &ends)).await?;
+    let when = |end: usize| known[end].map(|time| format!(" ({time})")).unwrap_or_default();
+    let store = connection.tenant().map(|name| format!(" of the tenant {name}")).unwrap_or_default();
+    let from = oldest.map(|oldest| format!(" from revision {oldest}{}", when(0))).unwrap_or_default();
+    errln!(
+        "This gives up the history{store}{from} up to revision {revision}{}.\nOnly a backup can undo those changes \
+         afterwards, and a watcher that is further behind has to list again.\nGo on? [y/N]",
+        when(1)
+    );
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose()).await??;
+    let agrees = answer.is_some_and(|answer| ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()));
+    anyhow::ensure!(agrees, "nothing was compacted");
+    Ok(())
 }
 
 #[derive(Args)]

@@ -1,11 +1,10 @@
-//! Supplies the web console with the data that etcd's API does not offer: the health of all members, this member's
+//! Supplies the web console with the data that etcd's API does not offer: the health of all members, their
 //! statistics of the last hour, scans of keys, and decoded Kubernetes objects. [`Console`] exists only with
 //! `--listen-console-urls`. The HTTP handlers in `net/http/console` check permissions and then call `Console` through
 //! the trait [`ConsoleSource`].
 
 mod heads;
 mod objects;
-mod samples;
 mod space;
 mod survey;
 
@@ -15,15 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use daymark_api::daymark::v1::Bookmark;
 use daymark_api::daymark::v1::bookmark::State;
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
-use daymark_core::metrics::Metrics;
+use daymark_core::messages::member_name;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_diagnostics::kubernetes::View;
-use daymark_net::{ConsoleOptions, ConsoleSource, Scan};
-use daymark_storage::wal::Wal;
+use daymark_net::{ConsoleOptions, ConsoleSource, Scan, UserView};
 use futures_util::future::{LocalBoxFuture, join_all};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -37,8 +34,7 @@ use crate::pool::Pool;
 use daymark_diagnostics::health::finding::Finding;
 use daymark_diagnostics::health::report::Failure;
 use daymark_diagnostics::health::survey::Survey;
-use daymark_diagnostics::health::{self, Evidence, consumers};
-use samples::Samples;
+use daymark_diagnostics::health::{self, Evidence, calls, consumers};
 use survey::Answer;
 
 /// How long the page waits for the report of another member.
@@ -54,7 +50,6 @@ type TimedSurvey = (Instant, Arc<Survey>);
 /// The source of data for this member's web console.
 pub(super) struct Console {
     reporter: Reporter,
-    samples: Samples,
     /// Runs the scans of keys on other threads, and limits how many run at the same time.
     pool: Pool,
     is_ready: AtomicBool,
@@ -64,13 +59,7 @@ pub(super) struct Console {
 
 impl Console {
     pub fn new(reporter: Reporter) -> Arc<Self> {
-        Arc::new(Self {
-            reporter,
-            samples: Samples::default(),
-            pool: Pool::default(),
-            is_ready: false.into(),
-            surveys: Mutex::default(),
-        })
+        Arc::new(Self { reporter, pool: Pool::default(), is_ready: false.into(), surveys: Mutex::default() })
     }
 
     /// Returns the settings for the console's HTTP routes, with `self` as their source of data.
@@ -86,13 +75,16 @@ impl Console {
         self.is_ready.store(true, Ordering::Release);
     }
 
-    /// Records this member's statistics every few seconds, for the charts of the last hour. Never returns. Runs on one
-    /// of the threads that serve clients.
-    pub async fn keep_samples(self: Arc<Self>, metrics: Arc<Metrics>, wal: Wal) {
-        loop {
-            self.samples.push(samples::take(&self.reporter, &metrics, &wal));
-            tokio::time::sleep(samples::INTERVAL).await;
+    /// The samples and the timeline of one member. A member before 0.4.0 has none.
+    async fn last_hour_of(&self, member_id: u64) -> Option<Value> {
+        let shared = &self.reporter.shared;
+        if member_id == shared.published.member_id {
+            return Some(shared.last_hour());
         }
+        let deadline = self.is_ready().then(|| Instant::now() + REPORT_TIMEOUT)?;
+        let reply = ask_member(&shared.raft, member_id, &PeerRequest::LastHour, deadline).await;
+        let Ok(PeerReply::Report(text)) = reply else { return None };
+        serde_json::from_str(&text).ok().filter(Value::is_object)
     }
 
     async fn ask(&self, member_id: u64) -> Answer {
@@ -134,11 +126,7 @@ impl ConsoleSource for Console {
         self.is_ready.load(Ordering::Acquire)
     }
 
-    fn cluster<'a>(
-        &'a self,
-        bookmarks: LocalBoxFuture<'a, Option<Vec<Bookmark>>>,
-        sees_tenants: bool,
-    ) -> LocalBoxFuture<'a, Value> {
+    fn cluster<'a>(&'a self, UserView { bookmarks, top, is_root }: UserView<'a>) -> LocalBoxFuture<'a, Value> {
         Box::pin(async move {
             let published = &self.reporter.shared.published;
             let mut listed = published.known_members();
@@ -164,8 +152,11 @@ impl ConsoleSource for Console {
             survey.answers().for_each(|(_, report)| consumers::add_from_metrics(&mut bookmarks, report));
             consumers::sort(&mut bookmarks);
             let earlier = self.earlier_than(&survey);
-            let tenants = sees_tenants.then(|| tenant_metrics::list(&self.reporter.tenants));
+            let tenants = is_root.then(|| tenant_metrics::list(&self.reporter.tenants));
+            let top = if self.is_ready() && calls::any_go_wrong(&survey) { top.await } else { None };
             let evidence = Evidence {
+                top: top.as_ref(),
+                tenant: None,
                 bookmarks_of_tenants: &[],
                 survey: &survey,
                 earlier: earlier.as_deref(),
@@ -197,12 +188,38 @@ impl ConsoleSource for Console {
         })
     }
 
-    fn samples(&self) -> Value {
-        self.samples.to_json()
+    fn samples(&self, is_root: bool) -> LocalBoxFuture<'_, Value> {
+        Box::pin(async move {
+            let listed = self.reporter.shared.published.known_members();
+            let answers = join_all(listed.iter().map(|member| self.last_hour_of(member.id))).await;
+            let member = |(member, answer): (_, Option<Value>)| {
+                let mut json = answer.unwrap_or_else(|| json!({}));
+                json["name"] = member_name(member).into();
+                if let Some(happenings) = json["happenings"].as_array_mut().filter(|_| !is_root) {
+                    happenings.retain(|it| it["kind"] != "delete" && it["tenant"].is_null());
+                }
+                json
+            };
+            // This member's own figures stand at the top, too.
+            let mut json = self.reporter.shared.work.samples.to_json();
+            json["members"] = listed.iter().zip(answers).map(member).collect();
+            json
+        })
     }
 
-    fn scan(&self, scan: Scan, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>> {
-        let keyspace = self.reporter.shared.published.keyspace.clone();
+    fn scan(
+        &self,
+        scan: Scan,
+        tenant: Option<&str>,
+        [prefix, from]: [Bytes; 2],
+    ) -> LocalBoxFuture<'_, Result<Value, Error>> {
+        // The call that has checked the user's rights has opened the tenant.
+        let published = match tenant {
+            Some(name) => self.reporter.tenants.registry.index().by_name.get(name).and_then(|it| it.opened().cloned()),
+            None => Some(self.reporter.shared.published.clone()),
+        };
+        let Some(published) = published else { return Box::pin(async { Err(Error::TenantChanged) }) };
+        let keyspace = published.keyspace.clone();
         let scan = match scan {
             Scan::Keys => heads::page,
             Scan::Locks => heads::candidates,

@@ -181,6 +181,11 @@ impl Repair {
     }
 }
 
+/// When this member has last repaired its state, in seconds since 1970.
+pub(super) fn last_secs() -> Option<u64> {
+    Some(LAST_REPAIR_SECS.load(Ordering::Relaxed)).filter(|secs| *secs > 0)
+}
+
 /// Writes the metrics of repairs.
 pub(super) fn expose(out: &mut Exposition) {
     out.counter("daymark_repairs_total", "repairs of this member's state", REPAIRS.load(Ordering::Relaxed));

@@ -12,6 +12,8 @@
 //! POST /api/object, /api/events                for a user who may read the keys
 //! ```
 //!
+//! With the header `daymark-tenant`, root looks into that tenant.
+//!
 //! Reading order: this file, `guard` (protection from other web sites), `files`, `page/app.js`.
 
 mod files;
@@ -45,6 +47,7 @@ use super::routes::{JSON, answer, host, not_found, text};
 use crate::grpc::status::Status;
 use crate::handler::Handler;
 use crate::listen::caller::Caller;
+use crate::listen::routes::TENANT_HEADER;
 use crate::thread::NetThread;
 use objects::Objects;
 
@@ -62,6 +65,7 @@ const READS: &[Rpc] = &[
     Rpc::RoleList,
     Rpc::RoleGet,
     Rpc::Top,
+    Rpc::Times,
     Rpc::TenantList,
 ];
 const WRITES: &[Rpc] = &[Rpc::Txn, Rpc::BookmarkDelete];
@@ -81,6 +85,14 @@ pub enum Scan {
     Space,
 }
 
+/// What the user may see of the cluster. The calls are made only if they are awaited, and yield `None` if they fail.
+pub struct UserView<'a> {
+    pub bookmarks: LocalBoxFuture<'a, Option<Vec<v1::Bookmark>>>,
+    pub top: LocalBoxFuture<'a, Option<v1::TopResponse>>,
+    /// Only root may know the tenants.
+    pub is_root: bool,
+}
+
 /// Supplies the page with JSON data that etcd's API does not provide. The member implements this trait. The console
 /// authorizes the user before it calls a method of this trait.
 pub trait ConsoleSource: Send + Sync {
@@ -88,21 +100,18 @@ pub trait ConsoleSource: Send + Sync {
     /// may be out of date.
     fn is_ready(&self) -> bool;
 
-    /// Returns the members of the cluster with the state of each, and the findings of the health rules. `bookmarks`
-    /// yields those that the user may see, or `None` if they cannot be listed. The findings name tenants only if
-    /// the user `sees_tenants`. Serves `/api/cluster`.
-    fn cluster<'a>(
-        &'a self,
-        bookmarks: LocalBoxFuture<'a, Option<Vec<v1::Bookmark>>>,
-        sees_tenants: bool,
-    ) -> LocalBoxFuture<'a, Value>;
+    /// Returns the members of the cluster with the state of each, and the findings of the health rules. Serves
+    /// `/api/cluster`.
+    fn cluster<'a>(&'a self, user: UserView<'a>) -> LocalBoxFuture<'a, Value>;
 
-    /// Returns this member's measurements of the last hour, which the page plots. Serves `/api/samples`.
-    fn samples(&self) -> Value;
+    /// Returns the measurements of the last hour of all members, which the page plots, and their timeline. That names
+    /// keys and users only if the user `is_root`. Serves `/api/samples`.
+    fn samples(&self, is_root: bool) -> LocalBoxFuture<'_, Value>;
 
-    /// Scans the keys that begin with `prefix`, from the key `from` on. One call reads only some of the keys, so the
-    /// page calls repeatedly and adds up the results. Serves `/api/keys`, `/api/locks` and `/api/space`.
-    fn scan(&self, scan: Scan, prefix: Bytes, from: Bytes) -> LocalBoxFuture<'_, Result<Value, Error>>;
+    /// Scans the `keys`, which are a prefix and the key to begin at, in `tenant` or outside the tenants. One call
+    /// reads only some of the keys, so the page calls repeatedly and adds up the results. Serves `/api/keys`,
+    /// `/api/locks` and `/api/space`.
+    fn scan(&self, scan: Scan, tenant: Option<&str>, keys: [Bytes; 2]) -> LocalBoxFuture<'_, Result<Value, Error>>;
 
     /// Describes the old and the new value of a key as Kubernetes objects: in full with a `view`, and in a few lines
     /// without one. Serves `/api/object` and `/api/events`.
@@ -147,7 +156,9 @@ pub(super) async fn respond<D: Handler>(
             http1.waits.set(gateway::waits(head.uri.path()));
         }
         // As in the gateway, a certificate identifies no user.
-        let context = Context { peer: caller.peer, ..Context::default() };
+        let tenant = head.headers.get(TENANT_HEADER).map(|name| name.as_bytes()).filter(|name| !name.is_empty());
+        let route = tenant.and_then(|name| caller.routes.of(Some(name), &[], None, true));
+        let context = Context { peer: caller.peer, route, ..Context::default() };
         call(thread, console, context, &head, body).await.unwrap_or_else(|status| gateway::failure(&status))
     };
     guard::restrict(response.headers_mut());
@@ -168,11 +179,16 @@ async fn call<D: Handler>(
     }
     let rpc = gateway::find(path);
     let user = Metadata::read(&head.headers, context.clone())?.context;
+    let tenant = user.route.as_ref().and_then(|route| route.name.as_deref());
+    let outside = Context { route: None, requires_leader: false, ..user.clone() };
+    let is_root = async || source.is_ready() && may_list_tenants(&thread.handler, &outside).await;
     if rpc != Some(Rpc::Authenticate) {
         // A Status call checks the login: every user may make it, even without a leader. Without this check, some
         // methods would reveal the revision to callers who have not logged in.
-        let user = Context { requires_leader: false, ..user.clone() };
-        thread.handler.call(&user, request::Request::Status(pb::StatusRequest::default())).await?;
+        thread.handler.call(&outside, request::Request::Status(pb::StatusRequest::default())).await?;
+    }
+    if tenant.is_some() && !is_root().await {
+        return Err(Status::new(Code::PermissionDenied, "only a user with the role root may look into a tenant"));
     }
     let bytes_max = thread.options.transport.message_bytes_max;
     let objects = Objects { handler: &thread.handler, user: &user, source: &**source };
@@ -180,14 +196,15 @@ async fn call<D: Handler>(
         let request = read_request(body, bytes_max).await?;
         let (prefix, from) = (bytes_field(&request, "prefix")?, bytes_field(&request, "from")?);
         thread.handler.call(&user, request::Request::Range(count_of(&prefix))).await?;
-        document(source.scan(scan, prefix, from).await?)
+        document(source.scan(scan, tenant, [prefix, from]).await?)
     };
     match (path, rpc) {
         ("/api/cluster", _) => {
-            let sees_tenants = source.is_ready() && may_list_tenants(&thread.handler, &user).await;
-            document(source.cluster(Box::pin(bookmarks(&thread.handler, &user)), sees_tenants).await)
+            let (handler, is_root) = (&thread.handler, is_root().await);
+            let (bookmarks, top) = (Box::pin(bookmarks(handler, &outside)), Box::pin(top(handler, &outside)));
+            document(source.cluster(UserView { bookmarks, top, is_root }).await)
         }
-        ("/api/samples", _) => document(source.samples()),
+        ("/api/samples", _) => document(source.samples(is_root().await).await),
         _ if !source.is_ready() => {
             Err(Status::new(Code::Unavailable, "this member does not serve clients yet: it waits for a leader"))
         }
@@ -229,11 +246,17 @@ async fn bookmarks<D: Handler>(handler: &Rc<D>, user: &Context) -> Option<Vec<v1
     }
 }
 
+/// The load of the cluster, as far as the user may see it.
+async fn top<D: Handler>(handler: &Rc<D>, user: &Context) -> Option<v1::TopResponse> {
+    let request = v1::TopRequest { order: v1::top_request::Order::Time.into(), ..Default::default() };
+    let Reply::Top(top) = handler.call(user, request::Request::Top(Box::new(request))).await.ok()? else { return None };
+    Some(*top)
+}
+
 /// Whether the user may list tenants. The request is cheap, because no tenant has its name, and needs no leader.
 async fn may_list_tenants<D: Handler>(handler: &Rc<D>, user: &Context) -> bool {
     let request = v1::ListTenantsRequest { name: "-".into(), serializable: true, ..Default::default() };
-    let user = Context { requires_leader: false, ..user.clone() };
-    handler.call(&user, request::Request::TenantList(Box::new(request))).await.is_ok()
+    handler.call(user, request::Request::TenantList(Box::new(request))).await.is_ok()
 }
 
 /// Reads the JSON object of a request to `/api/`.

@@ -89,6 +89,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("tenant/fill", Rpc::TenantFill),
     ("tenant/fence", Rpc::TenantFence),
     ("load/top", Rpc::Top),
+    ("history/times", Rpc::Times),
 ];
 
 #[cfg(test)]

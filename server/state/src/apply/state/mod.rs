@@ -32,6 +32,7 @@ use daymark_core::command::{
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
+use daymark_storage::mvcc::times::Times;
 use daymark_storage::mvcc::{ENTRY_BYTES, Event, Keyspace, ReadError, TxnOptions, WriteTxn, Writer};
 use daymark_storage::{LogId, Result, StorageError};
 
@@ -112,6 +113,9 @@ pub struct ReplicatedState {
     bookmarks: Bookmarks,
     /// The log entry of the current command.
     entry: LogId,
+    /// The time of the current command, or 0 if it has none. The caller sets it.
+    pub(super) unix_secs: i64,
+    times: Times,
     effects: Effects,
     wants_events: bool,
     /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
@@ -141,6 +145,8 @@ impl ReplicatedState {
             auth: Auth::open(keyspace)?,
             bookmarks: Bookmarks::open(keyspace)?,
             entry: LogId::default(),
+            unix_secs: 0,
+            times: Times::open(keyspace)?,
             effects: Effects::default(),
             wants_events: true,
             moves: Vec::new(),
@@ -303,6 +309,8 @@ impl ReplicatedState {
     /// Adds whole revisions of another store to its copy, and skips those that the copy has. A revision that does not
     /// fit is refused and changes nothing, but those before it stay.
     pub(super) fn append(&mut self, writer: &mut Writer, changes: Vec<v1::FillChange>) -> Outcome<()> {
+        // The time of the copy is not that of the revisions.
+        self.unix_secs = 0;
         let number = |change: &v1::FillChange| change.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         for revision in changes.chunk_by(|one, next| number(one) == number(next)) {
             if !(1..=writer.latest_revision()).contains(&number(&revision[0])) {
@@ -389,7 +397,10 @@ impl ReplicatedState {
         let has_journals = self.bookmarks.wants_events();
         let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
         let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
-        let mut changes = txn.finish();
+        let (has_changed, mut changes) = (txn.changed(), txn.finish());
+        if has_changed {
+            self.times.note(writer, self.unix_secs);
+        }
         if !self.moves.is_empty() {
             self.leases.move_keys(writer, &mut self.moves);
         }
@@ -439,7 +450,7 @@ impl ReplicatedState {
 
     /// Stores the remaining time of leases, except those that have ended or lost keys meanwhile.
     fn lease_checkpoint(&mut self, writer: &mut Writer, checkpoint: &LeaseCheckpoint) -> Outcome<Reply> {
-        let LeaseCheckpoint { ids, grants, remaining_secs, term } = checkpoint;
+        let LeaseCheckpoint { ids, grants, remaining_secs, term, .. } = checkpoint;
         let is_current = self.is_current_term(*term);
         for ((id, grant), remaining_secs) in ids.iter().zip(grants).zip(remaining_secs).filter(|_| is_current) {
             if let Some(lease) = self.leases.granted_as(writer, *id, *grant)?.filter(|lease| !lease.is_expired()) {

@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use bytes::Bytes;
 use clap::{ArgAction, Args, Command};
 use daymark_client::KeyRange;
+use daymark_core::text;
 use daymark_core::values::parse_bool;
 
 use super::session::SessionArgs;
@@ -48,7 +49,7 @@ fn is_switch(command: &Command, flag: &str) -> bool {
 }
 
 #[derive(Args)]
-pub(super) struct RangeArgs {
+pub struct RangeArgs {
     /// The key, or the start of the range.
     #[arg(value_name = "KEY")]
     pub start: OsString,
@@ -64,6 +65,27 @@ pub(super) struct RangeArgs {
 }
 
 impl RangeArgs {
+    /// Whether this is more than one key.
+    pub fn is_range(&self) -> bool {
+        self.range_end.is_some() || self.prefix || self.from_key
+    }
+
+    /// Whether the keys are those with the prefix `start`.
+    pub fn is_prefix(&self) -> bool {
+        self.prefix
+    }
+
+    /// The flags, and after them the arguments, that name this range in an advised command.
+    pub fn words(&self, flags: &str) -> String {
+        let kind = [(self.prefix, " --prefix"), (self.from_key, " --from-key")].into_iter().find(|(is_set, _)| *is_set);
+        let (kind, keys) = (kind.map_or("", |(_, flag)| flag), [&self.start].into_iter().chain(&self.range_end));
+        let words = keys.clone().map(|key| text::shell_word(bytes(key))).collect::<Vec<_>>().join(" ");
+        match keys.into_iter().any(|key| key.as_encoded_bytes().starts_with(b"-")) {
+            true => format!("{} -- {words}", format!("{kind} {flags}").trim_start()),
+            false => format!("{words}{kind} {flags}"),
+        }
+    }
+
     /// The fields `key` and `range_end` of a request.
     pub fn wire(&self) -> (Bytes, Bytes) {
         let start = bytes(&self.start);

@@ -1,43 +1,40 @@
-//! `daymark history`: the changes of one key since the last compaction, oldest first, each with its difference.
-//!
-//! Reads at earlier revisions cannot look behind a delete, so the changes come from a watch that starts in the past.
-//! The command uses only etcd's API.
+//! `daymark history`: the changes since the last compaction, oldest first. Those of one key come with their differences.
+//! Those of a range are summed up by revision, see `revisions`.
 
 use std::collections::VecDeque;
-use std::ffi::OsString;
-use std::time::Duration;
+use std::io::IsTerminal;
 
-use anyhow::{bail, ensure};
-use bytes::Bytes;
+use anyhow::ensure;
 use clap::Args;
 use daymark_api::etcdserverpb as pb;
-use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
-use daymark_client::ClientError;
-use daymark_client::watch::{Update, WatchOptions, Watcher};
+use daymark_api::mvccpb::{Event, event::EventType};
 use daymark_core::text;
 
-use super::arguments::bytes;
+use super::arguments::RangeArgs;
+use super::changes::{self, Changes};
 use super::formats::lease_text;
 use super::printer::{self, Format};
 use super::session::Session;
-use super::values;
-use crate::source::is_compacted;
-
-/// How long a watch may be silent until the command asks whether it is complete.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+use super::{revisions, values};
+use crate::times::{self, Moment, Second};
 
 #[derive(Args)]
 pub struct HistoryArgs {
-    /// The key. It may have been deleted.
-    #[arg(value_name = "KEY")]
-    name: OsString,
-    /// Begin with the value at this revision. Default: the oldest one that is not compacted.
+    #[command(flatten)]
+    keys: RangeArgs,
+    /// Begin at this revision. Default: the oldest one that is not compacted.
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
+    /// Begin at this time: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
+    #[arg(long, value_name = "TIME", value_parser = Second::parse, conflicts_with = "rev")]
+    since: Option<Second>,
+    /// Show the time of each change of a key, also in a pipe. A terminal, a range and --since always have it.
+    #[arg(long)]
+    times: bool,
     /// Show only this many of the latest changes.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// Show each value as a whole instead of its difference.
+    /// Show each value as a whole instead of its difference. For a range: name all keys of each revision.
     #[arg(long)]
     full: bool,
     /// Show the data of Kubernetes Secrets.
@@ -47,36 +44,82 @@ pub struct HistoryArgs {
 
 impl HistoryArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
-        let key = bytes(&self.name);
-        let mut now = read(&session, &key, 0).await?;
-        let (header, current) = (now.header, now.kvs.pop());
-        let revision = header.unwrap_or_default().revision;
-        let first = self.rev.unwrap_or(1);
-        ensure!(first <= revision, "--rev {first} is in the future; the current revision is {revision}");
-        let mut changes =
-            Changes::open(&session, key.clone(), first, current.map_or(revision, |pair| pair.mod_revision)).await?;
-        if changes.first > first {
-            errln!("The history before revision {} is compacted.", changes.first);
+        let range = self.keys.wire();
+        let revision = changes::current_revision(&session, &range).await?;
+        let wanted = self.rev.unwrap_or(1);
+        ensure!(wanted <= revision, "--rev {wanted} is in the future; the current revision is {revision}");
+        // The first change that is shown, and the state that it is compared with.
+        let (first, base) = match self.since {
+            Some(since) => first_since(&session, since).await.map(|first| (first, (first - 1).max(1)))?,
+            None => (wanted, wanted),
+        };
+        let oldest = changes::oldest_from(&session, &range, base).await?;
+        if oldest > first {
+            errln!("The history before revision {oldest} is compacted.");
         }
-        let (mut latest, mut previous, mut is_empty) = (VecDeque::new(), None, true);
-        while let Some(mut event) = changes.next().await? {
+        match self.keys.is_range() {
+            true => {
+                let changes = Changes::open(&session, &range, first.max(oldest), revision).await?;
+                revisions::print(&session, changes, self.limit, self.full).await
+            }
+            false => self.of_key(&session, &range, oldest, first).await,
+        }
+    }
+
+    /// Prints the value that a key had at `oldest`, unless that is from before `--since`, and its later changes.
+    async fn of_key(&self, session: &Session, key: &changes::WireRange, oldest: i64, first: i64) -> anyhow::Result<()> {
+        let mut now = changes::read(session, &key.0, 0).await?;
+        let last = now.kvs.pop().map_or(now.header.unwrap_or_default().revision, |pair| pair.mod_revision);
+        let then = changes::read(session, &key.0, oldest).await?.kvs.pop();
+        // Without a value, the key may have been deleted in that revision itself.
+        let mut changes = Changes::open(session, key, oldest + i64::from(then.is_some()), last).await?;
+        let mut then = then.map(|pair| Event { kv: Some(pair), ..Default::default() });
+        let (mut waiting, mut previous, mut is_empty) = (VecDeque::new(), None, true);
+        while let Some(mut event) = if then.is_some() { then.take() } else { changes.next().await? } {
             is_empty = false;
             let after = event.kv.clone().filter(|_| event.r#type() == EventType::Put);
             event.prev_kv = std::mem::replace(&mut previous, after);
-            match self.limit {
-                None => self.print(&session, header, event)?,
-                Some(limit) => {
-                    latest.drain(..usize::from(latest.len() == limit as usize));
-                    latest.push_back(event);
-                }
+            if self.since.is_some() && event.kv.as_ref().is_some_and(|pair| pair.mod_revision < first) {
+                continue;
+            }
+            waiting.drain(..usize::from(Some(waiting.len()) == self.limit.map(|limit| limit as usize)));
+            waiting.push_back(event);
+            if self.limit.is_none() && !changes.has_waiting() {
+                self.print_all(session, now.header, waiting.drain(..).collect()).await?;
             }
         }
-        ensure!(!is_empty, "the key {} has not existed since revision {}", text::name(&key), changes.first);
-        latest.into_iter().try_for_each(|event| self.print(&session, header, event))
+        ensure!(!is_empty, "the key {} has not existed since revision {oldest}", text::name(&key.0));
+        self.print_all(session, now.header, waiting.into()).await
     }
 
-    /// The formats for programs are those of `watch --prev-kv`.
-    fn print(&self, session: &Session, header: Option<pb::ResponseHeader>, event: Event) -> anyhow::Result<()> {
+    async fn print_all(
+        &self,
+        session: &Session,
+        header: Option<pb::ResponseHeader>,
+        events: Vec<Event>,
+    ) -> anyhow::Result<()> {
+        let is_asked = self.times || self.since.is_some();
+        let shows_times = session.printer.format == Format::Simple && (is_asked || std::io::stdout().is_terminal());
+        let revisions = events.iter().filter(|_| shows_times).filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
+        let mut times = session.in_time(times::of(&session.client, &revisions.collect::<Vec<_>>())).await?.into_iter();
+        events.into_iter().try_for_each(|event| {
+            let time = match times.next() {
+                Some(Some(time)) => format!(", at {time}"),
+                Some(None) if is_asked => ", time not known".to_owned(),
+                _ => String::new(),
+            };
+            self.print(session, header, event, &time)
+        })
+    }
+
+    /// The formats for programs are those of `watch --prev-kv`. `time` ends the heading.
+    fn print(
+        &self,
+        session: &Session,
+        header: Option<pb::ResponseHeader>,
+        event: Event,
+        time: &str,
+    ) -> anyhow::Result<()> {
         if session.printer.format != Format::Simple {
             return session
                 .printer
@@ -85,7 +128,7 @@ impl HistoryArgs {
         let Some(pair) = &event.kv else { return Ok(()) };
         let mut heading = format!("revision {}: ", pair.mod_revision);
         if event.r#type() == EventType::Delete {
-            return printer::write(format!("{heading}deleted\n").as_bytes());
+            return printer::write(format!("{heading}deleted{time}\n").as_bytes());
         }
         heading += &if pair.version == 1 { "created".to_owned() } else { format!("version {}", pair.version) };
         match pair.lease {
@@ -97,86 +140,18 @@ impl HistoryArgs {
             Some(previous) => values::difference(&previous.value, &pair.value, self.show_secrets),
             None => values::lines(&pair.value, self.show_secrets).iter().map(|line| format!("  {line}")).collect(),
         };
-        let mut page = text::line(heading) + "\n";
-        for line in lines {
-            // The style has no effect in a pipe, nor with NO_COLOR.
-            let styled = match (line.chars().next(), console::style(text::line(line.replace('\t', "    ")))) {
-                (Some('-'), line) => line.red(),
-                (Some('+'), line) => line.green(),
-                (Some('~'), line) => line.yellow(),
-                (_, line) => line,
-            };
-            page += &format!("  {styled}\n");
-        }
-        printer::write(page.as_bytes())
+        printer::write((text::line(heading + time) + "\n" + &values::styled(lines)).as_bytes())
     }
 }
 
-async fn read(session: &Session, key: &Bytes, revision: i64) -> Result<pb::RangeResponse, ClientError> {
-    session.read("KV/Range", pb::RangeRequest { key: key.clone(), revision, ..Default::default() }).await
-}
-
-/// The value of a key at the revision `first`, and its changes from there to the revision `last`.
-struct Changes<'a> {
-    session: &'a Session,
-    key: Bytes,
-    watcher: Watcher,
-    first: i64,
-    last: i64,
-    /// Every change up to this revision has been received.
-    received: i64,
-    waiting: VecDeque<Event>,
-}
-
-impl<'a> Changes<'a> {
-    /// Begins at `first`, or at the last compaction if that is later.
-    async fn open(session: &'a Session, key: Bytes, mut first: i64, last: i64) -> anyhow::Result<Self> {
-        loop {
-            let options = WatchOptions { start_revision: first, ..Default::default() };
-            let mut watcher = session.in_time(session.client.watch().start(key.clone(), options)).await?;
-            match read(session, &key, first).await {
-                Ok(mut oldest) => {
-                    let oldest = oldest.kvs.pop();
-                    // Without a value, the key may have been deleted in the revision `first` itself.
-                    let received = if oldest.is_some() { first } else { first - 1 };
-                    let waiting =
-                        oldest.map(|pair| Event { kv: Some(pair), ..Default::default() }).into_iter().collect();
-                    return Ok(Self { session, key, watcher, first, last, received, waiting });
-                }
-                // Only a watch tells the revision of the compaction. This one may be older than the compaction.
-                Err(error) if is_compacted(&error) => {
-                    let ended = tokio::time::timeout(10 * PROGRESS_INTERVAL, watcher.next()).await;
-                    if let Ok(Err(ClientError::Compacted { compact_revision })) = ended {
-                        first = compact_revision;
-                    }
-                }
-                Err(error) => return Err(error.into()),
-            }
+/// The first revision that is not older than `since`, as far as that is known.
+async fn first_since(session: &Session, since: Second) -> anyhow::Result<i64> {
+    Ok(match session.in_time(Moment::find(&session.client, Second(since.0 - 1))).await? {
+        Moment::Compacted(_) => 1,
+        Moment::Untimed(first) => {
+            errln!("The revisions before {first} have no time. They may be later than {since}, too: see --rev.");
+            first
         }
-    }
-
-    async fn next(&mut self) -> anyhow::Result<Option<Event>> {
-        while self.waiting.is_empty() && self.received < self.last {
-            let Ok(update) = tokio::time::timeout(PROGRESS_INTERVAL, self.watcher.next()).await else {
-                // A long history takes its time, but a watch would also wait for ever for a cluster that is gone.
-                let request = pb::RangeRequest { key: self.key.clone(), count_only: true, ..Default::default() };
-                self.session.read::<pb::RangeResponse>("KV/Range", request).await?;
-                self.watcher.request_progress().await;
-                continue;
-            };
-            match update? {
-                Some(Update::Events(events)) => {
-                    let wanted = self.received + 1..=self.last;
-                    let is_wanted = |event: &Event| {
-                        event.kv.as_ref().is_some_and(|pair: &KeyValue| wanted.contains(&pair.mod_revision))
-                    };
-                    self.waiting.extend(events.into_iter().filter(is_wanted));
-                }
-                Some(Update::Progress(_)) => {}
-                None => bail!("the server has canceled the watch of the history"),
-            }
-            self.received = self.received.max(self.watcher.next_revision() - 1);
-        }
-        Ok(self.waiting.pop_front())
-    }
+        moment => moment.revision(since, "give --rev")? + 1,
+    })
 }

@@ -17,6 +17,7 @@ use super::formats::Done;
 use super::go_strings::quote;
 use super::printer::{DecodeArgs, Format};
 use super::session::Session;
+use crate::times::{Moment, Second};
 
 /// The time to press Ctrl-C after `del a b`, which deletes a range and not two keys.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
@@ -78,6 +79,9 @@ fn value_of_stdin() -> anyhow::Result<Bytes> {
 pub struct GetCommand {
     #[command(flatten)]
     query: GetArgs,
+    /// Read the state at this time: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
+    #[arg(long, value_parser = Second::parse, conflicts_with = "rev")]
+    time: Option<Second>,
     /// Print no keys.
     #[arg(long)]
     print_value_only: bool,
@@ -146,7 +150,11 @@ enum Order {
 
 impl GetCommand {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
-        let (request, printer) = (self.query.request()?, session.printer.decoding(&self.decode)?);
+        let (mut request, printer) = (self.query.request()?, session.printer.decoding(&self.decode)?);
+        if let Some(time) = self.time {
+            request.revision =
+                session.in_time(Moment::find(&session.client, time)).await?.revision(time, "give --rev")?;
+        }
         ensure!(
             !self.print_value_only || printer.format == Format::Simple,
             Exit::BadArguments.because("--print-value-only is only for `--write-out=simple`")

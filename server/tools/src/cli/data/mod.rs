@@ -1,11 +1,12 @@
 //! The commands for keys, leases, users and roles. They have the flags, the variables and the output of etcdctl 3.7, so
-//! that a script can use either program. `daymark history` is an addition.
+//! that a script can use either program. `daymark history` and `daymark undo` are additions.
 //!
 //! A command builds a request from its arguments, sends it through a `Session`, and gives the response to the session's
 //! `Printer`. `tests/tests/commands/data.rs` runs both programs beside each other.
 
 pub mod arguments;
 mod auth;
+mod changes;
 pub mod exit;
 pub mod formats;
 pub mod go_strings;
@@ -13,8 +14,10 @@ mod history;
 mod keys;
 mod lease;
 pub mod printer;
+mod revisions;
 pub mod session;
 mod txn;
+mod undo;
 mod values;
 mod watch;
 
@@ -34,8 +37,10 @@ pub enum Command {
     Del(Connected<keys::DelArgs>),
     /// Print the changes of a key, or of a range of keys, as they happen.
     Watch(Connected<watch::WatchArgs>),
-    /// Show the past values of a key, and what each change did.
+    /// Show the past values of a key, or when which keys of a range have changed.
     History(Connected<history::HistoryArgs>),
+    /// Take back a wrong delete or other changes in a range, from history or a backup.
+    Undo(Connected<undo::UndoArgs>),
     /// Run a transaction from standard input.
     #[command(long_about = txn::HELP)]
     Txn(Connected<txn::TxnArgs>),
@@ -74,6 +79,7 @@ impl Command {
             | Self::Del(Connected { session, .. })
             | Self::Watch(Connected { session, .. })
             | Self::History(Connected { session, .. })
+            | Self::Undo(Connected { session, .. })
             | Self::Txn(Connected { session, .. }) => (session, KEYS),
             Self::Lease(Connected { session, .. }) => (session, "this needs permissions for all keys of the lease"),
             Self::User(Connected { session, .. })
@@ -95,6 +101,7 @@ impl Command {
             Self::Del(Connected { own, .. }) => own.run(session).await,
             Self::Watch(Connected { own, .. }) => own.run(session).await,
             Self::History(Connected { own, .. }) => own.run(session).await,
+            Self::Undo(Connected { own, .. }) => own.run(session).await,
             Self::Txn(Connected { own, .. }) => own.run(session).await,
             Self::Lease(Connected { own, .. }) => own.run(session).await,
             Self::User(Connected { own, .. }) => own.run(session).await,

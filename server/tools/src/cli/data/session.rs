@@ -169,6 +169,11 @@ impl Session {
         Ok(Self { client, config, flags: self.flags.clone(), token: self.token.clone(), ..*self })
     }
 
+    /// The tenant that the flags name.
+    pub fn tenant(&self) -> Option<&str> {
+        self.flags.tenant()
+    }
+
     /// Fails if the flags name a tenant. `what` concerns the whole cluster.
     pub fn refuse_tenant(&self, what: &str) -> anyhow::Result<()> {
         let Some(tenant) = self.flags.tenant() else { return Ok(()) };

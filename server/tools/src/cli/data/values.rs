@@ -46,6 +46,18 @@ pub fn lines(value: &[u8], shows_secrets: bool) -> Vec<String> {
     }
 }
 
+/// The result of [`lines`] or [`difference`] as indented text, in colours. These have no effect in a pipe, nor with
+/// NO_COLOR.
+pub fn styled(lines: Vec<String>) -> String {
+    let style = |line: String| match (line.chars().next(), console::style(text::line(line.replace('\t', "    ")))) {
+        (Some('-'), line) => line.red(),
+        (Some('+'), line) => line.green(),
+        (Some('~'), line) => line.yellow(),
+        (_, line) => line,
+    };
+    lines.into_iter().map(|line| format!("  {}\n", style(line))).collect()
+}
+
 fn hex_line(bytes: &[u8]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x} ")).collect();
     let letters: String =

@@ -42,7 +42,7 @@ pub struct EtcdctlArgs {
 #[derive(Subcommand)]
 enum Command {
     #[command(flatten)]
-    Data(data::Command),
+    Data(Box<data::Command>),
     /// List, add, remove, update or promote members.
     Member(Connected<members::MemberArgs>),
     /// Show the health, the status or the hash of each endpoint.

@@ -11,17 +11,26 @@ use crate::cli::connection::Connection;
 /// The bookmarks of at most so many tenants are fetched.
 const TENANTS_MAX: usize = 10;
 
-/// Fetches the bookmarks of the cluster. `survey` holds the members and their answers to the queries of
+/// Fetches the bookmarks of the caller's store. `survey` holds the members and their answers to the queries of
 /// `daymark status`. Lost bookmarks come first, then those whose events have waited longest. If the call that lists
 /// bookmarks is not possible (no login, no quorum), the names and lags come from a member's metrics. The metrics do not
 /// name lost bookmarks.
 pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark> {
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
+    // The metrics are about the store outside the tenants.
+    if connection.tenant().is_some() || report.in_tenant.is_some() {
+        let can_list = report.has_leader() && report.in_tenant.is_some() && !survey.is_stopped();
+        let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };
+        consumers::sort(&mut bookmarks);
+        return bookmarks;
+    }
     let has_any = report.metrics.series("daymark_bookmarks").any(|series| series.value > 0.0);
     // Skip the call if the metrics could be read and show that there are no bookmarks.
-    let can_list =
-        report.has_leader() && report.status.is_some() && (has_any || report.metrics.value("etcd_server_id").is_none());
+    let can_list = !survey.is_stopped()
+        && report.has_leader()
+        && report.status.is_some()
+        && (has_any || report.metrics.value("etcd_server_id").is_none());
     let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };
     consumers::add_from_metrics(&mut bookmarks, report);
     consumers::sort(&mut bookmarks);
@@ -34,7 +43,7 @@ pub async fn of_tenants(
     survey: &Survey,
     tenants: &[ListedTenant],
 ) -> Vec<(String, Vec<Bookmark>)> {
-    let Some((_, report)) = survey.leader() else { return Vec::new() };
+    let Some((_, report)) = survey.leader().filter(|_| !survey.is_stopped()) else { return Vec::new() };
     let trouble = |row: &Row<'_>| row.used(|usage| (usage.lost_bookmarks, usage.held_bytes));
     let mut rows: Vec<_> =
         tenants.iter().map(Row).filter(|row| trouble(row) > (0, 0) && row.moved_to().is_none()).collect();

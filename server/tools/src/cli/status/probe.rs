@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
+use daymark_core::error::Error;
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_net::listen::early::STATUS_MARK;
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 use super::handshake;
 use crate::cli::connection::Connection;
 use crate::cli::http;
+use crate::client_flags::server_error;
 
 /// Queries `endpoint`. This takes at most three times `connection.timeout`. An error is recorded in `failure`.
 pub async fn report(connection: &Connection, endpoint: &str) -> Report {
@@ -60,27 +62,55 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
 
 async fn call(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
     let client = connection.anonymous(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
-    match call_with(report, &client).await.map_err(failure) {
+    match call_with(report, &client, false).await.map_err(failure) {
         Err(Failure::Login(_)) if report.metrics.value("etcd_server_has_leader") == Some(0.0) => {
             Err(Failure::Login("a login needs a leader".into()))
         }
         Err(Failure::Login(_)) => {
-            call_with(report, &connection.client(&report.endpoint).map_err(failure)?).await.map_err(failure)
+            let client = connection.client(&report.endpoint).map_err(failure)?;
+            call_with(report, &client, connection.tenant().is_some()).await.map_err(failure)
+        }
+        Ok(()) if connection.tenant().is_some() && report.has_leader() => {
+            // The cluster answers, whatever the tenant does. If it refuses, that is a finding of its own.
+            let status = async { connection.client(&report.endpoint)?.maintenance().status(&report.endpoint).await };
+            report.in_tenant = timeout(connection.timeout / 2, status).await.ok().and_then(Result::ok);
+            Ok(())
         }
         outcome => outcome,
     }
 }
 
-async fn call_with(report: &mut Report, client: &Client) -> Result<(), ClientError> {
+/// `names_tenant` says that `client` asks for a tenant. A certificate may lead into one without that.
+async fn call_with(report: &mut Report, client: &Client, names_tenant: bool) -> Result<(), ClientError> {
     // A learner of etcd refuses this call.
     let listed = client.cluster().member_list(false).await;
     report.listed = listed.map(|answer| answer.members).unwrap_or_default();
-    report.status = Some(client.maintenance().status(&report.endpoint).await?);
+    let status = client.maintenance().status(&report.endpoint).await?;
+    // The size and the alarms of a tenant must not pass for those of the cluster. Only the metrics tell these.
+    let ids = report.cluster_id().zip(status.header.map(|header| header.cluster_id));
+    if names_tenant || ids.is_some_and(|(of_cluster, of_store)| of_cluster != of_store) {
+        report.in_tenant = Some(status.clone());
+    }
+    if report.in_tenant.is_none() || report.id().is_none() {
+        report.status = Some(status);
+    }
     Ok(())
+}
+
+/// Reads the metrics of a member again. It keeps the earlier ones if that fails.
+pub async fn renew_metrics(report: &mut Report, connection: &Connection) {
+    let mut again = Report { endpoint: report.endpoint.clone(), ..Report::default() };
+    if timeout(connection.timeout, read_metrics(&mut again, connection)).await.is_ok() && again.id().is_some() {
+        report.metrics = again.metrics;
+    }
 }
 
 fn failure(error: ClientError) -> Failure {
     let text = match error {
+        // The certificate has led into that tenant. The member itself works.
+        _ if server_error(&error) == Some(Error::TenantSuspended) => {
+            return Failure::Login(Error::TenantSuspended.text().into_owned());
+        }
         ClientError::Refused { message, .. } => return Failure::Login(message),
         ClientError::TimedOut(_) => return Failure::Silent,
         ClientError::Unreachable(text) | ClientError::Unavailable(text) => text,

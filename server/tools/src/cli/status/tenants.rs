@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
+use daymark_core::error::Error;
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::finding::{count, size};
-use daymark_diagnostics::health::report::Report;
+use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_diagnostics::health::survey::Survey;
 use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
 use futures_util::future::join_all;
@@ -55,15 +56,35 @@ async fn ask(connection: &Connection, report: &Report) -> Option<Vec<ListedTenan
     Some(ListTenantsResponse::decode(connection.in_time(call).await.ok()?).ok()?.tenants)
 }
 
-/// A problem if the tenant of `--tenant` does not serve the caller. The other findings are about the whole cluster.
-pub async fn of_selected(connection: &Connection, survey: &Survey) -> Option<Finding> {
-    let (name, (_, report)) = (connection.tenant()?, survey.leader().or_else(|| survey.answers().next())?);
-    let checked = connection.in_time(async { Ok(crate::cli::health::check(connection, &report.endpoint).await) }).await;
-    let cause = checked.unwrap_or_else(|error| Err(error.into())).err()?;
+/// A problem if the caller's tenant does not serve, and whether that is because it is suspended.
+pub async fn of_selected(connection: &Connection, survey: &Survey) -> Option<(Finding, bool)> {
+    let (_, report) = survey.leader().or_else(|| survey.answers().next())?;
+    let suspended = Error::TenantSuspended.text();
+    let is_suspended = match connection.tenant() {
+        Some(name) => {
+            let get = async { connection.outside(&report.endpoint)?.tenants().get(name).await };
+            let listed = connection.in_time(get).await.ok().flatten();
+            listed.and_then(|it| it.tenant?.settings).is_some_and(|it| it.suspended)
+        }
+        None => report.failure == Some(Failure::Login(suspended.to_string())),
+    };
+    let (name, cause) = match is_suspended {
+        true => (connection.tenant().unwrap_or("of the certificate"), "the tenant is suspended".to_owned()),
+        false => {
+            let (name, check) = (connection.tenant()?, crate::cli::health::check(connection, &report.endpoint));
+            let checked = connection.in_time(async { Ok(check.await) }).await;
+            (name, format!("{:#}", checked.unwrap_or_else(|error| Err(error.into())).err()?))
+        }
+    };
     let summary = format!("The tenant {} does not serve this caller.", daymark_core::text::name(name));
     let remedy =
         "Check --tenant and --user. Root of the cluster sees the state of all tenants with `daymark tenant list`.";
-    Some(Severity::Problem.of("tenant-not-served", summary, format!("{cause:#}."), remedy))
+    Some((Severity::Problem.of("tenant-not-served", summary, format!("{cause}."), remedy), is_suspended))
+}
+
+/// The name of the tenant that the caller looks into. A certificate leads into one whose name the caller is not told.
+pub fn selected<'a>(connection: &'a Connection, survey: &Survey) -> Option<&'a str> {
+    connection.tenant().or(survey.answers().any(|(_, report)| report.in_tenant.is_some()).then_some("NAME"))
 }
 
 /// The totals and a table, or nothing without tenants.

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use daymark_api::daymark::v1::top_request::Order;
 use daymark_api::daymark::v1::{TopRequest, TopResponse};
@@ -81,8 +81,15 @@ impl TopArgs {
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         let form = self.connection.write_out;
         self.connection.run(async |connection| {
-            let (mut source, request) = (Source { connection, client: None }, self.request());
+            let tenant = connection.tenant().unwrap_or_default().to_owned();
+            if !tenant.is_empty() {
+                ensure!(self.of_user.is_none(), "--of-user does not work in a tenant, whose users are not told apart");
+                // This fails for a name that is no tenant's. A typing error would otherwise look like a quiet one.
+                connection.members(false).await?;
+            }
+            let (mut source, request) = (Source { connection, client: None }, TopRequest { tenant, ..self.request() });
             let top = source.ask(&request).await?;
+            ensure!(top.tenant == request.tenant, "a view into a tenant needs a member of Daymark 0.4.0 or later");
             if self.once || form == Form::Json || !std::io::stdout().is_terminal() {
                 form.print(&view::text(&top, usize::MAX), &view::json(&top))?;
             } else {
@@ -108,6 +115,7 @@ impl TopArgs {
             user: self.of_user.clone().unwrap_or_default(),
             by_host: self.by_host,
             local: self.local,
+            tenant: String::new(),
         }
     }
 }
@@ -144,7 +152,7 @@ impl Source<'_> {
     /// Returns the first response. Without one, it prefers a member's refusal to the silence of another.
     async fn ask_any(&self, endpoints: &[String], request: &TopRequest) -> Result<(Client, TopResponse), ClientError> {
         let ask = async |endpoint: &String| {
-            let client = self.connection.client(endpoint)?;
+            let client = self.connection.outside(endpoint)?;
             let top = self.connection.in_time(client.maintenance().top(request.clone())).await?;
             Ok::<_, ClientError>((client, top))
         };

@@ -1,7 +1,8 @@
 //! Formats the response of `Top` as tables or as JSON. Both have rates where the response has sums.
 
 use daymark_api::daymark::v1::top_member::State;
-use daymark_api::daymark::v1::{Origin, SlowRequest, SlowWatcher, TopMember, TopResponse, TopRow, Usage};
+use daymark_api::daymark::v1::trouble::Outcome;
+use daymark_api::daymark::v1::{Origin, SlowRequest, SlowWatcher, TopMember, TopResponse, TopRow, Trouble, Usage};
 use daymark_core::text;
 use daymark_storage::mvcc::KeyRange;
 use indicatif::BinaryBytes;
@@ -57,6 +58,9 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
         State::Unsupported => format!("{} NOT COUNTED (older than 0.3.0)", text::name(&member.name)),
     };
     page += &format!("Members: {}\n", top.members.iter().map(member).collect::<Vec<_>>().join(", "));
+    if !top.tenant.is_empty() {
+        page += &format!("This shows only the tenant {}.\n", text::name(&top.tenant));
+    }
     if top.restricted {
         page += "This shows only the keys that you may read, and no other user. Root sees everything.\n";
     }
@@ -80,6 +84,14 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
     page += &rows("CLIENT", &top.clients, "MOSTLY", &|row| with_method(row, of_prefix(row)));
     page += &rows("USER", &top.users, "MOSTLY", &|row| with_method(row, of_prefix(row)));
     page += &rows("METHOD", &top.methods, "MOSTLY", &of_prefix);
+    let trouble = |trouble: &Trouble| {
+        let [member, client, range] = origin_cells(trouble.origin.as_ref(), top);
+        let call = format!("{} {range}", text::name(&trouble.method));
+        [trouble.calls.to_string(), outcome(trouble), member, client, call.trim().into(), text::name(&trouble.reason)]
+    };
+    let failed = top.troubles.iter().filter(|trouble| trouble.outcome() != Outcome::Slow);
+    page +=
+        &table(["IN 5 S", "RESULT", "MEMBER", "CLIENT", "FAILED REQUEST", "ERROR"], failed.take(rows_max).map(trouble));
     let slow_request = |slow: &SlowRequest| {
         let [member, client, range] = origin_cells(slow.origin.as_ref(), top);
         let (took, age) = (duration(slow.took_micros as f64 / 1e6), format!("{} s", slow.age_millis / 1000));
@@ -96,6 +108,10 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
     };
     let titles = ["BEHIND", "WATCHERS", "WAITS FOR", "MEMBER", "CLIENT", "SLOW WATCHER"];
     page + &table(titles, top.slow_watchers.iter().take(rows_max).map(slow_watcher))
+}
+
+fn outcome(trouble: &Trouble) -> String {
+    trouble.outcome().as_str_name().to_lowercase()
 }
 
 fn table(titles: [&str; 6], rows: impl Iterator<Item = [String; 6]>) -> String {
@@ -163,6 +179,10 @@ pub fn json(top: &TopResponse) -> Value {
         let SlowWatcher { origin, revisions_behind, watchers, blocked } = slow;
         with_origin(origin, json!({ "revisions_behind": revisions_behind, "watchers": watchers, "blocked": blocked }))
     };
+    let trouble = |trouble: &Trouble| {
+        let Trouble { origin, method, reason, calls, .. } = trouble;
+        with_origin(origin, json!({ "method": method, "outcome": outcome(trouble), "error": reason, "calls": calls }))
+    };
     let member = |member: &TopMember| {
         let (id, state) = (format!("{:x}", member.id), member.state().as_str_name().to_lowercase());
         Rates::of(member.usage, top).added_to(json!({ "name": member.name, "id": id, "state": state }))
@@ -176,6 +196,7 @@ pub fn json(top: &TopResponse) -> Value {
         "clients": rows(&top.clients, false),
         "users": rows(&top.users, false),
         "methods": rows(&top.methods, false),
+        "troubles": top.troubles.iter().map(trouble).collect::<Vec<_>>(),
         "slow_requests": top.slow_requests.iter().map(slow_request).collect::<Vec<_>>(),
         "slow_watchers": top.slow_watchers.iter().map(slow_watcher).collect::<Vec<_>>(),
     })

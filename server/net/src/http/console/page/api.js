@@ -11,9 +11,19 @@ export function setUser(user, token) {
   sessionStorage.setItem('user', JSON.stringify({ user, token }));
 }
 
+/** The tenant that root looks into, or nothing. It stands before the `#`, so that every link stays within it. */
+export const tenant = new URLSearchParams(location.search).get('tenant') ?? '';
+
+/** The address of a page, which `href` has made, in a tenant or outside the tenants. */
+export const inTenant = (name, page) =>
+  `${location.pathname}${name ? `?tenant=${encodeURIComponent(name)}` : ''}${page}`;
+
+/** The calls that are about the whole cluster. */
+const OF_CLUSTER = /^(api\/(session|cluster|samples)|v3\/(auth\/authenticate|tenant\/list|load\/top))$/;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision of auth store is old/;
 const PLAIN_WORDS = [
   [/permission denied/, 'Your user lacks the permission for these keys.'],
+  [/no such tenant/, 'There is no such tenant.'],
   [/authentication failed/, 'The user or the password is wrong.'],
   [/no leader/, 'This member has no leader. A majority of the members must run; "daymark status" shows which do.'],
   [/database space exceeded/, 'The cluster refuses writes: its quota is reached, or a disk is nearly full.'],
@@ -35,6 +45,7 @@ async function post(path, request, signal, needsLeader) {
   const headers = { 'content-type': 'application/json' };
   const { token } = session;
   if (token) headers.authorization = token;
+  if (tenant && !OF_CLUSTER.test(path)) headers['daymark-tenant'] = encodeURIComponent(tenant);
   if (needsLeader) headers['grpc-metadata-hasleader'] = 'true';
   const response = await fetch(path, { method: 'POST', headers, body: JSON.stringify(request), signal }).catch(() => {
     throw new Error('The member does not answer.');

@@ -3,7 +3,8 @@
 // A page is `show(root, {parameters, signal, follow})`. It fills `root`, and ends its work when `signal` aborts.
 // `follow(listener)` calls the listener with the state of the cluster, now and after each refresh.
 
-import { call, session, setUser } from './api.js';
+import { call, inTenant, session, setUser, tenant } from './api.js';
+import { showChanges } from './changes.js';
 import { isComplete, levelOf, selfOf } from './cluster.js';
 import { badge, fill, h, href, notice, refresh, repeat } from './dom.js';
 import { clock, plural } from './format.js';
@@ -28,9 +29,10 @@ const PAGES = new Map([
   ['keys', { title: 'Keys', show: showKeys }],
   ['key', { title: 'Key', show: showKey, below: 'keys' }],
   ['watch', { title: 'Watch', show: showWatch }],
+  ['changes', { title: 'History', show: showChanges }],
   ['tenants', { title: 'Tenants', show: showTenants, needs: 'showsTenants' }],
   ['top', { title: 'Top', show: showTop }],
-  ['lag', { title: 'Lag', show: showLag }],
+  ['lag', { title: 'Lag', show: showLag, isOutside: true }],
   ['leases', { title: 'Leases', show: showLeases }],
   ['locks', { title: 'Locks', show: showLocks }],
   ['users', { title: 'Users', show: showUsers }],
@@ -49,11 +51,13 @@ let listener;
 /** The name of the page whose link is marked. */
 let current;
 
-/** Links the pages. One that `needs` a field of the cluster's state appears once that field is true. */
+/** Links the pages. One that `needs` a field of the cluster's state appears once that field is true. One that
+ * `isOutside` shows only the store outside the tenants. */
 function showLinks() {
   refresh(
     nav,
     [...PAGES]
+      .filter(([, it]) => !(tenant && it.isOutside))
       .filter(([name, it]) => !it.below && (!it.needs || state?.cluster[it.needs] || name === current))
       .map(([name, it]) =>
         h('a', { id: `to-${name}`, href: href(name), 'aria-current': name === current && 'page' }, it.title),
@@ -66,7 +70,7 @@ async function showPage() {
   page = new AbortController();
   listener = undefined;
   const [, wanted, query] = /^#?([^?]*)\??(.*)$/s.exec(location.hash);
-  const name = PAGES.has(wanted) ? wanted : 'members';
+  const name = PAGES.has(wanted) && !(tenant && PAGES.get(wanted).isOutside) ? wanted : 'members';
   const { title, show, below = name } = PAGES.get(name);
   document.title = `${title} · Daymark`;
   current = below;
@@ -114,6 +118,12 @@ function showCorner(health) {
   const self = state && selfOf(state.cluster);
   refresh(
     corner,
+    tenant &&
+      h(
+        'a.badge.warning',
+        { id: 'tenant', href: inTenant('', href('tenants')), title: 'Leave this tenant' },
+        `in the tenant ${tenant} ×`,
+      ),
     self && h('span.faint', {}, `on ${self.name}`),
     h('a', { id: 'health', href: href('members') }, health),
     !session.writes && badge('neutral', 'read-only'),

@@ -56,6 +56,14 @@ export const nameText = (name) => escaped(encode(name));
 export const unescaped = (text) =>
   encode(text).replace(/\\x([0-9a-f]{2})|\\\\/gi, (_, code) => (code ? String.fromCharCode(parseInt(code, 16)) : '\\'));
 
+/** Any bytes as one word for a shell. */
+export function shellWord(bytes) {
+  if (/^[\w@%+:,./-]+$/.test(bytes)) return bytes;
+  if (/^[ -~]*$/.test(bytes)) return `'${bytes.replaceAll("'", "'\\''")}'`;
+  const octal = (byte) => `\\${byte.charCodeAt(0).toString(8).padStart(3, '0')}`;
+  return `$'${bytes.replace(/[^ -~]|['\\]/g, octal)}'`;
+}
+
 /** The first key after all keys with a prefix. A zero byte means that there is none. */
 export function prefixEnd(prefix) {
   const kept = prefix.replace(/\xff+$/, '');

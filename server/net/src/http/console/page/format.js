@@ -27,8 +27,27 @@ export function duration(seconds) {
 
 export const clock = (date) => date.toLocaleTimeString('en-GB');
 
+/** A time, with its day unless that is today. `null` stands for a time that is not known. */
+export function moment(date) {
+  if (!date) return 'time not known';
+  const isToday = date.toDateString() === new Date().toDateString();
+  return isToday ? clock(date) : `${date.toLocaleDateString('sv-SE')} ${clock(date)}`;
+}
+
 /** A short time, given in microseconds. */
-export const micros = (value) => (value >= 1e6 ? `${rounded(value / 1e6)} s` : `${rounded(value / 1e3)} ms`);
+export function micros(value) {
+  if (value > 0 && value < 10) return '< 0.01 ms';
+  return value >= 1e6 ? `${rounded(value / 1e6)} s` : `${rounded(Math.round(value / 10) / 100)} ms`;
+}
+
+const NAME_LETTERS_MAX = 120;
+
+/** A name without the middle, if it is long. Its ends tell most. */
+export function shortened(name) {
+  const letters = [...name];
+  if (letters.length <= NAME_LETTERS_MAX) return name;
+  return `${letters.slice(0, NAME_LETTERS_MAX - 41).join('')}…${letters.slice(-40).join('')}`;
+}
 
 /** The id of a lease, as `etcdctl` writes it. */
 export function leaseId(id) {

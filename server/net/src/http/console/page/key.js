@@ -2,13 +2,13 @@
 
 import { call, leaseTime, session } from './api.js';
 import { escaped, linesOf, toArray, unescaped } from './bytes.js';
-import { selfOf } from './cluster.js';
 import { badge, fill, h, href, notice, select, table, tiles } from './dom.js';
 import { deleteKey, editKey } from './editor.js';
-import { count, duration, size } from './format.js';
+import { count, duration, moment, size } from './format.js';
 import { History } from './history.js';
 import { crumbs, leaseLink } from './keys.js';
 import { changesBox, linesOfObject, mayBeObject, objectHeading, secretTable } from './object.js';
+import { bounds, timesOf } from './times.js';
 import { diffBox, formsFor, remark, valueBox } from './value.js';
 
 const CHANGES_AT_ONCE = 15;
@@ -21,7 +21,7 @@ const OBJECT_FORMS = [
 
 const valueOf = (change) => atob(change?.pair?.value ?? '');
 
-export async function showKey(root, { parameters, signal, follow }) {
+export async function showKey(root, { parameters, signal }) {
   const key = unescaped(parameters.key ?? '');
   const upTo = /^\d+$/.test(parameters.revision) ? BigInt(parameters.revision) : 0n;
   const history = new History(key, upTo, signal);
@@ -29,15 +29,13 @@ export async function showKey(root, { parameters, signal, follow }) {
   /** The indexes of the change that is shown and of the one that it is compared with, and how to show them. */
   const choice = { shown: 0, base: '', form: undefined, secrets: false, managedFields: false };
   let latestChoice;
-  const firstRevision = async () => {
-    const { cluster } = await new Promise((resolve) => follow(resolve));
-    const compacted = BigInt(selfOf(cluster).report.compactRevision);
-    return compacted > 1n ? compacted : 1n;
-  };
 
   async function readOlder() {
-    if (history.end === 'absent') await history.findDelete(await firstRevision());
+    if (history.end === 'absent') await history.findDelete((await bounds(signal)).oldest);
     await history.older(CHANGES_AT_ONCE);
+    const untimed = history.changes.filter(({ time }) => time === undefined);
+    const revisions = untimed.map(({ revision }) => revision);
+    (await timesOf(revisions, signal)).forEach((time, index) => (untimed[index].time = time));
   }
 
   async function onOlder({ target }) {
@@ -56,7 +54,8 @@ export async function showKey(root, { parameters, signal, follow }) {
       const onclick = () => choose({ shown: index, base: history.changes[index + 1] ? String(index + 1) : '' });
       const attributes = { id: `revision-${it.revision}`, 'aria-pressed': String(index === choice.shown), onclick };
       const what = it.pair ? (it.pair.version === '1' ? badge('good', 'created') : 'changed') : badge('bad', 'deleted');
-      return [h('button', attributes, count(it.revision)), what, it.pair && size(valueOf(it).length)];
+      const time = it.time && h('small', {}, moment(it.time));
+      return [[h('button', attributes, count(it.revision)), time], what, it.pair && size(valueOf(it).length)];
     });
     const more = history.end === 'absent' ? 'Search for an earlier key of this name' : 'Older changes';
     fill(
@@ -82,7 +81,7 @@ export async function showKey(root, { parameters, signal, follow }) {
   }
 
   root.append(h('h1', {}, h('a', { href: href('keys') }, 'Keys'), h('span.faint', {}, ' › '), crumbs('keys', key)));
-  await history.older(CHANGES_AT_ONCE);
+  await readOlder();
   const current = history.changes[0]?.pair;
   if (upTo) {
     root.append(

@@ -4,7 +4,7 @@ import { call, countKeys, readableRanges, session } from './api.js';
 import { escaped, prefixEnd, prefixOf, rangeText, unescaped } from './bytes.js';
 import { form, go, h, href, table, textInput } from './dom.js';
 import { editKey } from './editor.js';
-import { count, leaseId, plural, size } from './format.js';
+import { count, leaseId, plural, shortened, size } from './format.js';
 
 const PAGE_ROWS = 50;
 
@@ -13,7 +13,7 @@ const pageBefore = new Map();
 const pageId = (...parts) => JSON.stringify(parts);
 
 export const keyLink = (key, text = escaped(key), revision = undefined) =>
-  h('a.key', { href: href('key', { key: escaped(key), revision }) }, text);
+  h('a.key', { href: href('key', { key: escaped(key), revision }) }, shortened(text));
 
 export const leaseLink = (id) => h('a.key.whole', { href: href('leases', { id: leaseId(id) }) }, leaseId(id));
 
@@ -23,7 +23,7 @@ export function crumbs(page, bytes) {
   return (bytes.match(/[^/]*\/|[^/]+/g) ?? []).map((part) => {
     prefix += part;
     const address = prefix !== bytes && href(page, { prefix: escaped(prefix) });
-    return h(address ? 'a.key' : 'span.key', { href: address }, escaped(part));
+    return h(address ? 'a.key' : 'span.key', { href: address }, shortened(escaped(part)));
   });
 }
 
@@ -85,7 +85,7 @@ export async function showKeys(root, { parameters, signal }) {
       const lease = pair.lease && leaseLink(pair.lease);
       if (pair)
         return [keyLink(name, text), '', size(pair.valueBytes), count(pair.version), count(pair.modRevision), lease];
-      const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, text);
+      const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, shortened(text));
       return [link, count(await countKeys(name, signal)), '', '', '', ''];
     }),
   );
@@ -104,6 +104,7 @@ export async function showKeys(root, { parameters, signal }) {
       {},
       h('span.faint', {}, `${plural(total, 'key')} with this prefix`),
       h('span.end'),
+      h('a', { href: href('changes', { prefix: escaped(prefix) }) }, 'Their history'),
       h('a', { href: href('watch', { prefix: escaped(prefix) }) }, 'Watch them'),
       h('a', { href: href('space', { prefix: escaped(prefix) }) }, 'Measure them'),
       from && pageLink('first', '« First page', ''),

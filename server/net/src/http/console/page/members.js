@@ -56,7 +56,7 @@ const findingNotice = (finding) =>
 
 const calmNotice = (cluster) =>
   isComplete(cluster)
-    ? notice('good', 'The cluster is healthy', 'It has a leader, all members answer, and no alarm is active.')
+    ? notice('good', 'The cluster is healthy', 'It has a leader, all members answer, and no calls fail.')
     : notice('warning', 'No problem was found, but not all members have reported their state');
 
 function summary(cluster) {

@@ -1,6 +1,6 @@
 // The tenants, and what each uses. The member lists them only for root.
 
-import { call } from './api.js';
+import { call, inTenant } from './api.js';
 import { nameText } from './bytes.js';
 import {
   badge,
@@ -87,8 +87,9 @@ function row({ tenant, usage }) {
   const { client_names: clients = [], open, quota_bytes: quota } = tenant.settings;
   const more = clients.length > CLIENTS_MAX && `${clients.length - CLIENTS_MAX} more`;
   const access = [open && 'anybody', ...clients.slice(0, CLIENTS_MAX).map(nameText), more].filter(Boolean).join(', ');
+  const link = h('a', { href: inTenant(tenant.name, href('keys')) }, nameText(tenant.name));
   const known = [
-    [h('strong.key', {}, nameText(tenant.name)), access && h('small.key', {}, `for ${access}`)],
+    [h('strong.key', {}, tenant.filling ? nameText(tenant.name) : link), access && h('small.key', {}, `for ${access}`)],
     stateBadge(tenant, usage),
   ];
   if (!usage) return [...known, '', '', '', '', '', ''];

@@ -1,12 +1,13 @@
 // Who and what loads the cluster, as in `daymark top`. A click on a prefix, a client or a user shows only its load.
 
-import { call } from './api.js';
+import { call, tenant } from './api.js';
 import { asText, escaped, nameText, rangeText, unescaped } from './bytes.js';
 import { badge, fill, form, go, h, href, meter, notice, refresh, repeat, select, table, tiles } from './dom.js';
-import { count, duration, micros, plural, rounded, size } from './format.js';
+import { count, duration, micros, plural, rounded, shortened, size } from './format.js';
 import { prefixField } from './keys.js';
 
 const REFRESH_MS = 2000;
+const FAILED_MAX = 10;
 const ORDERS = [
   ['SHARE', 'largest share'],
   ['REQUESTS', 'requests'],
@@ -65,7 +66,7 @@ export async function showTop(root, { parameters, signal }) {
   await repeat(REFRESH_MS, signal, async () => {
     if (isPaused) return;
     try {
-      refresh(content, sections(await call('v3/load/top', request, signal), address));
+      refresh(content, sections(await call('v3/load/top', { ...request, tenant }, signal), address));
       fill(failure);
     } catch (error) {
       fill(failure, notice('bad', error.message));
@@ -80,9 +81,10 @@ function sections(answer, address) {
     size(bytes / seconds),
     micros(time / seconds),
   ];
-  const link = (name, text, value = text) => text && h('a.key', { href: address({ [name]: value }) }, text);
+  const link = (name, text, value = text) => text && h('a.key', { href: address({ [name]: value }) }, shortened(text));
   const cells = {
-    prefix: (bytes) => link('prefix', escaped(bytes)),
+    // A zero byte stands for ranges without a common prefix.
+    prefix: (bytes) => (bytes === '\0' ? 'all keys' : link('prefix', escaped(bytes))),
     client: (name = '') => link('client', name),
     user: (name = '') => link('user', nameText(name), name),
   };
@@ -105,7 +107,7 @@ function sections(answer, address) {
     return table(title, headings, (rows ?? []).map(row), 'No requests.');
   };
   const origin = ({ origin: from = {} }) => [
-    h('code', {}, rangeText(from)),
+    h('code', {}, from.key ? shortened(rangeText(from)) : ''),
     [cells.client(from.client), from.user && h('small', {}, nameText(from.user))].filter(Boolean),
     nameText(members.find(({ id }) => id === from.member_id)?.name ?? ''),
   ];
@@ -116,6 +118,8 @@ function sections(answer, address) {
     size(it.response_bytes),
     `${duration((it.age_millis ?? 0) / 1000)} ago`,
   ];
+  const trouble = (it) => [...origin(it), it.method, count(it.calls), it.reason];
+  const failed = (answer.troubles ?? []).filter(({ outcome }) => outcome !== 'SLOW').slice(0, FAILED_MAX);
   const slowWatcher = (it) => [
     ...origin(it),
     badge(it.blocked ? 'warning' : 'neutral', it.blocked ? 'its client' : 'history'),
@@ -134,6 +138,11 @@ function sections(answer, address) {
       ['Bytes a second', bytes, 'requests, responses and events'],
       ['Time a second', time, 'summed over all requests'],
     ]),
+    failed.length > 0 &&
+      section(
+        'Failed requests of the last 5 seconds',
+        table('Failed requests', ['Keys', 'Client', 'Member', 'Method', '#Calls', 'Error'], failed.map(trouble)),
+      ),
     section('Prefixes', list('Prefix', 'prefix', answer.prefixes, cells.prefix)),
     section('Clients', list('Client', 'client', answer.clients, cells.client)),
     users.length > 0 &&

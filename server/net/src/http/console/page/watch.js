@@ -3,9 +3,10 @@
 import { Refusal, call, watch } from './api.js';
 import { escaped, prefixRange, unescaped } from './bytes.js';
 import { badge, fill, form, go, h, href, refresh, repeat, table, textInput } from './dom.js';
-import { clock, count, plural, size } from './format.js';
+import { count, moment, plural, size } from './format.js';
 import { keyLink, prefixField, prefixHeading } from './keys.js';
 import { mayBeObject } from './object.js';
+import { timesOf } from './times.js';
 import { preview } from './value.js';
 
 const EVENTS_MAX = 200;
@@ -46,7 +47,7 @@ export async function showWatch(root, { parameters, signal }) {
     refresh(status, badge(...state), h('span.faint', {}, plural(total, 'event'), shown));
     if (isPaused || drawn === total) return;
     drawn = total;
-    const headings = ['Received', '#Revision', 'Change', 'Key', 'Value', '#Size'];
+    const headings = ['Time', '#Revision', 'Change', 'Key', 'Value', '#Size'];
     fill(list, table('Events', headings, events.map(row).reverse(), 'No change yet.'));
   });
 
@@ -59,6 +60,15 @@ export async function showWatch(root, { parameters, signal }) {
     if (!answer) return;
     undecoded.forEach((event, index) => (event.object = answer.objects[index]));
     drawn = undefined;
+  });
+
+  repeat(DRAW_MS, signal, async () => {
+    const untimed = events.filter((event) => event.time === undefined);
+    const revisions = untimed.map(({ revision }) => revision);
+    // The next round tries again.
+    const times = untimed.length ? await timesOf(revisions, signal).catch(() => []) : [];
+    times.forEach((time, index) => (untimed[index].time = time));
+    if (times.length) drawn = undefined;
   });
 
   await repeat(RETRY_MS, signal, async () => {
@@ -87,7 +97,6 @@ function summary({ type, kv }) {
   const change = type === 'DELETE' ? 'deleted' : kv.version === '1' ? 'created' : 'changed';
   const [key, object] = [atob(kv.key), mayBeObject(value) ? undefined : null];
   return {
-    time: new Date(),
     revision: kv.mod_revision,
     change,
     key,
@@ -112,7 +121,7 @@ function row({ time, revision, change, key, text, object, bytes }) {
   link.id = `event-${revision}-${btoa(key)}`;
   const level = { created: 'good', changed: 'neutral', deleted: 'bad' }[change];
   return [
-    clock(time),
+    time === undefined ? '…' : moment(time),
     count(revision),
     badge(level, change),
     link,
