@@ -185,6 +185,7 @@ groups:
           remedy: >-
             Run `daymark compact`, then `daymark defrag --cluster`. If that frees too little, delete keys first, or
             raise --quota-backend-bytes on all members.
+            While a mistake is still to be undone, raise the quota and do not compact.
 
       - alert: DaymarkQuotaReached
         expr: |
@@ -199,6 +200,7 @@ groups:
           remedy: >-
             Run `daymark compact`, then `daymark defrag --cluster`, then `daymark alarm disarm`. If that frees too
             little, delete keys first, or raise --quota-backend-bytes on all members.
+            While a mistake is still to be undone, raise the quota and do not compact.
 
       - alert: DaymarkSlowSyncs
         expr: |
@@ -292,7 +294,7 @@ groups:
           finding: tenant-quota-near
           remedy: >-
             Run `daymark compact --tenant NAME`. If that frees too little, run `daymark tenant update NAME --quota-bytes
-            BYTES`.
+            BYTES`. While a mistake is still to be undone, raise the quota and do not compact.
 
       - alert: DaymarkTenantQuotaReached
         expr: max by (job) (daymark_tenants_at_quota) > 0
@@ -304,6 +306,7 @@ groups:
           remedy: >-
             Run `daymark compact --tenant NAME`, then `daymark alarm disarm --tenant NAME`. If that frees too little,
             run `daymark tenant update NAME --quota-bytes BYTES`.
+            While a mistake is still to be undone, raise the quota and do not compact.
 
       - alert: DaymarkTenantDataCorrupt
         expr: max by (job) (daymark_tenants_corrupt) > 0
