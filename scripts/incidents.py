@@ -115,11 +115,12 @@ class Operator:
     def named(self, text: str) -> list[Member]:
         return [member for member in self.stage.members if member.name in re.findall(r"\w+", text)]
 
-    def follow(self, finding: dict[str, str]) -> bool:
-        """Returns whether the advice has changed anything."""
+    def follow(self, finding: dict[str, str], *later: dict[str, str]) -> bool:
+        """Returns whether the advice has changed anything. How to bring back a member is in the `later` finding about it."""
         remedy, stage = finding["remedy"], self.stage
         if first := re.match(r"Unless the damaged member is among them, first bring back (.*?)\. ", remedy):
-            return any([self.bring_back(member) for member in self.named(first[1])])  # noqa: C419 -- all of them
+            own = [it for it in later if set(self.named(it["summary"])) & set(self.named(first[1]))]
+            return bool(own) and self.follow(own[0])
         if "Stop that member" in remedy:
             return self.replace_damaged(re.findall(r"`daymark ([^`]*)`", remedy)[0])
         if "Stop that client" in remedy:
@@ -211,7 +212,7 @@ def play(stage: Stage, incident: Incident, log: list[str]) -> None:
     for _ in range(STEPS_MAX):
         if not findings:
             break
-        has_acted = operator.follow(first := findings[0])
+        first, has_acted = findings[0], operator.follow(*findings)
         time.sleep(FORGET_SECONDS if not has_acted or len(findings) == 1 else SETTLE_SECONDS)
         findings = operator.findings()
         if not has_acted and findings and (findings[0]["kind"], findings[0]["remedy"]) == (first["kind"], first["remedy"]):

@@ -46,7 +46,7 @@ group('a cluster with faults', () => {
     await shows(page, /[abc] leads, in term \d+/);
     // Only a member without a console serves calls.
     await eventually(async () => {
-      await c.put('plotted', '');
+      await c.call('kv/range', { key: base64('plotted') });
       assert.equal(await page.getByRole('img', { name: /^Requests a second: at most (0\.\d|[1-9])/ }).count(), 1);
     });
     await fitsBothWidths(page, 'plots-of-three');

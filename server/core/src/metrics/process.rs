@@ -38,13 +38,12 @@ impl Process {
             line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
         };
         use rustix::process::{Resource, getrlimit};
-        let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         let netstat = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
         Self {
             resident_bytes: field("VmRSS:") * 1024,
             virtual_bytes: field("VmSize:") * 1024,
             virtual_bytes_max: getrlimit(Resource::As).current.unwrap_or(u64::MAX) as f64,
-            cpu_seconds: cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,
+            cpu_seconds: cpu_seconds(),
             threads: field("Threads:"),
             open_files: open_files(),
             files_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
@@ -52,6 +51,15 @@ impl Process {
             sent_bytes: octets(&netstat, "OutOctets"),
         }
     }
+}
+
+/// The fields 14 and 15 of `stat`, in hundredths of a second. rustix's clock would crash a member under valgrind, which
+/// has no vDSO.
+fn cpu_seconds() -> f64 {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The second field is the program's name, in parentheses.
+    let from_third = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    from_third.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
 }
 
 /// Since Linux 6.2 the size of the directory is the number of open files. To count thousands of entries would

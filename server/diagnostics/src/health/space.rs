@@ -46,8 +46,15 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 
 /// Returns the findings about the store outside the tenants: its quota and its alarms.
 pub fn of_store(survey: &Survey) -> Vec<Finding> {
-    let stop = survey.answers().filter_map(|(_, report)| Stop::of_report(report)).max();
+    let stop = current(survey).filter_map(|(_, report)| Stop::of_report(report)).max();
     stop.map(|stop| stop.finding(None)).into_iter().chain(quota(survey)).collect()
+}
+
+/// The members that follow the log, if any does. The others may show an alarm that has been disarmed since.
+fn current(survey: &Survey) -> impl Iterator<Item = (&Member, &Report)> {
+    let follows = |report: &Report| report.has_leader() && !report.does_log_hang() && !report.is_log_full();
+    let any_follows = survey.answers().any(|(_, report)| follows(report));
+    survey.answers().filter(move |(_, report)| !any_follows || follows(report))
 }
 
 /// Returns a warning for each member whose disk is slow. That matters only while calls suffer.
@@ -93,13 +100,13 @@ fn disk(survey: &Survey, name: &str, report: &Report) -> Option<Finding> {
 
 fn quota(survey: &Survey) -> Option<Finding> {
     let sizes =
-        survey.answers().filter_map(|(member, report)| Some((member, report.size_bytes()?, report.quota_bytes()?)));
+        current(survey).filter_map(|(member, report)| Some((member, report.size_bytes()?, report.quota_bytes()?)));
     let fullest =
         sizes.map(|(member, size, quota)| (size * 100 / quota, member, size, quota)).max_by_key(|size| size.0);
     let figures = fullest.map(|(_, member, bytes, quota)| {
         format!("{} has {} of data, and --quota-backend-bytes allows {}.", member.label(), size(bytes), size(quota))
     });
-    if survey.answers().any(|(_, report)| report.has_alarm("NOSPACE")) {
+    if current(survey).any(|(_, report)| report.has_alarm("NOSPACE")) {
         return Some(Problem.of(
             "quota-reached",
             "The data has reached its quota. The cluster refuses writes.".into(),

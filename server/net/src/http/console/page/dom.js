@@ -34,7 +34,8 @@ export function fill(element, ...children) {
 
 /** Like `fill` for a regular refresh. It keeps the children that are unchanged, and so a selection of their text. */
 export function refresh(element, ...children) {
-  const [before, after] = [[...element.childNodes], present(children)];
+  const before = [...element.childNodes];
+  const after = present(children).map((child) => (child instanceof Node ? child : new Text(child)));
   if (before.length !== after.length) return fill(element, after);
   const focused = document.activeElement.id;
   before.forEach((child, index) => child.isEqualNode(after[index]) || child.replaceWith(after[index]));
