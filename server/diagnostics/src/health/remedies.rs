@@ -66,6 +66,11 @@ pub fn quota_reached() -> String {
     format!("{SHRINK}, then `daymark alarm disarm`. {SHRINK_MORE} {KEEP_HISTORY}")
 }
 
+/// A defragmentation would wait for a disk that hangs. Daymark's quota does not need one.
+pub fn quota_reached_without_defrag() -> String {
+    format!("Run `daymark compact`, then `daymark alarm disarm`. {SHRINK_MORE} {KEEP_HISTORY}")
+}
+
 /// `tenant` is its name.
 pub fn tenant_quota_near(tenant: &str) -> String {
     format!("Run `daymark compact --tenant {tenant}`. {}", raise_quota(tenant))

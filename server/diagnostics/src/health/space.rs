@@ -107,11 +107,12 @@ fn quota(survey: &Survey) -> Option<Finding> {
         format!("{} has {} of data, and --quota-backend-bytes allows {}.", member.label(), size(bytes), size(quota))
     });
     if current(survey).any(|(_, report)| report.has_alarm("NOSPACE")) {
+        let has_hung_disk = survey.answers().any(|(_, report)| report.does_log_hang());
         return Some(Problem.of(
             "quota-reached",
             "The data has reached its quota. The cluster refuses writes.".into(),
             format!("The alarm NOSPACE is active until it is disarmed. {}", figures.unwrap_or_default()).trim_end(),
-            remedies::quota_reached(),
+            if has_hung_disk { remedies::quota_reached_without_defrag() } else { remedies::quota_reached() },
         ));
     }
     let (percent, ..) = fullest.filter(|(percent, ..)| *percent >= QUOTA_PERCENT_MAX)?;
