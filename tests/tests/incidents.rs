@@ -191,10 +191,10 @@ fn the_rate_of_a_tenant_is_no_overload_of_the_cluster() {
     fleet.ask(0, "tenant create blue --open --allow-unprotected --requests-per-second=20").expect(0, &[]);
     let load = "bench put --tenant=blue --clients=60 --total=0 --duration=3 --call-timeout=1 --allow-errors";
     fleet.ask(0, load).expect(0, &[]);
-    let calls = fleet.ask(0, "status -w json").json()["calls"].clone();
-    assert_eq!(json!([calls["failed"], calls["refused"]]), json!([0, 0]));
     let inside = fleet.ask(0, "status --tenant=blue").expect(1, &["A limit of the tenant"]);
     assert!(!inside.says("overloads"), "{}", inside.stdout);
+    let calls = fleet.ask(0, "status -w json").json()["calls"].clone();
+    assert_eq!(json!([calls["failed"], calls["refused"]]), json!([0, 0]));
     fleet.ask(0, "tenant suspend blue").expect(0, &[]);
     assert_eq!(fleet.ask(0, "status -w json --tenant=blue").json()["findings"][0]["kind"], "tenant-not-served");
 }
