@@ -118,6 +118,24 @@ impl Machine {
     }
 }
 
+/// A member that lags gets both entries at once.
+#[test]
+fn an_alarm_is_told_although_the_next_entry_disarms_it() {
+    use pb::alarm_request::AlarmAction::{Activate, Deactivate};
+    let mut machine = Machine::open(MemBackend::new());
+    machine.published.diagnosis.note_serving();
+    let entries = [(1, Activate), (2, Deactivate)].map(|(index, action)| {
+        let alarm = pb::AlarmRequest { action: action.into(), member_id: 1, alarm: pb::AlarmType::Nospace.into() };
+        machine.entry(index, &[Generated::Alarm(alarm)])
+    });
+    machine.submit(entries);
+    let told = machine.published.happenings.to_json();
+    assert_eq!(
+        [&told[0]["text"], &told[1]["text"]],
+        ["The alarm NOSPACE was raised.", "The alarm NOSPACE was disarmed."]
+    );
+}
+
 /// A quorum of other members can commit an entry before it is durable on this member.
 #[test]
 fn a_start_learns_that_the_state_is_ahead_of_the_log() {

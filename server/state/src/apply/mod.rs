@@ -227,7 +227,8 @@ impl Applier {
             let (writer, tenants) = (&self.zero.writer, &self.tenants);
             if writer.batch_bytes() + tenants.batch_bytes >= self.batch_bytes_max
                 || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
-                || tenants.has_changed_directory()
+                || tenants.ends_batch()
+                || self.zero.state.has_news()
             {
                 self.commit_batch(Waiting::Allowed)?;
             }

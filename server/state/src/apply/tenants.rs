@@ -37,6 +37,8 @@ pub(super) struct Tenants {
     /// What they have added to it, and how many changes their counts have looked through.
     pub batch_bytes: usize,
     pub counted_changes: usize,
+    /// Whether one of them [has news](super::state::ReplicatedState::has_news).
+    has_news: bool,
     busiest: Busiest,
     /// The tenant whose writer has a cache, and its size: that of tenant zero's, which a host hardly uses.
     cached: Option<u64>,
@@ -48,9 +50,9 @@ impl Tenants {
     pub fn open(zero: &Space) -> Result<Self> {
         let (registry, directory) = (Arc::new(Registry::new(zero.published.clone())), Directory::default());
         let cache_bytes = mvcc::tenants::cache_bytes(&zero.published.keyspace);
-        let (touched, batch_bytes, counted_changes, busiest, cached) = Default::default();
+        let (touched, batch_bytes, counted_changes, has_news, busiest, cached) = Default::default();
         let mut tenants =
-            Self { registry, directory, touched, batch_bytes, counted_changes, busiest, cached, cache_bytes };
+            Self { registry, directory, touched, batch_bytes, counted_changes, has_news, busiest, cached, cache_bytes };
         tenants.reopen(zero)?;
         Ok(tenants)
     }
@@ -63,8 +65,12 @@ impl Tenants {
         Ok(())
     }
 
-    /// Whether the open write batch changes the directory, and so has to be committed after this entry.
-    pub fn has_changed_directory(&self) -> bool {
+    /// Whether the open write batch has to be committed after this entry, as it changes the directory or an alarm.
+    pub fn ends_batch(&self) -> bool {
+        self.has_news || self.has_changed_directory()
+    }
+
+    fn has_changed_directory(&self) -> bool {
         !self.directory.changed.ids.is_empty() || self.directory.changed.cluster
     }
 
@@ -126,6 +132,7 @@ impl Tenants {
         let result = change(space);
         self.batch_bytes += space.writer.batch_bytes() - bytes;
         self.counted_changes += space.writer.counted_changes() - counted;
+        self.has_news |= space.state.has_news();
         Ok(result)
     }
 
@@ -209,7 +216,7 @@ impl Tenants {
 
     /// Publishes what was committed, and sends its events.
     pub fn publish(&mut self, replay_end: u64) -> Result<()> {
-        (self.batch_bytes, self.counted_changes) = (0, 0);
+        (self.batch_bytes, self.counted_changes, self.has_news) = (0, 0, false);
         while let Some((_, slot)) = self.touched.pop_first() {
             let mut space = slot.space()?;
             space.writer.note_written();

@@ -175,6 +175,12 @@ impl ReplicatedState {
         mem::take(&mut self.effects)
     }
 
+    /// Whether the open write batch changes alarms or members. The log tells how these differ from one batch to the next,
+    /// so the batch has to end before the next entry can take the change back.
+    pub fn has_news(&self) -> bool {
+        self.effects.alarms.is_some() || self.effects.members.is_some()
+    }
+
     /// What the keys of `writer` and the leases count against the quota.
     pub fn data_bytes(&self, writer: &Writer) -> u64 {
         EMPTY_STORE_BYTES + writer.latest_bytes() + self.leases.count() as u64 * ENTRY_BYTES
