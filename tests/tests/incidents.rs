@@ -186,6 +186,16 @@ fn a_lease_with_foreign_keys_holds_up_no_other_key() {
 }
 
 #[test]
+fn slow_calls_of_an_ordinary_client_are_no_overload() {
+    let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
+    fleet.give_all("--warning-unary-request-duration=1ns");
+    let fleet = fleet.started();
+    fleet.ask(0, "bench put --clients=40 --total=0 --duration=8").expect(0, &[]);
+    let status = fleet.ask(0, "status");
+    assert!(status.says("slow calls") && !status.says("overloads"), "{}", status.stdout);
+}
+
+#[test]
 fn the_rate_of_a_tenant_is_no_overload_of_the_cluster() {
     let fleet = Fleet::running(1);
     fleet.ask(0, "tenant create blue --open --allow-unprotected --requests-per-second=20").expect(0, &[]);

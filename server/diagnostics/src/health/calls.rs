@@ -25,6 +25,8 @@ pub const SLOW_PERCENT_MIN: u64 = 10;
 const VERY_SLOW: Duration = Duration::from_secs(1);
 /// A load is a flood if it takes half of the time of all calls, and has this many under way on average.
 const FLOOD_CALLS_MIN: u64 = 8;
+/// The same while no call fails. When a machine stalls, the calls of an ordinary client pile up, too.
+const SLOW_FLOOD_CALLS_MIN: u64 = 64;
 
 /// The findings that stop a whole store, in the order in which they have to be fixed.
 pub(super) const STOPS: [&str; 9] = [
@@ -141,8 +143,8 @@ fn of_clients(
     let store = only_tenant.map(|name| format!(" of the tenant {}", text::name(name))).unwrap_or_default();
     let effect = format!("Clients{store} had {} in the last {} seconds.", counts_text(troubles), WINDOW.as_secs());
     let symptom = symptom(&worst);
-    if let Some(flood) = top.and_then(flood).filter(|_| slow_disks.is_empty() || refused_for_memory(&worst)) {
-        let (cause, remedy) = flood;
+    let flood = top.and_then(|top| flood(top, if do_fail { FLOOD_CALLS_MIN } else { SLOW_FLOOD_CALLS_MIN }));
+    if let Some((cause, remedy)) = flood.filter(|_| slow_disks.is_empty() || refused_for_memory(&worst)) {
         return Some(severity.of(
             "overload",
             format!("A client overloads the cluster. {effect}"),
@@ -192,11 +194,11 @@ fn caller(client: &str, user: &str) -> String {
     if user.is_empty() { client } else { format!("{client} ({})", text::name(user)) }
 }
 
-/// The cause and the remedy, if one load takes most of the time. `top` must be ordered by time.
-fn flood(top: &TopResponse) -> Option<(String, String)> {
+/// The cause and the remedy, if one load takes most of the time, with `calls_min` under way. `top` must be ordered by time.
+fn flood(top: &TopResponse, calls_min: u64) -> Option<(String, String)> {
     let time = |row: &TopRow| row.usage.map_or(0, |usage| usage.time_micros);
     let (total, micros) = (top.total?.time_micros, u64::from(top.seconds.max(1)) * 1_000_000);
-    let is_flood = |row: &&TopRow| 2 * time(row) >= total && time(row) >= FLOOD_CALLS_MIN * micros;
+    let is_flood = |row: &&TopRow| 2 * time(row) >= total && time(row) >= calls_min * micros;
     // A flood may have many connections, or many prefixes.
     let of_prefix = top.prefixes.first().filter(is_flood).map(|row| (row, row.client.clone(), row.name.clone()));
     let of_client = |row: &TopRow| (String::from_utf8_lossy(&row.name).into_owned(), row.prefix.clone());
