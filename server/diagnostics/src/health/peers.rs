@@ -30,8 +30,9 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
     // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.
     let is_misconfigured = !findings.is_empty();
     let of_disks = quorum_without_disks(survey).filter(|_| !is_misconfigured);
-    let lacks_voters = survey.voters().filter(|member| survey.runs(member)).count() < survey.quorum();
-    // For a moment, members still name a leader that has lost its quorum.
+    let follows = |member: &&Member| survey.stores_log(member) && member.answer().is_none_or(Report::has_leader);
+    let lacks_voters = survey.voters().filter(follows).count() < survey.quorum();
+    // For a moment, members still name a leader that has lost its quorum. One whose disk holds it up does so for long.
     let has_none = !survey.has_leader() || (survey.is_stopped() && lacks_voters);
     let is_stopped = of_disks.is_some() || (has_none && !is_misconfigured);
     if !survey.members.is_empty() && is_stopped {
