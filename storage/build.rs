@@ -3,10 +3,11 @@
 use std::env;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 4] = [
+const SOURCES: [&str; 5] = [
     "src/backend/memtable/bridge.cc",
     "src/backend/rocks/no_waiting.cc",
     "src/backend/rocks/quotas.cc",
+    "src/backend/rocks/read_times.cc",
     "src/backend/rocks/tables.cc",
 ];
 

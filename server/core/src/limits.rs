@@ -233,8 +233,10 @@ pub struct MemorySplit {
 
 /// The least memory budget, unless that is more than half of the machine's memory. RocksDB stalls with less.
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 96 << 20;
-/// The largest default budget.
+/// The default budget on machines from 1.6 to 25 GiB.
 pub const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 400 << 20;
+/// The largest default budget. The page cache holds more than ours, because files are compressed.
+const MEMORY_BUDGET_BYTES_DEFAULT_MAX: u64 = 4 << 30;
 /// Fifths of the budget that are caches and buffers. The other fifths cover the rest of the process, which needs up to
 /// 145 MiB under full load with a large store.
 pub const CACHED_FIFTHS: u64 = 3;
@@ -243,10 +245,12 @@ pub const CACHED_FIFTHS: u64 = 3;
 pub const WAL_TAIL_BYTES_MAX: u64 = 16 << 20;
 
 /// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
-/// [`MEMORY_BUDGET_BYTES_DEFAULT`]. See also [`MEMORY_BUDGET_BYTES_MIN`].
+/// [`MEMORY_BUDGET_BYTES_DEFAULT`], and a 64th of a large machine. See also [`MEMORY_BUDGET_BYTES_MIN`].
 pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     let wanted = match given_bytes {
-        0 => (machine_bytes / 4).min(MEMORY_BUDGET_BYTES_DEFAULT),
+        0 => (machine_bytes / 64)
+            .clamp(MEMORY_BUDGET_BYTES_DEFAULT, MEMORY_BUDGET_BYTES_DEFAULT_MAX)
+            .min(machine_bytes / 4),
         given => given,
     };
     wanted.max(MEMORY_BUDGET_BYTES_MIN.min(machine_bytes / 2))
@@ -309,7 +313,10 @@ mod tests {
 
     #[test]
     fn the_budget_follows_the_machine_within_bounds() {
-        assert_eq!(memory_budget(0, 64 << 30), MEMORY_BUDGET_BYTES_DEFAULT);
+        assert_eq!(
+            [16, 64, 1024].map(|gib| memory_budget(0, gib << 30)),
+            [MEMORY_BUDGET_BYTES_DEFAULT, 1 << 30, 4 << 30]
+        );
         assert_eq!(memory_budget(0, 1 << 30), 256 << 20);
         assert_eq!(memory_budget(0, 192 << 20), MEMORY_BUDGET_BYTES_MIN);
         assert_eq!(memory_budget(1 << 30, 1 << 20), 1 << 30);

@@ -26,7 +26,9 @@ use daymark_core::version::CLUSTER_VERSION;
 use daymark_storage::StorageError;
 use daymark_storage::bbolt::{BboltWriter, BucketWriter, Extent, Key, Record, Sorted, Sorter};
 use daymark_storage::disk::Disk;
-use daymark_storage::mvcc::{Event, EventKind, HistoryChunk, KeyRange, Keyspace, KvRef, Pin, PinnedTables, Revision};
+use daymark_storage::mvcc::{
+    Event, EventKind, HistoryChunk, KeyRange, Keyspace, KvRef, Pin, PinnedTables, Revision, layout,
+};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, int64};
 
@@ -155,12 +157,16 @@ impl Export<'_> {
     /// Normally these are all records. If there is no space to sort history, they are only the keys from before the
     /// compact revision. Each pass then reads history by revision, which takes several lookups for each change.
     fn keys(&self, pin: &Pin, revision: i64, compact: i64) -> Result<(Sorted, i64), Error> {
+        let usage = self.keyspace.usage();
+        // Sorting a value costs less than looking it up again, but needs space.
+        let has_much_space = (usage.bytes() - usage.separate_bytes) * SORTED_HISTORY_FACTOR <= self.disk_bytes_max;
+        let kept_value_bytes = if has_much_space { layout::SEPARATE_VALUE_BYTES_MIN } else { SMALL_VALUE_BYTES };
         let mut sorter = Sorter::new(self.disk, self.dir, self.memory_bytes, self.disk_bytes_max);
         let (mut buffer, mut failed, mut count) = (Vec::new(), None, 0_u64);
         let mut add = |at: Revision, key: &[u8], kv: Option<KvRef<'_>>| {
             count += 1;
             let length = encode_version(key, kv, &mut buffer);
-            let kept = match kv.filter(|kv| kv.value.len() > SMALL_VALUE_BYTES) {
+            let kept = match kv.filter(|kv| kv.value.len() > kept_value_bytes) {
                 Some(kv) => length - bytes_from_value(&kv),
                 None => buffer.len(),
             };
@@ -172,7 +178,6 @@ impl Export<'_> {
             }
             if failed.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let usage = self.keyspace.usage();
         let sorted_bytes = if compact > 0 { usage.history_bytes } else { usage.bytes() } * SORTED_HISTORY_FACTOR;
         let has_space =
             sorted_bytes <= self.disk_bytes_max || usage.bytes() <= self.memory_bytes as u64 / SORTED_HISTORY_FACTOR;
@@ -354,6 +359,27 @@ impl Content {
         Ok(last)
     }
 
+    /// Completes the records whose values are stored separately. These lie in the order of the batch.
+    fn add_separate_values(&self, batch: &mut RecordBatch) -> Result<(), Error> {
+        let lacks_one = |(_, length, record): &&mut (Key, usize, Vec<u8>)| {
+            *length >= record.len() + layout::SEPARATE_VALUE_BYTES_MIN
+        };
+        let mut lacking: Vec<_> = batch.records.iter_mut().filter(lacks_one).collect();
+        let puts: Vec<_> =
+            lacking.iter().map(|((main, sub), ..)| Revision { main: *main, sub: (sub >> 1).into() }).collect();
+        Ok(self.pin.separate_values(&puts, &mut |place, value| {
+            let (_, length, record) = &mut *lacking[place];
+            let Ok(head) = mvccpb::KeyValue::decode(&record[..]) else { return };
+            let mvccpb::KeyValue { create_revision, mod_revision, version, lease, .. } = head;
+            let kv = KvRef { create_revision, mod_revision, sub: 0, version, lease, value, value_len: value.len() };
+            let mut whole = Vec::with_capacity(*length);
+            // A record lacks its lease, too, if its value was still inline when it was sorted.
+            if encode_version(&head.key, Some(kv), &mut whole) == *length {
+                *record = whole;
+            }
+        })?)
+    }
+
     /// Reads the missing values of a batch, and adds its records to the file. It reads in the order of keys,
     /// because neighbours share blocks.
     fn put_batch(
@@ -362,6 +388,7 @@ impl Content {
         bucket: &mut BucketWriter<'_>,
         out: &mut PageWriter<'_>,
     ) -> Result<(), Error> {
+        self.add_separate_values(batch)?;
         let mut cut = Vec::new();
         for ((main, sub), length, record) in
             batch.records.iter_mut().filter(|(_, length, record)| record.len() < *length)

@@ -20,7 +20,7 @@ pub struct DeadValue {
     pub bytes: u32,
 }
 
-/// The dead values that may still be in files. Each takes some 50 bytes of memory, and stands for at least 16 KiB.
+/// The dead values that may still be in files. Each takes some 50 bytes of memory, and stands for at least 2 KiB.
 #[derive(Default)]
 pub struct DeadValues(RwLock<BTreeMap<Key, DeadValue>>);
 

@@ -110,17 +110,16 @@ impl Backend for MemBackend {
         Path::new("memory")
     }
 
-    fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
-        self.looked_up.fetch_add(1, Ordering::Relaxed);
-        Ok(Self::lookup(&self.state.read().live[family as usize], key, out))
+    fn are_reads_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
     }
 
-    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
-        if self.is_slow.load(Ordering::Relaxed) {
-            return Ok(None);
+    fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
+        if self.are_reads_slow() && super::waiting::is_forbidden() {
+            return Err(super::waiting::refuse());
         }
-        let mut value = Vec::new();
-        Ok(Some(self.get(family, key, &mut value)?.then_some(value)))
+        self.looked_up.fetch_add(1, Ordering::Relaxed);
+        Ok(Self::lookup(&self.state.read().live[family as usize], key, out))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {

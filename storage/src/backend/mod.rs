@@ -14,7 +14,9 @@ mod dead_values;
 pub mod mem;
 #[cfg(feature = "rocksdb")]
 mod memtable;
+pub mod readers;
 pub mod scope;
+mod waiting;
 mod write_batch;
 
 use std::ops::ControlFlow;
@@ -27,6 +29,7 @@ pub use dead_values::{DeadValue, DeadValues};
 pub use mem::MemBackend;
 #[cfg(feature = "rocksdb")]
 pub use rocks::{RocksBackend, RocksOptions};
+pub use waiting::at_once;
 pub use write_batch::{ChangeRef, Mark, ValueRef, WriteBatch};
 
 /// Free space that a flush should have in addition to the size of the memtables, because RocksDB's compactions also
@@ -170,8 +173,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Replaces `out` by the value of `key`. Returns false and empties `out` if there is none.
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
     /// Looks up `key` without waiting for a disk. Returns `None` if that is not possible.
-    fn get_at_once(&self, _family: Family, _key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
-        Ok(None)
+    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
+        let mut value = Vec::new();
+        Ok(at_once(|| self.get(family, key, &mut value)).transpose()?.map(|is_found| is_found.then_some(value)))
+    }
+
+    /// Whether lookups have lately waited for the disk. [`Backend::get_many`] then reads side by side.
+    fn are_reads_slow(&self) -> bool {
+        false
     }
 
     /// Looks up `keys`, which must be sorted. Calls `visit` for each key, with the key's index in `keys` and with its

@@ -12,6 +12,7 @@ mod errors;
 mod families;
 mod filters;
 mod options;
+mod reads;
 mod tables;
 
 use std::path::{Path, PathBuf};
@@ -23,14 +24,14 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    Cache, ColumnFamilyDescriptor, CompactOptions, DBRawIteratorWithThreadMode, ErrorKind, FlushOptions, Range,
-    ReadOptions, ReadTier, SnapshotWithThreadMode, WaitForCompactOptions, WriteBufferManager, WriteOptions,
+    Cache, ColumnFamilyDescriptor, CompactOptions, ErrorKind, FlushOptions, Range, ReadOptions, ReadTier,
+    WaitForCompactOptions, WriteBufferManager, WriteOptions,
 };
 
 use super::scope::Scopes;
 use super::{
     Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
-    VisitValue, WriteBatch,
+    VisitValue, WriteBatch, waiting,
 };
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
@@ -233,62 +234,6 @@ impl RocksBackend {
         self.db.handle(family).expect("a family is made before it is used, and never dropped")
     }
 
-    fn lookup(&self, family: Family, key: &[u8], out: &mut Vec<u8>, options: &ReadOptions) -> Result<bool> {
-        out.clear();
-        if !self.has(family) {
-            return Ok(false);
-        }
-        match self.db.get_pinned_cf_opt(self.family(family), key, options) {
-            Ok(Some(value)) => {
-                out.extend_from_slice(&value);
-                Ok(true)
-            }
-            Ok(None) => Ok(false),
-            Err(error) => Err(explain(&self.dir, error)),
-        }
-    }
-
-    fn lookup_many(
-        &self,
-        family: Family,
-        keys: &[&[u8]],
-        options: &ReadOptions,
-        visit: &mut VisitValue<'_>,
-    ) -> Result<()> {
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let found = self.db.batched_multi_get_cf_opt(self.family(family), keys.iter().copied(), true, options);
-        for (place, value) in found.into_iter().enumerate() {
-            visit(place, value.map_err(|error| explain(&self.dir, error))?.as_deref());
-        }
-        Ok(())
-    }
-
-    fn cursor(
-        &self,
-        family: Family,
-        span: Span<'_>,
-        direction: Direction,
-        mut options: ReadOptions,
-    ) -> Result<Box<dyn Cursor + '_>> {
-        if span.is_empty() || !self.has(family) {
-            return Ok(Box::new(EmptyCursor));
-        }
-        options.set_iterate_lower_bound(span.start);
-        if let Some(end) = span.end {
-            options.set_iterate_upper_bound(end);
-        }
-        let mut iterator = self.db.raw_iterator_cf_opt(self.family(family), options);
-        match direction {
-            Direction::Forward => iterator.seek_to_first(),
-            Direction::Backward => iterator.seek_to_last(),
-        }
-        let cursor = RocksCursor { iterator, direction, dir: &self.dir };
-        cursor.check()?;
-        Ok(Box::new(cursor))
-    }
-
     /// Compacts all files that overlap with `span`, down to the last level.
     fn rewrite(&self, family: Family, span: Span<'_>) -> Result<()> {
         if !self.has(family) {
@@ -415,16 +360,11 @@ impl Backend for RocksBackend {
     }
 
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
-        self.lookup(family, key, out, &self.read)
+        self.lookup(family, key, out, if waiting::is_forbidden() { &self.read_at_once } else { &self.read })
     }
 
-    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
-        // RocksDB's MultiGet would not do: it reports a key in a block that is not cached as found, with no value.
-        match self.db.get_pinned_cf_opt(self.family(family), key, &self.read_at_once) {
-            Ok(value) => Ok(Some(value.map(|value| value.to_vec()))),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(None),
-            Err(error) => Err(explain(&self.dir, error)),
-        }
+    fn are_reads_slow(&self) -> bool {
+        reads::daymark_reads_are_slow()
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
@@ -453,7 +393,7 @@ impl Backend for RocksBackend {
     }
 
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(RocksView { backend: self, snapshot: self.db.snapshot() })
+        Box::new(reads::RocksView { backend: self, snapshot: self.db.snapshot() })
     }
 
     fn write(&self, batch: &mut WriteBatch) -> Result<()> {
@@ -611,74 +551,6 @@ impl Backend for RocksBackend {
 
     fn stop_merging(&self) {
         self.db.cancel_all_background_work(true);
-    }
-}
-
-struct RocksView<'a> {
-    backend: &'a RocksBackend,
-    snapshot: SnapshotWithThreadMode<'a, Db>,
-}
-
-impl RocksView<'_> {
-    fn options(&self) -> ReadOptions {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        // A view is read completely, and only once.
-        options.fill_cache(false);
-        options
-    }
-}
-
-impl View for RocksView<'_> {
-    fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool> {
-        self.backend.lookup(family, key, out, &self.options())
-    }
-
-    fn iterate(&self, family: Family, span: Span<'_>) -> Result<Box<dyn Cursor + '_>> {
-        self.backend.cursor(family, span, Direction::Forward, self.options())
-    }
-}
-
-struct RocksCursor<'a> {
-    iterator: DBRawIteratorWithThreadMode<'a, Db>,
-    direction: Direction,
-    dir: &'a Path,
-}
-
-impl RocksCursor<'_> {
-    /// Returns an error if the iterator has ended at a damaged block. Only its status tells this from the real end.
-    fn check(&self) -> Result<()> {
-        if self.iterator.valid() {
-            return Ok(());
-        }
-        self.iterator.status().map_err(|error| explain(self.dir, error))
-    }
-}
-
-impl Cursor for RocksCursor<'_> {
-    fn item(&self) -> Option<(&[u8], &[u8])> {
-        self.iterator.item()
-    }
-
-    fn advance(&mut self) -> Result<()> {
-        assert!(self.iterator.valid(), "a cursor is not moved past its end");
-        match self.direction {
-            Direction::Forward => self.iterator.next(),
-            Direction::Backward => self.iterator.prev(),
-        }
-        self.check()
-    }
-}
-
-struct EmptyCursor;
-
-impl Cursor for EmptyCursor {
-    fn item(&self) -> Option<(&[u8], &[u8])> {
-        None
-    }
-
-    fn advance(&mut self) -> Result<()> {
-        unreachable!("an empty cursor stands at its end")
     }
 }
 

@@ -188,8 +188,8 @@ impl Backend for Scope {
         self.outer.get(Family::Tenants, &row(self.id, family, key), out)
     }
 
-    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
-        self.outer.get_at_once(Family::Tenants, &row(self.id, family, key))
+    fn are_reads_slow(&self) -> bool {
+        self.outer.are_reads_slow()
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {

@@ -247,8 +247,13 @@ impl Search<'_> {
             rated.push((file, ((bytes * u128::from(file_bytes) / u128::from(raw_bytes)) as u64).min(file.bytes)));
         }
         // Such values were dropped just before a crash, or by a merge that RocksDB has chosen itself.
-        for ((key, _), _) in dead.iter().zip(is_in_file).filter(|(_, is_in_file)| !is_in_file) {
-            large::forget_dropped(self.shared, Span { start: key, end: Some(&[&key[..], &[0]].concat()) })?;
+        let mut first = 0;
+        for run in is_in_file.chunk_by(|a, b| a == b) {
+            if !run[0] {
+                let end = [&dead[first + run.len() - 1].0[..], &[0]].concat();
+                large::forget_dropped(self.shared, Span { start: &dead[first].0, end: Some(&end) })?;
+            }
+            first += run.len();
         }
         let chosen = match self.threshold.is_reached(rated.iter().map(|(_, dead)| dead).sum(), file_bytes) {
             true => self.around_the_deadest(&rated),

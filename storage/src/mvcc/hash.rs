@@ -111,7 +111,7 @@ impl Keyspace {
     /// are read in their newest state, so the results of two members are comparable only while nothing is written.
     /// Returns `None` if `give_up` cancelled the computation.
     pub fn hash_everything(&self, give_up: &GiveUp<'_>) -> Result<Option<u32>> {
-        let mut crc = 0;
+        let (mut crc, mut inline) = (0, Vec::new());
         let shared = self.shared();
         for family in [Family::Current, Family::Lease, Family::Meta] {
             crc = crc32c::crc32c_append(crc, family.name().as_bytes());
@@ -126,6 +126,10 @@ impl Keyspace {
                     _ => false,
                 };
                 if !is_left_out {
+                    let value = match family {
+                        Family::Current => as_in_format_3(&shared, key, value, &mut inline)?,
+                        _ => value,
+                    };
                     for part in [&(key.len() as u64).to_le_bytes(), key, &(value.len() as u64).to_le_bytes(), value] {
                         crc = crc32c::crc32c_append(crc, part);
                     }
@@ -135,6 +139,19 @@ impl Keyspace {
         }
         Ok(Some(crc))
     }
+}
+
+/// Returns `record` with its value inline unless that is large. Members differ in where they keep smaller ones.
+fn as_in_format_3<'a>(shared: &KeyspaceState, key: &[u8], record: &'a [u8], out: &'a mut Vec<u8>) -> Result<&'a [u8]> {
+    let Record::Live(meta, value @ Value::Separate(_)) = shared.decode_record(key, record)? else { return Ok(record) };
+    let (put, mut read) = (layout::revision_key(meta.modified), Vec::new());
+    // A value that is gone was replaced during the scan, and the result means nothing then.
+    if value.byte_len() >= layout::LARGE_VALUE_BYTES_MIN || !shared.backend.get(Family::Large, &put, &mut read)? {
+        return Ok(record);
+    }
+    out.clear();
+    layout::encode_record(&Record::Live(meta, Value::Inline(&read)), out);
+    Ok(out)
 }
 
 /// The revision to be hashed, the current one for 0 or less, and the compact revision. An error if it cannot be read.

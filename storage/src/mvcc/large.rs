@@ -48,18 +48,38 @@ pub(super) fn release(shared: &KeyspaceState, from: i64, floor: i64) -> Result<(
 
 /// Forgets the dead values in `span` that a merge has dropped. Until then their rows stay, so that a restart finds them.
 pub(super) fn forget_dropped(shared: &KeyspaceState, span: Span<'_>) -> Result<()> {
-    let (dead, mut batch, mut value) = (shared.backend.dead_values(), WriteBatch::default(), Vec::new());
-    for (written, DeadValue { replaced, .. }) in dead.within(span) {
-        if !shared.backend.get(Family::Large, &written, &mut value)? {
-            batch.delete(Family::Meta, &[layout::REPLACED_PREFIX, &replaced].concat());
-            dead.remove(&written);
+    let (known, mut batch) = (shared.backend.dead_values(), WriteBatch::default());
+    let dead = known.within(span);
+    let Some(((first, _), (last, _))) = dead.first().zip(dead.last()) else { return Ok(()) };
+    let end = [&last[..], &[0]].concat();
+    let mut kept =
+        shared.backend.iterate_once(Family::Large, Span { start: first, end: Some(&end) }, Direction::Forward)?;
+    for (written, DeadValue { replaced, .. }) in &dead {
+        while kept.item().is_some_and(|(key, _)| key < &written[..]) {
+            kept.advance()?;
+        }
+        if kept.item().is_none_or(|(key, _)| key != written) {
+            batch.delete(Family::Meta, &[layout::REPLACED_PREFIX, replaced].concat());
+            known.remove(written);
         }
     }
     if batch.is_empty() { Ok(()) } else { shared.backend.write(&mut batch) }
 }
 
 impl Keyspace {
-    /// Finds keys whose values are large but inline, because they were put before format 3. Begins at the key `from`,
+    /// Whether [`Keyspace::note_all_separate`] was called for this data. The call may wait for the disk.
+    pub fn are_all_separate(&self) -> Result<bool> {
+        Ok(self.meta(layout::SEPARATED_KEY)?.is_some())
+    }
+
+    /// Notes that all keys were searched by [`Keyspace::large_inline_keys`], and the values of those found are separate.
+    pub fn note_all_separate(&self) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Meta, layout::SEPARATED_KEY, b"");
+        self.shared().backend.write(&mut batch)
+    }
+
+    /// Finds keys whose values are large but inline, because an import or an earlier version put them. Begins at `from`,
     /// and reads about `bytes_max`. Returns these keys, and where to go on; that is `None` after the last key.
     /// [`Writer::separate_values`](super::Writer::separate_values) takes the keys.
     pub fn large_inline_keys(&self, from: &Bytes, bytes_max: usize) -> Result<(Vec<Bytes>, Option<Bytes>)> {
@@ -74,7 +94,7 @@ impl Keyspace {
             }
             bytes += key.len() + record.len();
             if let Record::Live(_, Value::Inline(value)) = shared.decode_record(key, record)?
-                && value.len() >= layout::LARGE_VALUE_BYTES_MIN
+                && value.len() >= layout::SEPARATE_VALUE_BYTES_MIN
             {
                 keys.push(Bytes::copy_from_slice(key));
             }

@@ -35,9 +35,14 @@ pub const FORMAT_FENCES: u32 = 5;
 pub const FORMAT_OF_TENANT: u32 = 3;
 /// The newest format version that this program opens.
 pub const FORMAT_VERSION_MAX: u32 = 5;
-/// A value of this size or more is large. A large value costs each read of it one more lookup. A smaller one is copied
-/// by the next change of its key, is rewritten by merges, and is read by lists that want only keys.
+/// A value of this size or more is stored separately, which costs each read of it one more lookup. A smaller one is
+/// copied by the next change of its key, is rewritten by merges, and is read by lists that want only keys. Readers accept
+/// either place for any size, so this is no part of the format.
+pub const SEPARATE_VALUE_BYTES_MIN: usize = 2 << 10;
+/// From this size on, 0.3.0 stores a value separately. The stored usage counts those that are inline nevertheless.
 pub const LARGE_VALUE_BYTES_MIN: usize = 16 << 10;
+/// Key in `meta` of an empty row which says that a search has found no more inline values that should be separate.
+pub const SEPARATED_KEY: &[u8] = b"mvcc/own/all-separate";
 /// Key in `meta` of the format version: four bytes, little-endian.
 pub const FORMAT_KEY: &[u8] = b"mvcc/format";
 /// Key in `meta` of the [`Position`].
@@ -162,6 +167,14 @@ impl<'a> Record<'a> {
         match self {
             Record::Live(_, value) => value.inline(),
             Record::Tombstone(_) | Record::None => b"",
+        }
+    }
+
+    /// The metadata and the value, if the key exists.
+    pub fn live(self) -> Option<(Meta, Value<'a>)> {
+        match self {
+            Record::Live(meta, value) => Some((meta, value)),
+            Record::Tombstone(_) | Record::None => None,
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
 //! `write` with `overlay`, `usage`, `large`, `history` with `key_history`, `pin`, `hash`, `compaction` with `garbage`,
-//! `key_counts`, `live_cursor` with `deleted_runs`, `import`.
+//! `key_counts`, `live_cursor` with `deleted_runs`, `first_changes`, `warm`, `import`.
 
 pub mod event;
 pub mod hash;
@@ -17,9 +17,11 @@ pub mod range;
 pub mod revision;
 pub mod tenants;
 pub mod times;
+pub mod warm;
 
 mod compaction;
 mod deleted_runs;
+mod first_changes;
 mod garbage;
 mod history;
 mod key_counts;
@@ -130,6 +132,8 @@ pub struct Keyspace {
 
 /// One state of the keyspace, shared by its readers and its writer.
 struct KeyspaceState {
+    /// No other state of this process has it.
+    id: u64,
     backend: Arc<dyn Backend>,
     // Published by the writer.
     current_revision: AtomicI64,
@@ -375,7 +379,9 @@ impl Keyspace {
 impl KeyspaceState {
     fn open(backend: Arc<dyn Backend>) -> Result<(Self, Position, u128, Meter)> {
         let format = check_format(&*backend)?;
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let shared = Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             backend,
             current_revision: AtomicI64::new(0),
             compact_revision: AtomicI64::new(0),

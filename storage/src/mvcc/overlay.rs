@@ -37,6 +37,8 @@ pub(super) struct Overlay {
     /// Records of the backend that were read ahead, for keys that the batch has not changed since. `None` for a key
     /// that has no record.
     pub ahead: HashMap<Bytes, Option<Bytes>>,
+    /// Separate values of those records, by their put.
+    pub values_ahead: HashMap<Revision, Bytes>,
     /// Changed rows of tables; none for a deleted row.
     tables: BTreeMap<(Family, Vec<u8>), Option<ValueRef>>,
     /// The keys that the batch creates or deletes. The keyspace needs them to update its counts of keys.
@@ -205,6 +207,7 @@ impl Overlay {
         // Emptying a table takes as long as it is large, and the next batch may have one change.
         self.newest.shrink_to(CHANGES_KEPT_MAX.min(2 * self.changes.len() + 8));
         self.ahead.clear();
+        self.values_ahead.clear();
         self.ahead.shrink_to(self.newest.capacity());
         self.changes.clear();
         self.changes.shrink_to(CHANGES_KEPT_MAX);

@@ -124,6 +124,14 @@ impl Pin {
         self.read(revision).for_each_head(&KeyRange::all(), visit)
     }
 
+    /// Calls `visit` with the index and the value of those of `puts` whose values are separate. They must be sorted.
+    pub fn separate_values(&self, puts: &[Revision], visit: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
+        let keys: Vec<_> = puts.iter().map(|put| layout::revision_key(*put)).collect();
+        let keys: Vec<_> = keys.iter().map(|key| &key[..]).collect();
+        let visit = &mut |place, value: Option<&[u8]>| value.into_iter().for_each(|value| visit(place, value));
+        self.shared.backend.get_many_once(Family::Large, &keys, visit)
+    }
+
     /// The pair that the put `at` has given `key`, for a put that [`Pin::for_each_version`] has visited with `compact`.
     pub fn pair_of(&self, compact: i64, at: Revision, key: &[u8]) -> ReadResult<Option<KeyValue>> {
         if at.main < compact {

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::event::KeyValue;
-use super::layout::{Meta, Value};
-use super::range::{KeyRange, RangeOptions, RangeResult};
-use super::rewind::{self, IsWanted, Source};
-use super::{KeyspaceState, ReadResult};
+use super::first_changes::Rewinder;
+use super::layout::{Meta, Record, Value};
+use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
+use super::rewind::{self, IsWanted, Source, Unread};
+use super::{KeyspaceState, ReadResult, warm};
 use crate::backend::Direction;
 
 /// A read transaction: the keyspace at one revision. It is cheap to create and keeps nothing open in the backend.
@@ -35,6 +36,8 @@ pub struct ReadTxn {
     is_wanted: Option<Arc<IsWanted>>,
     /// See [`ReadTxn::as_rehearsal`].
     is_rehearsal: bool,
+    /// See [`ReadTxn::as_writer_would`].
+    uses_notes: bool,
 }
 
 /// The value and the metadata of a key, borrowed during a scan. The key itself is passed separately.
@@ -89,7 +92,7 @@ impl ReadTxn {
     pub const STEPS_PER_CHECK: usize = rewind::STEPS_PER_CHECK;
 
     pub(super) fn new(shared: Arc<KeyspaceState>, revision: i64) -> Self {
-        Self { shared, revision, steps_max: usize::MAX, is_wanted: None, is_rehearsal: false }
+        Self { shared, revision, steps_max: usize::MAX, is_wanted: None, is_rehearsal: false, uses_notes: true }
     }
 
     /// Limits the work of each read to `steps` steps; a longer read fails with [`TooLong`](super::ReadError::TooLong).
@@ -110,6 +113,11 @@ impl ReadTxn {
     /// because the next scan skips them. The bytes of records count more.
     pub fn as_rehearsal(self) -> Self {
         Self { is_rehearsal: true, ..self }
+    }
+
+    /// Makes scans rewind each key through all its changes, as those of a write transaction do.
+    pub fn as_writer_would(self) -> Self {
+        Self { uses_notes: false, ..self }
     }
 
     /// The revision that is read.
@@ -151,8 +159,11 @@ impl ReadTxn {
         range: &KeyRange,
         visit: &mut dyn FnMut(&[u8], KvRef<'_>) -> ControlFlow<()>,
     ) -> ReadResult<()> {
-        let (source, mut scratch) = (self.source(), Vec::new());
+        let (source, mut scratch, mut ahead) = (self.source(), Vec::new(), warm::Ahead::default());
         scan(&source, range, Direction::Forward, self.revision, &mut |key, meta, value| {
+            if let Value::Separate(_) = value {
+                ahead.reach(&source, range, key);
+            }
             let read = source.value(meta, value, self.revision, &mut scratch)?;
             Ok(visit(key, KvRef::new(meta, Value::Inline(read))))
         })
@@ -170,7 +181,7 @@ impl ReadTxn {
 
     fn source(&self) -> Source<'_> {
         let mut source = Source::new(&self.shared, None).within(self.steps_max, self.is_wanted.as_deref());
-        source.counts_tombstones = !self.is_rehearsal;
+        (source.counts_tombstones, source.uses_notes) = (!self.is_rehearsal, self.uses_notes);
         if self.is_rehearsal { source.counting() } else { source }
     }
 }
@@ -200,7 +211,8 @@ pub(super) fn read_range(
         return Ok(RangeResult { count: count(source, range, revision)?, ..RangeResult::default() });
     }
     let mut result = RangeResult::default();
-    let mut bytes = 0;
+    let (mut bytes, mut unread) = (0, Vec::new());
+    let is_stored = |meta: &Meta| source.overlay.is_none_or(|overlay| overlay.separate(meta.modified).is_none());
     let direction = if options.descending { Direction::Backward } else { Direction::Forward };
     scan(source, range, direction, revision, &mut |key, meta, value| {
         result.count += 1;
@@ -215,12 +227,23 @@ pub(super) fn read_range(
         result.more = full || result.cut_by_bytes;
         if !result.more {
             bytes += size;
-            result.kvs.push(meta.pair(Bytes::copy_from_slice(key), source.owned_value(meta, value, revision)?));
+            let value = match value {
+                Value::Separate(_) if range.end != RangeEnd::Point && is_stored(meta) => {
+                    source.pass_value(value.byte_len())?;
+                    unread.push(Unread { put: meta.modified, len: value.byte_len(), place: result.kvs.len() });
+                    Bytes::new()
+                }
+                value => source.owned_value(meta, value, revision)?,
+            };
+            result.kvs.push(meta.pair(Bytes::copy_from_slice(key), value));
         } else if options.without_count {
             return Ok(ControlFlow::Break(()));
         }
         Ok(ControlFlow::Continue(()))
     })?;
+    if !unread.is_empty() {
+        source.read_values(&mut unread, revision, |place, value| result.kvs[place].value = value)?;
+    }
     Ok(result)
 }
 
@@ -238,11 +261,19 @@ pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> Rea
 
 /// Like [`count`], but visits every key of `range` and does not use the index.
 pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
-    let mut count = 0;
-    scan(source, range, Direction::Forward, revision, &mut |_, _, _| {
-        count += 1;
+    let (mut count, mut scratch, mut rewinder) = (0, Vec::new(), Rewinder::new(source, range, revision));
+    source.newest_in(range, Direction::Forward, revision, &mut |key, record| {
+        source.pass(record)?;
+        let newest = source.shared.decode_record(key, record)?;
+        count += i64::from(match (newest, newest.modified()) {
+            // It has existed since then, so its changes do not matter.
+            (Record::Live(meta, _), _) if meta.create_revision <= revision => true,
+            (_, Some(at)) if at.main > revision => rewinder.rewind(key, at, &mut scratch)?.live().is_some(),
+            _ => newest.live().is_some(),
+        });
         Ok(ControlFlow::Continue(()))
     })?;
+    source.shared.check_floor(revision)?;
     Ok(count)
 }
 
@@ -258,10 +289,14 @@ pub(super) fn scan(
     revision: i64,
     visit: &mut VisitLive<'_>,
 ) -> ReadResult<()> {
-    let mut scratch = Vec::new();
+    let (mut scratch, mut rewinder) = (Vec::new(), Rewinder::new(source, range, revision));
     source.newest_in(range, direction, revision, &mut |key, record| {
-        let state = source.at_revision(key, record, revision, &mut scratch)?;
-        state.map_or(Ok(ControlFlow::Continue(())), |(meta, value)| visit(key, &meta, value))
+        source.pass(record)?;
+        let mut record = source.shared.decode_record(key, record)?;
+        if let Some(modified) = record.modified().filter(|modified| modified.main > revision) {
+            record = rewinder.rewind(key, modified, &mut scratch)?;
+        }
+        record.live().map_or(Ok(ControlFlow::Continue(())), |(meta, value)| visit(key, &meta, value))
     })?;
     // If a tombstone was dropped meanwhile, the scan has missed a key that may have existed at `revision`.
     source.shared.check_floor(revision)

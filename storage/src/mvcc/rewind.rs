@@ -36,6 +36,9 @@ pub(super) type VisitUndo<'a, E> = dyn FnMut(Revision, &UndoRecord<'_>) -> std::
 /// Steps for an undo record. It costs more than the next record of `cur`, because it has to be looked up.
 const STEPS_PER_UNDO: usize = 16;
 
+/// The least steps for a separate value. A list looks up many at once.
+const STEPS_PER_VALUE: usize = 4;
+
 /// A rewind looks for a shortcut after this many undo records. Looking costs about as much as these.
 const UNDOS_BEFORE_SHORTCUT: usize = 4;
 
@@ -48,6 +51,15 @@ const BYTES_PER_STEP_OF_COUNT: usize = 1 << 10;
 
 /// Changes in memory that count as one step.
 const CHANGES_PER_STEP: usize = 16;
+
+/// A separate value that a list still has to read.
+#[derive(Copy, Clone)]
+pub(super) struct Unread {
+    pub put: Revision,
+    pub len: usize,
+    /// Where the list wants it.
+    pub place: usize,
+}
 
 /// The data that one read sees: the backend and, in a write transaction, the write batch in progress.
 ///
@@ -65,6 +77,8 @@ pub(super) struct Source<'a> {
     pub is_writer: bool,
     /// Whether the tombstones that a scan passes count as steps.
     pub counts_tombstones: bool,
+    /// Whether scans may rewind by the notes of `first_changes`.
+    pub uses_notes: bool,
     steps_left: Cell<usize>,
     steps_taken: Cell<usize>,
     /// Bytes of a record that count as another step.
@@ -86,6 +100,7 @@ impl<'a> Source<'a> {
             fills_cache: true,
             is_writer: overlay.is_some(),
             counts_tombstones: true,
+            uses_notes: false,
             steps_left,
             steps_taken: Cell::new(0),
             bytes_per_step,
@@ -227,20 +242,57 @@ impl<'a> Source<'a> {
         if let Value::Inline(value) = value {
             return Ok(value);
         }
-        self.step(STEPS_PER_UNDO + value.byte_len() / self.bytes_per_step)?;
+        self.pass_value(value.byte_len())?;
         self.read_separate(meta.modified, revision, scratch)?;
         if scratch.len() != value.byte_len() {
-            return Err(
-                self.broken(format!("the value of the put {} has another length than its record says", meta.modified))
-            );
+            return Err(self.other_length(meta.modified));
         }
         Ok(scratch)
+    }
+
+    /// Charges the steps for reading a separate value of `len` bytes.
+    pub fn pass_value(&self, len: usize) -> ReadResult<()> {
+        self.step(STEPS_PER_VALUE.max(len / self.bytes_per_step))
+    }
+
+    fn other_length(&self, put: Revision) -> ReadError {
+        self.broken(format!("the value of the put {put} has another length than its record says"))
+    }
+
+    fn missing_value(&self, put: Revision, revision: i64) -> ReadError {
+        let broken = || self.broken(format!("the value of the put {put} is missing for a read at revision {revision}"));
+        self.shared.check_floor(revision).err().unwrap_or_else(broken)
+    }
+
+    /// Reads separate values of the backend together, and charges no steps. `take` gets the `place` of each with the value.
+    pub fn read_values(
+        &self,
+        wanted: &mut [Unread],
+        revision: i64,
+        mut take: impl FnMut(usize, Bytes),
+    ) -> ReadResult<()> {
+        wanted.sort_unstable_by_key(|value| value.put);
+        let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
+        let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
+        self.shared.backend.get_many(Family::Large, &keys, &mut |number, value| {
+            let Unread { put, len, place } = wanted[number];
+            self.count_record();
+            match value {
+                Some(value) if value.len() == len => take(place, Bytes::copy_from_slice(value)),
+                Some(_) => failure = Some(self.other_length(put)),
+                None => failure = Some(self.missing_value(put, revision)),
+            }
+        })?;
+        failure.map_or(Ok(()), Err)
     }
 
     /// As [`Source::value`], for a caller that keeps the value.
     pub fn owned_value(&self, meta: &Meta, value: Value<'_>, revision: i64) -> ReadResult<Bytes> {
         if let Value::Inline(value) = value {
             return Ok(Bytes::copy_from_slice(value));
+        }
+        if let Some(value) = self.overlay.and_then(|overlay| overlay.values_ahead.get(&meta.modified)) {
+            return Ok(value.clone());
         }
         let mut read = Vec::new();
         self.value(meta, value, revision, &mut read)?;
@@ -252,8 +304,7 @@ impl<'a> Source<'a> {
         if let Some(value) = self.overlay.and_then(|overlay| overlay.separate(at)) {
             value.clone_into(out);
         } else if !self.look_up(Family::Large, &layout::revision_key(at), out)? {
-            self.shared.check_floor(revision)?;
-            return Err(self.broken(format!("the value of the put {at} is missing for a read at revision {revision}")));
+            return Err(self.missing_value(at, revision));
         }
         Ok(())
     }
@@ -274,10 +325,7 @@ impl<'a> Source<'a> {
             Some(modified) if modified.main > revision => self.rewind(key, modified, revision, scratch)?,
             _ => newest,
         };
-        Ok(match record {
-            Record::Live(meta, value) => Some((meta, value)),
-            Record::Tombstone(_) | Record::None => None,
-        })
+        Ok(record.live())
     }
 
     /// Returns the record that `key` had at `revision`. `from` is a change of `key` that is newer than `revision`. The

@@ -24,7 +24,7 @@ use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
 use super::revision::Revision;
 use super::rewind::{self, Source};
 use super::usage::{Meter, Usage};
-use super::{Keyspace, KeyspaceState, ReadError, ReadResult, hash, read};
+use super::{Keyspace, KeyspaceState, ReadError, ReadResult, hash, read, warm};
 use crate::backend::{Direction, Family, Span, VisitRow, WriteBatch, scope};
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
@@ -254,14 +254,37 @@ impl Writer {
                 self.overlay.ahead.insert(key.clone(), record);
             }
             let stored = self.overlay.newest(key).or_else(|| self.overlay.ahead[key].as_deref());
-            if let Some(stored) = stored
-                && let Record::Live(_, value) = self.shared.decode_record(key, stored)?
-                && value.byte_len() >= layout::LARGE_VALUE_BYTES_MIN
-            {
+            let record = stored.map(|stored| self.shared.decode_record(key, stored)).transpose()?;
+            let Some((Meta { modified: put, .. }, value)) = record.and_then(Record::live) else { continue };
+            if value.byte_len() >= layout::LARGE_VALUE_BYTES_MIN {
                 return Ok(false);
+            }
+            if matches!(value, Value::Separate(_))
+                && self.overlay.separate(put).is_none()
+                && !self.overlay.values_ahead.contains_key(&put)
+            {
+                match self.shared.backend.get_at_once(Family::Large, &layout::revision_key(put))? {
+                    Some(Some(read)) if read.len() == value.byte_len() => {
+                        self.overlay.values_ahead.insert(put, read.into());
+                    }
+                    _ => return Ok(false),
+                }
             }
         }
         Ok(true)
+    }
+
+    /// Lets the disk read `keys` side by side if it is slow. The caller is about to change them one by one.
+    pub fn warm(&self, keys: &[Bytes], with_value: bool) {
+        if self.shared.backend.are_reads_slow() {
+            let wanted: Vec<_> = keys.iter().map(|key| warm::Wanted { tenant: None, key, with_value }).collect();
+            warm::keys(&*self.shared.backend, &wanted);
+        }
+    }
+
+    /// Whether lookups have lately waited for the disk.
+    pub fn are_reads_slow(&self) -> bool {
+        self.shared.backend.are_reads_slow()
     }
 
     /// Begins a transaction. If the transaction changes a key, it creates the next revision.
@@ -494,7 +517,7 @@ impl Writer {
             let Some(stored) = self.newest(&key)? else { continue };
             let inline = self.shared.decode_record(&key, &stored)?;
             let Record::Live(meta, Value::Inline(value)) = inline else { continue };
-            if value.len() < layout::LARGE_VALUE_BYTES_MIN {
+            if value.len() < layout::SEPARATE_VALUE_BYTES_MIN {
                 continue;
             }
             let reference = layout::reference(value.len(), hash::of_pair(&key, meta, value, &mut self.scratch));
@@ -613,7 +636,7 @@ impl WriteTxn<'_> {
         self.put_bytes += (key.len() + value.len()) as u64;
         let reference;
         let placed =
-            if value.len() >= layout::LARGE_VALUE_BYTES_MIN && self.writer.format >= layout::FORMAT_LARGE_VALUES {
+            if value.len() >= layout::SEPARATE_VALUE_BYTES_MIN && self.writer.format >= layout::FORMAT_LARGE_VALUES {
                 reference = layout::reference(value.len(), hash::of_pair(&key, meta, &value, &mut self.writer.scratch));
                 Value::Separate(&reference)
             } else {
@@ -678,7 +701,12 @@ impl WriteTxn<'_> {
         let mut source = Source::uncached(&shared);
         source.is_writer = true;
         let cursor = LiveCursor::open(&source, span, Direction::Forward, self.main)?;
+        let mut ahead = warm::Ahead::default();
         rewind::merge(cursor, own, Direction::Forward, &mut |key, stored| {
+            let is_for_event = !self.options.without_events && self.unread.is_empty();
+            if (want_values || is_for_event) && layout::referenced_hash(stored).is_some() {
+                ahead.reach(&source, range, key);
+            }
             // For a key in the batch `stored` is empty or an older record.
             let own = self.writer.overlay.newest(key).map(<[u8]>::to_vec);
             let has_values = want_values || !self.options.without_events;

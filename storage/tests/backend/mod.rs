@@ -41,6 +41,49 @@ fn a_read_at_once_is_right_or_gives_no_answer() {
     assert_eq!(at_once(&*backend, b"key"), found);
 }
 
+/// A cursor that ended early, or skipped a file, would make a list miss keys.
+#[cfg(feature = "rocksdb")]
+#[test]
+fn lists_at_once_are_whole_or_give_no_answer() {
+    use daymark_storage::backend::{RocksBackend, RocksOptions, at_once, for_each};
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+    let keys: Vec<_> = (0..3000_u128).map(|number| number.to_be_bytes()[4..].to_vec()).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    let (backend, mut batch) = (open(), WriteBatch::default());
+    for file in 0..3 {
+        for family in [Family::Current, Family::Large] {
+            keys.iter().skip(file).step_by(3).for_each(|key| _ = batch.put(family, key, &key.repeat(400)));
+        }
+        backend.write(&mut batch).unwrap();
+        backend.flush().unwrap();
+    }
+    drop(backend);
+    let backend = open();
+    for family in [Family::Current, Family::Large] {
+        let scan = |end: usize| {
+            let (mut rows, span) = (0, Span { start: b"", end: keys.get(end).copied() });
+            let visit = &mut |key: &[u8], value: &[u8]| {
+                rows += usize::from(key == keys[rows] && value == key.repeat(400));
+                std::ops::ControlFlow::Continue(())
+            };
+            for_each(&*backend, family, span, visit).map(|()| rows).ok()
+        };
+        let look_up = |end: usize| {
+            let mut rows = 0;
+            let visit = &mut |place: usize, value: Option<&[u8]>| {
+                rows += usize::from(value == Some(&keys[place].repeat(400)));
+            };
+            backend.get_many(family, &keys[..end], visit).map(|()| rows).ok()
+        };
+        for end in [10, 1500, 3000] {
+            assert_eq!([at_once(|| scan(end)), at_once(|| look_up(end))], [None; 2], "{family:?} up to {end}");
+            assert_eq!([scan(end), look_up(end)], [Some(end); 2]);
+            assert_eq!([at_once(|| scan(end)), at_once(|| look_up(end))], [Some(Some(end)); 2]);
+        }
+    }
+}
+
 fn suite(backend: Arc<dyn Backend>) {
     batches_are_ordered_and_span_families(&*backend);
     cursors_respect_spans_and_direction(&*backend);

@@ -214,3 +214,62 @@ fn a_large_value_is_neither_read_nor_copied_without_need() {
     }
     assert!(changes.events.iter().all(|event| event.prev.as_ref().unwrap().value == value));
 }
+
+#[test]
+fn a_list_of_the_past_looks_up_each_key_about_once() {
+    const KEYS: u32 = 4000;
+    let mut store = Store::new();
+    let shuffled = |round: u32| (0..KEYS).map(move |number| key((number * 1237 + round * 71) % KEYS));
+    let then = store.put(shuffled(0), b"then");
+    store.write(|txn| (0..KEYS).step_by(10).for_each(|number| drop(txn.delete(&key(number)).unwrap())));
+    (1..4).for_each(|round| _ = store.put(shuffled(round).chain([key(KEYS + round)]), b"later"));
+    for descending in [false, true] {
+        let (before, mut rest, mut keys) = (store.backend.looked_up(), KeyRange::prefix(b"k/"), Vec::new());
+        let options = RangeOptions { limit: 100, descending, without_count: true, ..RangeOptions::default() };
+        loop {
+            let page = store.keyspace.read(then).unwrap().range(&rest, &options).unwrap();
+            assert!(page.kvs.iter().all(|kv| kv.value == "then" && kv.mod_revision == then));
+            keys.extend(page.kvs.iter().map(|kv| kv.key.clone()));
+            let Some(last) = keys.last().filter(|_| page.more) else { break };
+            match descending {
+                true => rest.end = RangeEnd::Before(last.clone()),
+                false => rest.start = [&last[..], &[0]].concat().into(),
+            }
+        }
+        keys.sort();
+        assert_eq!(keys, (0..KEYS).map(key).collect::<Vec<_>>());
+        let looked_up = store.backend.looked_up() - before;
+        assert!(looked_up < u64::from(KEYS) * 5 / 4, "{looked_up}");
+    }
+}
+
+#[test]
+fn a_count_of_the_past_rewinds_no_key_that_has_stayed() {
+    let mut store = Store::new();
+    let then = store.put((0..100).map(key), b"then");
+    store.put((0..101).map(key), b"later");
+    let before = store.backend.looked_up();
+    assert_eq!(store.keyspace.read(then).unwrap().count(&KeyRange::prefix(b"k/")).unwrap(), 100);
+    assert!(store.backend.looked_up() - before <= 1);
+}
+
+#[test]
+fn a_value_of_a_few_kilobytes_is_written_once() {
+    let (mut store, value) = (Store::new(), vec![7; 5000]);
+    store.put((0..10).map(key), &value);
+    let hash = store.keyspace.hash_everything(&|| false).unwrap();
+    assert!(!store.keyspace.are_all_separate().unwrap());
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    store.write(|_| {});
+    let hash_in_format_3 = store.keyspace.hash_everything(&|| false).unwrap();
+    assert_ne!(hash, hash_in_format_3, "it covers the format");
+    store.writer.separate_values(store.keyspace.large_inline_keys(&Bytes::new(), usize::MAX).unwrap().0);
+    store.write(|_| {});
+    store.keyspace.note_all_separate().unwrap();
+    assert_eq!(store.keyspace.usage().separate_bytes, 50_000);
+    assert!(store.keyspace.are_all_separate().unwrap());
+    assert_eq!(store.keyspace.hash_everything(&|| false).unwrap(), hash_in_format_3, "members may differ in this");
+    let before = store.keyspace.written_bytes();
+    store.put((0..10).map(key), &value);
+    assert!(store.keyspace.written_bytes() - before < 55_000);
+}

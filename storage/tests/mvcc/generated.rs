@@ -179,7 +179,8 @@ impl Random {
     fn value(&mut self) -> Bytes {
         if self.one_in(8) {
             // Around the size from which a value is stored separately, or so large that the usage gets a note soon.
-            let len = if self.one_in(4) { 300_000 } else { layout::LARGE_VALUE_BYTES_MIN - 1 + self.below(3) as usize };
+            let bound = if self.one_in(2) { layout::SEPARATE_VALUE_BYTES_MIN } else { layout::LARGE_VALUE_BYTES_MIN };
+            let len = if self.one_in(4) { 300_000 } else { bound - 1 + self.below(3) as usize };
             return self.next().to_le_bytes().repeat(len / 8 + 1)[..len].to_vec().into();
         }
         let len = if self.one_in(20) { 5000 } else { self.below(40) as usize };
@@ -290,7 +291,7 @@ impl Run {
         };
         self.keyspace().table_scan(Family::Large, b"", b"", count).unwrap();
         let is_large = |(_, (.., kv)): &(_, Version)| {
-            kv.as_ref().is_some_and(|kv| kv.value.len() >= layout::LARGE_VALUE_BYTES_MIN)
+            kv.as_ref().is_some_and(|kv| kv.value.len() >= layout::SEPARATE_VALUE_BYTES_MIN)
         };
         assert!(rows <= self.model.versions().into_iter().filter(is_large).count());
         self.check_everything();

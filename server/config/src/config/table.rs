@@ -266,7 +266,7 @@ const OURS: &[Flag] = &[
     ignored("daymark-http2-server", Choice(&["lean", "h2"]), "lean", "which implementation serves HTTP/2", "there is only one"),
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
-    used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine, at most 400 MiB"),
+    used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine up to 400 MiB, or a 64th up to 4 GiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "pause between two slow reads of the whole database, which find damage; 0: off"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),

@@ -11,7 +11,9 @@ use daymark_core::limits;
 use daymark_raft::Handle;
 use daymark_state::published::members::MemberList;
 use daymark_state::published::{DiskSpace, Published};
-use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES, FORMAT_VERSION_MAX};
+use daymark_storage::mvcc::layout::{
+    FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES, FORMAT_VERSION_MAX, SEPARATE_VALUE_BYTES_MIN,
+};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -73,13 +75,21 @@ pub struct Formats<'a> {
     pub election: Duration,
 }
 
+/// The leader's search for values that are inline, although a put would store them separately.
+#[derive(Default)]
+struct Search {
+    next_key: Bytes,
+    /// Whether the keyspace has said that a search was finished.
+    is_done: bool,
+}
+
 impl Formats<'_> {
     /// Proposes the steps whenever this member leads. Returns only if the keyspace cannot be read.
     pub async fn run(&self) -> Error {
-        let (mut pause, mut next_key) = (limits::UPKEEP_INTERVAL, Bytes::new());
+        let (mut pause, mut search) = (limits::UPKEEP_INTERVAL, Search::default());
         loop {
             self.published.activity.pause(pause).await;
-            pause = match self.step(&mut next_key).await {
+            pause = match self.step(&mut search).await {
                 Ok(pause) => pause,
                 Err(error @ Error::Internal(_)) => return error,
                 Err(_) => ASK_AGAIN_PAUSE,
@@ -87,13 +97,23 @@ impl Formats<'_> {
         }
     }
 
-    /// Does what is due, and returns the pause before the next step. The search for large values goes on at `next_key`.
-    async fn step(&self, next_key: &mut Bytes) -> Result<Duration, Error> {
+    /// Does what is due, and returns the pause before the next step.
+    async fn step(&self, search: &mut Search) -> Result<Duration, Error> {
         let keyspace = self.published.keyspace.clone();
-        let (format, has_inline_values) = (keyspace.format(), keyspace.usage().large_inline_values > 0);
+        if !self.raft.status().is_leader {
+            *search = Search::default();
+            return Ok(limits::UPKEEP_INTERVAL);
+        }
+        let mut has_inline_values = keyspace.usage().large_inline_values > 0;
+        if !has_inline_values && !search.is_done && keyspace.largest_record_bytes() >= SEPARATE_VALUE_BYTES_MIN as u64 {
+            let keyspace = keyspace.clone();
+            has_inline_values = !self.pool.run(move |_| Ok(keyspace.are_all_separate()?)).await?;
+            search.is_done = !has_inline_values;
+        }
+        let format = keyspace.format();
         let uses = [(has_inline_values, FORMAT_LARGE_VALUES), (format >= FORMAT_BOOKMARKS, FORMAT_BOOKMARK_BOUND)];
         let version = uses.into_iter().filter(|(is_used, _)| *is_used).fold(format, |most, (_, of)| most.max(of));
-        if (version == format && !has_inline_values) || !self.raft.status().is_leader {
+        if version == format && !has_inline_values {
             return Ok(limits::UPKEEP_INTERVAL);
         }
         if version > format {
@@ -105,13 +125,16 @@ impl Formats<'_> {
         if self.published.disk_space() != DiskSpace::Ok {
             return Ok(ASK_AGAIN_PAUSE);
         }
-        let from = next_key.clone();
-        let (large_keys, next) = self.pool.run(move |_| Ok(keyspace.large_inline_keys(&from, STEP_BYTES)?)).await?;
+        let (from, searched) = (search.next_key.clone(), keyspace.clone());
+        let (large_keys, next) = self.pool.run(move |_| Ok(searched.large_inline_keys(&from, STEP_BYTES)?)).await?;
         if !large_keys.is_empty() {
             self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys }).await?;
         }
         self.published.activity.note();
-        *next_key = next.unwrap_or_default();
+        if next.is_none() {
+            self.pool.run(move |_| Ok(keyspace.note_all_separate()?)).await?;
+        }
+        search.next_key = next.unwrap_or_default();
         Ok(STEP_PAUSE)
     }
 }

@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 use daymark_core::backlog::Caller;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_storage::backend::readers;
 use daymark_storage::mvcc::IsWanted;
 use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
 use tokio::task::futures::TaskLocalFuture;
 
 use turns::Turns;
@@ -27,6 +29,8 @@ tokio::task_local! {
 #[derive(Clone)]
 pub struct Pool {
     turns: Arc<Turns>,
+    /// For short reads that wait for the disk. They take little CPU time, so many may be under way.
+    cold_turns: Arc<Turns>,
     /// The id of the store whose reads these are.
     store: u64,
 }
@@ -111,20 +115,40 @@ impl Drop for CancelOnDrop {
 
 impl Default for Pool {
     fn default() -> Self {
-        Self { turns: Turns::new(limits::POOL_READS_MAX), store: 0 }
+        Self { turns: Turns::new(limits::POOL_READS_MAX), cold_turns: Turns::new(readers::SIDE_BY_SIDE), store: 0 }
     }
 }
 
 impl Pool {
     /// The same pool for the tenant with this id.
     pub fn for_tenant(&self, id: u64) -> Self {
-        Self { turns: self.turns.clone(), store: id }
+        Self { store: id, ..self.clone() }
     }
 
     /// Fails with `TooManyRequests` if a read of the current caller would wait until its deadline.
     pub fn admit(&self) -> Result<(), Error> {
+        self.admit_to(&self.turns)
+    }
+
+    fn admit_to(&self, turns: &Turns) -> Result<(), Error> {
         let Some(Caller { deadline: Some(deadline) }) = Caller::current() else { return Ok(()) };
-        self.turns.admit((self.store, Payer::current().connection), deadline.saturating_duration_since(Instant::now()))
+        turns.admit((self.store, Payer::current().connection), deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Runs a short `read` that has to wait for the disk, side by side with others. Fails as [`Pool::admit`] does.
+    pub async fn run_cold<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.admit_to(&self.cold_turns)?;
+        let turn = self.cold_turns.take((self.store, Payer::current().connection)).await;
+        let (done, result) = oneshot::channel();
+        readers::spawn(move || {
+            let result = read();
+            drop(turn);
+            drop(done.send(result));
+        });
+        result.await.unwrap_or_else(|_| Err(Error::internal("a read has panicked")))
     }
 
     /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll

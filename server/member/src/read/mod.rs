@@ -3,10 +3,10 @@
 //!
 //! A linearizable read first waits for a read barrier. That means that the reader gets a read index from Raft, and
 //! waits until this member has applied that index. The read is then tried on the net thread, the thread that serves the
-//! client's connection. If the read takes too long there, it starts again on a [`Pool`] of threads.
+//! client's connection. If the read takes too long there, or needs a file, it starts again on a [`Pool`] of threads.
 //!
 //! ```text
-//! read barrier -> view of the current revision -> scan on the net thread -> if too long, scan on the pool
+//! read barrier -> view of the current revision -> scan on the net thread -> if too long or cold, scan on the pool
 //! ```
 
 pub mod rehearsal;
@@ -27,6 +27,7 @@ use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
+use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
 
@@ -205,7 +206,15 @@ impl Reader {
             // the data, they would miss the changes in between.
             let current = now.revision();
             let view = self.view_at(now, request.revision)?;
-            let response = match scan::range(&view, request, &mut Short::new(1)) {
+            let short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
+                Some(result) => result,
+                None if request.range_end.is_empty() => {
+                    let (view, request) = (view.clone(), request.clone());
+                    Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
+                }
+                None => Err(Error::ReadTooLong),
+            };
+            let response = match short {
                 Err(Error::ReadTooLong) => {
                     let request = request.clone();
                     self.read_on_pool(move |bounds| scan::range(&view, &request, bounds)).await?
@@ -223,9 +232,17 @@ impl Reader {
         self.at_current_revision(async |now| {
             if scan::may_be_short(&request) {
                 let pieces = request.compare.len() + request.success.len().max(request.failure.len());
-                match scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces)) {
-                    Err(Error::ReadTooLong) => {}
-                    response => return response,
+                let short = match at_once(|| scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces))) {
+                    Some(result) => result,
+                    None if scan::reads_single_keys(&request) => {
+                        let (keyspace, now, request) = (self.published.keyspace.clone(), now.clone(), request.clone());
+                        let read = move || scan::txn(&keyspace, &now, &request, &mut Short::new(pieces));
+                        Box::pin(self.pool.run_cold(read)).await
+                    }
+                    None => Err(Error::ReadTooLong),
+                };
+                if !matches!(short, Err(Error::ReadTooLong)) {
+                    return short;
                 }
             }
             let (keyspace, request) = (self.published.keyspace.clone(), request.clone());

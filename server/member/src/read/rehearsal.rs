@@ -113,8 +113,10 @@ impl Rehearsal<'_> {
             view => view,
         };
         let (is_waiting, steps) = (self.caller.is_waiting(), self.steps.clone());
-        let view =
-            view.ok()?.while_wanted(Arc::new(move || is_waiting() && steps.take(ReadTxn::STEPS_PER_CHECK).is_ok()));
+        let view = view
+            .ok()?
+            .as_writer_would()
+            .while_wanted(Arc::new(move || is_waiting() && steps.take(ReadTxn::STEPS_PER_CHECK).is_ok()));
         Some(Rehearsed { view: if self.is_final { view.as_rehearsal() } else { view }, steps: &self.steps })
     }
 }

@@ -13,6 +13,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Sink;
 use daymark_state::query::{self, Plan};
+use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{KeyRange, RangeEnd, RangeOptions, ReadError, ReadTxn};
 use prost::Message;
 use smallvec::smallvec;
@@ -109,8 +110,8 @@ impl Kv {
             ..progress.plan.options
         };
         let (view, range) = (progress.view.clone(), progress.rest.clone());
-        let at_once = is_first.then(|| view.clone().within(limits::RANGE_INLINE_STEPS_MAX).range(&range, &options));
-        let found = match at_once {
+        let short = || view.clone().within(limits::RANGE_INLINE_STEPS_MAX).range(&range, &options);
+        let found = match is_first.then(|| at_once(short)).flatten() {
             None | Some(Err(ReadError::TooLong)) => {
                 let read =
                     move |caller: &CancelCheck| Ok(view.while_wanted(caller.is_waiting()).range(&range, &options)?);
@@ -139,12 +140,12 @@ impl Kv {
 
     async fn count_rest(&self, progress: &Progress) -> Result<i64, Error> {
         let (view, range) = (progress.view.clone(), progress.rest.clone());
-        match view.clone().within(limits::RANGE_INLINE_STEPS_MAX).count(&range) {
-            Err(ReadError::TooLong) => {
+        match at_once(|| view.clone().within(limits::RANGE_INLINE_STEPS_MAX).count(&range)) {
+            None | Some(Err(ReadError::TooLong)) => {
                 let read = move |caller: &CancelCheck| Ok(view.while_wanted(caller.is_waiting()).count(&range)?);
                 self.pool.run(read).await
             }
-            count => Ok(count?),
+            Some(count) => Ok(count?),
         }
     }
 }

@@ -17,6 +17,7 @@ mod space;
 pub mod state;
 mod tenants;
 mod thread;
+mod warm;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -216,7 +217,14 @@ impl Applier {
     pub fn step(&mut self, entries: impl IntoIterator<Item = Committed>) -> Result<()> {
         // `step_at_once` may have left a write batch that the backend did not take.
         self.commit_batch(Waiting::Allowed)?;
-        for entry in entries {
+        let (mut entries, mut warmed) = (Vec::from_iter(entries).into_iter(), 0_usize);
+        while let Some(entry) = entries.next() {
+            if warmed == 0 && self.zero.writer.are_reads_slow() {
+                let is_watched = self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events());
+                let next = std::iter::once(&entry).chain(entries.as_slice());
+                warmed = warm::entries(&*self.zero.writer.keyspace().backend(), next, is_watched);
+            }
+            warmed = warmed.saturating_sub(1);
             if let EntryBody::Commands { bytes, .. } = &entry.body {
                 self.decode(entry.id, bytes)?;
                 self.zero

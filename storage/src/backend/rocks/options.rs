@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 
 use rocksdb::{
-    BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, LogLevel,
+    Options, WriteBufferManager,
 };
 
 use super::filters::{Filters, Garbage};
@@ -32,6 +33,10 @@ const FLUSHED_FILES_MERGED: i32 = 10;
 /// Write rate when compactions have fallen behind by 24 files, in bytes per second. RocksDB adjusts
 /// it from there. The option can only be set by its text.
 const DELAYED_WRITE_RATE: &str = "delayed_write_rate=67108864";
+
+/// A machine gets one thread for compactions, and the rate below, for each so many cores, up to [`SHARES_MAX`] times.
+const CORES_PER_SHARE: usize = 4;
+const SHARES_MAX: usize = 4;
 
 /// Maximum rate of flushes and compactions. A disk answers a sync of the log only when everything that it has received
 /// is durable. Where this was measured, that took 1.3 ms per MiB, so a flush of 90 MB at once delayed all writes by 100
@@ -67,6 +72,8 @@ pub struct RocksOptions {
     pub memory_budget_bytes: usize,
     /// Maximum number of open files. Each one takes a few kilobytes in addition to the budget.
     pub files_open_max: i32,
+    /// The cores of the machine. They decide how many flushes and compactions run at a time, and how fast.
+    pub cores: usize,
     /// Whether writes wait for free space once a flush or a compaction has found the disk full. If false, writes fail
     /// with [`StorageError::Full`](crate::StorageError::Full) at once.
     pub waits_for_space: bool,
@@ -96,6 +103,7 @@ impl RocksOptions {
             dir: dir.into(),
             memory_budget_bytes: Self::MEMORY_BUDGET_BYTES,
             files_open_max: 512,
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
             waits_for_space: true,
             compresses_flushes: false,
         }
@@ -136,19 +144,24 @@ pub(super) fn database_options(
     if !options.waits_for_space {
         o = o.get_options_from_string(no_waiting())?;
     }
+    let shares = (options.cores / CORES_PER_SHARE).clamp(1, SHARES_MAX) as i32;
+    // At most two memtables wait for their flush.
+    let flushes = (shares + 1) / 2;
+    o = o.get_options_from_string(format!("max_background_flushes={flushes};max_background_compactions={shares}"))?;
     o.create_if_missing(true);
     o.create_missing_column_families(true);
     // After a crash all families have the same state, so that the log can be replayed from the applied id.
     o.set_atomic_flush(true);
     o.set_write_buffer_manager(memtables);
     o.set_paranoid_checks(true);
-    // One flush and one compaction may run at a time, with normal priority. A compaction with lower
-    // priority gets no time on a busy machine; then flushed files pile up until writes stop.
+    // Flushes and compactions run with normal priority. A compaction with lower priority gets no time on a busy
+    // machine; then flushed files pile up until writes stop.
     // Our environment uses the threads of this default one.
     let mut env = Env::new()?;
-    env.set_high_priority_background_threads(1);
-    env.set_low_priority_background_threads(1);
-    o.set_max_background_jobs(2);
+    env.set_high_priority_background_threads(flushes);
+    env.set_low_priority_background_threads(shares);
+    // The flushed files of a family are one compaction, which only its parts can spread over threads.
+    o.set_max_subcompactions(shares as u32);
     // Our memtable allows only one writer.
     o.set_allow_concurrent_memtable_write(false);
     o.set_enable_write_thread_adaptive_yield(false);
@@ -159,7 +172,7 @@ pub(super) fn database_options(
     // or the apply thread. The flush thread frees them instead.
     o.set_avoid_unnecessary_blocking_io(true);
     // Flushes come first, except for one request in ten.
-    o.set_ratelimiter(BACKGROUND_BYTES_PER_SECOND, BACKGROUND_REFILL_MICROS, 10);
+    o.set_ratelimiter(i64::from(shares) * BACKGROUND_BYTES_PER_SECOND, BACKGROUND_REFILL_MICROS, 10);
     o.set_bytes_per_sync(BACKGROUND_SYNC_BYTES);
     // This buffer is small enough to stay in the cache of a core until it is written.
     o.set_writable_file_max_buffer_size(64 << 10);
@@ -215,7 +228,7 @@ pub(super) fn family_options(
     o.set_max_compaction_bytes(sizes.level_bytes);
     o.set_compaction_filter_factory(Filters { family, garbage: garbage.clone() });
     // Each flush creates a file in every family. Only those of current keys and of tenants are large and overlap.
-    // The other families must not stop writes while the only compaction thread works on these.
+    // The other families must not stop writes while the compaction threads work on these.
     let files = if matches!(family, Family::Current | Family::Tenants) { 24 } else { 240 };
     o.set_level_zero_file_num_compaction_trigger(FLUSHED_FILES_MERGED);
     o.set_level_zero_slowdown_writes_trigger(files);
@@ -253,7 +266,13 @@ pub(super) fn family_options(
             table.set_bloom_filter(10.0, false);
             table.set_block_size(16 << 10);
         }
-        Family::Lease | Family::Meta | Family::Large => {}
+        // A value of a few KB is a block of its own, so the index of a file is large. In parts, a lookup that misses the
+        // cache reads 4 KiB of it.
+        Family::Large => {
+            table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            table.set_pin_top_level_index_and_filter(true);
+        }
+        Family::Lease | Family::Meta => {}
     }
     o.set_block_based_table_factory(&table);
     Ok(o)
@@ -269,8 +288,12 @@ mod tests {
 
     /// The file in which RocksDB records its options.
     fn options_file(waits_for_space: bool) -> String {
+        options_file_with(waits_for_space, 2)
+    }
+
+    fn options_file_with(waits_for_space: bool, cores: usize) -> String {
         let dir = tempfile::tempdir().unwrap();
-        drop(RocksBackend::open(RocksOptions { waits_for_space, ..RocksOptions::new(dir.path()) }).unwrap());
+        drop(RocksBackend::open(RocksOptions { waits_for_space, cores, ..RocksOptions::new(dir.path()) }).unwrap());
         let names = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
         let newest = names.filter(|path| path.to_string_lossy().contains("OPTIONS-")).max().unwrap();
         fs::read_to_string(newest).unwrap()
@@ -295,6 +318,15 @@ mod tests {
     fn writes_wait_for_space_unless_configured_otherwise() {
         let name = NO_WAITING.to_str().unwrap();
         assert!(options_file(false).contains(name) && !options_file(true).contains(name));
+    }
+
+    #[test]
+    fn flushes_and_compactions_grow_with_the_cores() {
+        let threads = |cores| {
+            let text = options_file_with(true, cores);
+            ["max_background_flushes", "max_background_compactions"].map(|name| number(&text, "DBOptions", name))
+        };
+        assert_eq!([2, 8, 16, 192].map(threads), [[1, 1], [1, 2], [2, 4], [2, 4]]);
     }
 
     #[test]

@@ -11,6 +11,9 @@
 #include "rocksdb/file_system.h"
 #include "rocksdb/utilities/object_registry.h"
 
+// See read_times.cc.
+std::shared_ptr<rocksdb::FileSystem> DaymarkTimedFiles();
+
 namespace {
 
 using rocksdb::IODebugContext;
@@ -79,7 +82,7 @@ class Files final : public rocksdb::FileSystemWrapper {
 
 extern "C" void daymark_quotas_register(const char* name) {
   // Databases hold a plain pointer, so the environment lives as long as the process.
-  rocksdb::Env* env = rocksdb::NewCompositeEnv(std::make_shared<Files>(rocksdb::FileSystem::Default())).release();
+  rocksdb::Env* env = rocksdb::NewCompositeEnv(std::make_shared<Files>(DaymarkTimedFiles())).release();
   rocksdb::ObjectLibrary::Default()->AddFactory<rocksdb::Env>(
       name, [env](const std::string&, std::unique_ptr<rocksdb::Env>*, std::string*) { return env; });
 }

@@ -176,10 +176,6 @@ impl Backend for Rows {
         self.model.get(family, key, out)
     }
 
-    fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
-        self.model.get_at_once(family, key)
-    }
-
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
         self.model.get_many(family, keys, visit)
     }

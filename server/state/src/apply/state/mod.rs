@@ -490,6 +490,7 @@ impl ReplicatedState {
         self.effects.leases.push(change);
         if !keys.is_empty() {
             self.effects.keys_revoked += keys.len() as u64;
+            writer.warm(&keys, self.wants_events);
             self.write(writer, |txn, _, moves| writes::delete_attached(txn, &keys, id, moves))?;
         }
         Ok(())
