@@ -33,6 +33,7 @@ use super::status::Status;
 use super::{health, methods, txn_size};
 use crate::STREAMS_OF_THREAD_MAX;
 use crate::handler::{Handler, Served};
+use crate::http2::Rest;
 use crate::partial_requests::Received;
 use crate::thread::NetThread;
 use crate::traces::{EndedCall, Trace};
@@ -69,6 +70,9 @@ pub(crate) struct Call<D: Handler> {
     /// How many keys a range has found or deleted.
     response_count: u32,
     trace: Option<Box<Trace>>,
+    /// Whether [`Call::unary`] may return only the beginning of a response, and leave the `rest` here.
+    pub(super) sends_pieces: bool,
+    pub(super) rest: Option<Box<Rest>>,
 }
 
 impl<D: Handler> Drop for Call<D> {
@@ -115,6 +119,8 @@ impl<D: Handler> Call<D> {
             request_bytes: 0,
             response_count: 0,
             trace,
+            sends_pieces: false,
+            rest: None,
         }
     }
 
@@ -225,10 +231,15 @@ impl<D: Handler> Call<D> {
         }
     }
 
+    /// The length of the response that begins with `message`, without its prefix.
+    fn response_bytes(&self, message: &Bytes) -> usize {
+        message.len() - PREFIX_BYTES + self.rest.as_ref().map_or(0, |rest| rest.bytes)
+    }
+
     fn count_answer(&mut self, result: &Result<Bytes, Status>) {
         let (took, failure) = (self.started.elapsed(), result.as_ref().err());
         self.time_request(failure, took);
-        let answer_bytes = result.as_ref().map_or(0, |message| message.len() - PREFIX_BYTES);
+        let answer_bytes = result.as_ref().map_or(0, |message| self.response_bytes(message));
         let (options, code) = (&self.thread.options, failure.map_or(0, |status| status.code));
         // `Top` waits for members that may not answer.
         let took = if self.waits_for_others || self.rpc == Rpc::Top { Duration::ZERO } else { took };
@@ -316,7 +327,7 @@ impl<D: Handler> Call<D> {
         // for a lock does.
         let _memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
-        let reply =
+        let mut reply =
             if self.waits_for_others { until_stopped(&self.thread, Box::pin(call)).await? } else { call.await? };
         match &reply {
             Reply::Txn(txn) if self.is_read_only_txn => self.thread.counters.read_only_txn(txn.responses.len()),
@@ -324,8 +335,16 @@ impl<D: Handler> Call<D> {
             Reply::DeleteRange(delete) => self.response_count = delete.deleted as u32,
             _ => {}
         }
-        let message = methods::encode(reply, self.reply_budget()).await?;
-        check_sendable(message.len() - PREFIX_BYTES, limits::RESPONSE_BYTES_MAX)?;
+        let message = if self.sends_pieces
+            && let Reply::Range(list) = &mut reply
+            && let Some((first, rest)) = super::long_list::split(list)
+        {
+            self.rest = Some(rest);
+            first
+        } else {
+            methods::encode(reply, self.reply_budget()).await?
+        };
+        check_sendable(self.response_bytes(&message), limits::RESPONSE_BYTES_MAX)?;
         Ok(message)
     }
 

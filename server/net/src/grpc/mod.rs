@@ -12,6 +12,7 @@ pub(crate) mod framing;
 pub(crate) mod headers;
 mod health;
 pub(crate) mod kept_keys;
+mod long_list;
 pub(crate) mod methods;
 mod reflection;
 pub(crate) mod schema;
@@ -107,10 +108,12 @@ fn messages(rpc: Rpc, mut body: MessageReader) -> MessageStream {
 #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
 fn unary<D: Handler>(mut call: Call<D>, message: UnaryMessage, is_gzip: bool) -> impl Future<Output = Answer> {
     async move {
+        call.sends_pieces = !is_gzip;
         match call.unary(message).await {
             Ok(framed) => Answer::Message {
                 head: message_head(is_gzip),
                 data: if is_gzip { framing::compressed(&framed) } else { framed },
+                rest: call.rest.take(),
                 trailers: ok_trailers(),
                 only_reads: call.only_reads(),
             },

@@ -469,20 +469,24 @@ impl<S: Service> Connection<S> {
     /// Sends the answer to a unary call.
     fn answer(&mut self, stream: u32, answer: Answer) {
         let mut streams = self.handle.streams.borrow_mut();
-        let (head, data, trailers, only_reads) = match answer {
-            Answer::Message { head, data, trailers, only_reads } => (head, data, trailers, only_reads),
+        let (head, data, rest, trailers, only_reads) = match answer {
+            Answer::Message { head, data, rest, trailers, only_reads } => (head, data, rest, trailers, only_reads),
             Answer::Head(fields) => return streams.send_head(stream, &fields, true),
         };
         let mut share = None;
         // An answer that cannot be sent at once takes memory until the client reads.
-        if !streams.goes_at_once(stream, data.len()) {
-            match self.thread.answers.waiting_share(data.len(), only_reads) {
+        let bytes = data.len() + rest.as_ref().map_or(0, |rest| rest.bytes);
+        if !streams.goes_at_once(stream, bytes) {
+            match self.thread.answers.waiting_share(bytes, only_reads) {
                 Ok(taken) => share = Some(taken),
                 Err(error) => return streams.send_head(stream, &S::error_head(error), true),
             }
             self.handle.answer_waits.notify_one();
         }
-        streams.send_response(stream, head, data, Fields::Borrowed(trailers), share);
+        match rest {
+            None => streams.send_response(stream, head, data, Fields::Borrowed(trailers), share),
+            Some(rest) => streams.send_in_pieces(stream, head, (data, *rest), Fields::Borrowed(trailers), share),
+        }
     }
 
     fn on_ping(&mut self, payload: &[u8; 8], now: Instant) {

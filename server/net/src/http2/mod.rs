@@ -31,6 +31,7 @@ pub(crate) use head::Head;
 pub use hpack::{Decoder, put_field};
 pub(crate) use pings::PingPolicy;
 pub(crate) use receive::PREFACE;
+pub(crate) use send::Rest;
 pub(crate) use service::{Answer, Body, Service};
 pub(crate) use stream::{RecvStream, SendStream};
 pub(crate) use streams::{LARGE_CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};

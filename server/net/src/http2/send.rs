@@ -32,12 +32,22 @@ pub(crate) type Fields = Cow<'static, [u8]>;
 #[derive(Default)]
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
+    /// Gives the next piece once `pieces` are sent.
+    rest: Option<Rest>,
     end: Option<End>,
     /// The reservation for `pieces` in the server's memory budget for responses.
     share: Option<Share>,
     /// The queue already existed at the last call of [`Streams::unread_answers`].
     is_old: bool,
     is_in_send_order: bool,
+}
+
+/// The end of a body, which is made piece by piece while it is sent.
+pub(crate) struct Rest {
+    /// The length of all pieces.
+    pub bytes: usize,
+    /// None of them is empty.
+    pub pieces: Box<dyn Iterator<Item = Bytes>>,
 }
 
 /// How a response ends.
@@ -136,6 +146,25 @@ impl<T: Owner> Streams<T> {
             self.put_end(stream, End::Trailers(trailers));
         } else {
             self.enqueue(stream, data, Some(End::Trailers(trailers)), share);
+        }
+    }
+
+    /// As [`Self::send_response`], for a body of which only the beginning exists yet. That must not be empty.
+    pub fn send_in_pieces(
+        &mut self,
+        stream: u32,
+        head: &[u8],
+        body: (Bytes, Rest),
+        trailers: Fields,
+        share: Option<Share>,
+    ) {
+        if !self.is_open(stream) {
+            return;
+        }
+        self.out.put_fields(stream, head, false, self.peer.payload_max);
+        self.enqueue(stream, body.0, Some(End::Trailers(trailers)), share);
+        if let Some(queue) = self.open.get_mut(&stream).and_then(|state| state.queue.as_mut()) {
+            queue.rest = Some(body.1);
         }
     }
 
@@ -326,6 +355,9 @@ impl<T: Owner> Streams<T> {
         piece.advance(length);
         if piece.is_empty() {
             queue.pieces.pop_front();
+            if let Some(rest) = &mut queue.rest {
+                queue.pieces.extend(rest.pieces.next());
+            }
         }
         state.send_credit -= length as i64;
         self.send_window -= length as i64;

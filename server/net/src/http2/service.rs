@@ -12,6 +12,7 @@ use daymark_core::error::Error;
 use daymark_core::request::HangUp;
 
 use super::head::Head;
+use super::send::Rest;
 use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};
 
 /// Serves the streams of one connection.
@@ -52,6 +53,8 @@ pub(crate) enum Answer {
     Message {
         head: &'static [u8],
         data: Bytes,
+        /// What follows `data` in the body.
+        rest: Option<Box<Rest>>,
         trailers: &'static [u8],
         /// Whether the call has changed no stored data. When memory is short, an error may replace this response. That
         /// error invites the client to retry only if this flag is set.
