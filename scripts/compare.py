@@ -6,8 +6,10 @@
 The two servers take turns under each load, on fresh data directories. The table shows medians, the ratio of Daymark to etcd, and
 the ratio that Daymark must not exceed; a ratio that does is bold. Needs Daymark's release build with its examples. Installs etcd
 and etcd's own load generator, `benchmark`, if they are missing, and kube-apiserver if its load runs. Without LOAD, all of these run,
-but size tiny leaves out the last six:
+but size tiny leaves out the last eight:
 
+  pods                   updates of 5 KB at full load; then their keys, a count, lists, and a delete of half of them
+  past                   lists of keys of 0.5 KB that have changed three times since, and a snapshot of them
   updates                1,000 and 5,000 guarded updates a second, as Kubernetes makes them, on one member; and their floor
   three-members-updates  1,000 and 3,000 of them a second on three members; and their floor
   idle                   CPU and memory of a member without clients
@@ -29,6 +31,8 @@ but size tiny leaves out the last six:
   overwrites             puts of new keys at full load, then of the same keys again
   soak                   20 times the quota passes through three members: rewrites, queues, leases, locks, lists, watchers
   api-server             a kube-apiserver on three members with TLS creates, then updates 150 objects a second
+  kubernetes             `daymark bench kubernetes` with 5,000 nodes, on three members with TLS
+  nodes                  the most nodes that these carry with a p99 of writes below 100 ms
 """
 import argparse
 import concurrent.futures
@@ -48,6 +52,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import apiserver
+import objects
 from members import (
     TOOLS,
     Report,
@@ -90,6 +95,9 @@ class Size(NamedTuple):
     watch_seconds: int = 60
     overwritten_keys: int = 300_000
     soak_mib: int = 1024
+    # The nodes whose Nodes and Pods are stored.
+    stored_nodes: int = 1000
+    past_keys: int = 100_000
     rounds: int = 3
     # Every load runs once. It runs again only if that is expected to end within this time.
     minutes: float = 60
@@ -107,8 +115,8 @@ SIZES = {
                   idle_seconds=4, rounds=5, minutes=math.inf, has_floors=False,
                   left_out=("three-members", "leases", "keepalives", "idle-watchers", "progress", "slow-readers", "overwrites", "soak")),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
-    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, rounds=1,
-                 left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server")),
+    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, stored_nodes=10, past_keys=1000, rounds=1,
+                 left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server", "kubernetes", "nodes")),
 }
 
 
@@ -136,6 +144,9 @@ class Side:
             for member in cluster:
                 member.stop(self.ending)
                 member.remove()
+
+    def control_plane(self) -> contextlib.AbstractContextManager[Callable[..., Report]]:
+        return objects.control_plane(self.options, self.name, self.binary, self.root, lambda member: member.stop(self.ending))
 
     def bench(self, cluster: Sequence[Server], *load: object) -> dict[str, float]:
         return figures(bench(self.options, cluster, *load))
@@ -398,7 +409,30 @@ def api_server(side: Side) -> None:
                                              side.size.update_seconds, side.ending))
 
 
+def pods(side: Side) -> None:
+    with side.cluster() as [server]:
+        side.add("pods", objects.pods(side.options, server, side.size.stored_nodes))
+
+
+def past(side: Side) -> None:
+    with side.cluster() as [server]:
+        side.add("past", objects.past(side.options, server, side.size.past_keys))
+
+
+def kubernetes(side: Side) -> None:
+    with side.control_plane() as play:
+        report = play("--nodes", 5000, "--stored-nodes", side.size.stored_nodes, "--duration", 2 * side.size.update_seconds)
+        side.add("kubernetes", {**figures(report), "fill_seconds": report["kinds"]["cache fill"]["latency_micros"]["max"] / 1e6})
+
+
+def nodes(side: Side) -> None:
+    with side.control_plane() as play:
+        side.add("nodes", {"nodes": objects.most_nodes(play, side.size.stored_nodes, 2 * side.size.update_seconds)})
+
+
 LOADS: dict[str, Callable[[Side], None]] = {
+    "pods": pods,
+    "past": past,
     "updates": updates,
     "three-members-updates": three_members_updates,
     "idle": idle,
@@ -420,6 +454,8 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "overwrites": overwrites,
     "soak": soak,
     "api-server": api_server,
+    "kubernetes": kubernetes,
+    "nodes": nodes,
 }
 
 
@@ -464,7 +500,8 @@ def main() -> None:
     needed = [options.etcd, options.benchmark] if "official-puts" in options.loads else [options.etcd]
     if not all(map(os.path.exists, needed)):
         subprocess.run([INSTALL, "measuring"], check=True)
-    if "api-server" in options.loads and not (os.path.exists(options.kube_apiserver) and shutil.which("openssl")):
+    needs_certificates = {"api-server", "kubernetes", "nodes"} & set(options.loads)
+    if ("api-server" in options.loads and not os.path.exists(options.kube_apiserver)) or (needs_certificates and not shutil.which("openssl")):
         subprocess.run([INSTALL, "api-server"], check=True)
     if "client-crate" in options.loads:
         subprocess.run([INSTALL, "client-crate"], check=True)

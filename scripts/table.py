@@ -19,6 +19,23 @@ class Row(NamedTuple):
 
 
 ROWS = (
+    Row("nodes", "nodes", "most nodes on three members with a p99 of writes below 100 ms; more is better", None),
+    Row("kubernetes", "cpu_us", "5,000 nodes on three members: CPU of all members for a write, us", 0.75),
+    Row("kubernetes", "p99_us", "p99 of a write, us", 0.5),
+    Row("kubernetes", "fill_seconds", "an API server lists the objects of {stored_nodes:,} nodes, s", 1.1),
+    Row("kubernetes", "written_mb", "bytes written to disk, MB", 1.2),
+    Row("kubernetes", "resident_mb", "resident memory of all members, MB", 1.0),
+    Row("pods", "update_cpu_us", "update of a Pod of 5 KB at full load: server CPU, us", 0.45),
+    Row("pods", "update_kb", "bytes written to disk, KB", 1.2),
+    Row("pods", "keys_us", "list of their keys: CPU for each, us", 1.5),
+    Row("pods", "count_us", "first Pod of a namespace, and their count: CPU, us", 1.5),
+    Row("pods", "list_us", "list of all Pods: CPU for each, us", 1.1),
+    Row("pods", "large_pages_us", "the same in pages of 10,000, us", 1.1),
+    Row("pods", "pages_us", "the same in pages of 500, us", 1.1),
+    Row("pods", "delete_us", "delete of a range of Pods: CPU for each, us", 1.5),
+    Row("past", "list_us", "list of {past_keys:,} keys that have changed three times since: CPU for each, us", 3),
+    Row("past", "pages_us", "the same in pages of 10,000, us", 3),
+    Row("past", "snapshot_us", "snapshot of these keys: CPU for each version, us", 1.1),
     Row("updates-1000", "cpu_us", "1,000 guarded updates a second: server CPU of an update, us", 0.42),
     Row("updates-1000", "cpu_us", "their floor, us", None, "floor"),
     Row("updates-5000", "cpu_us", "5,000 a second, us", 0.52),

@@ -8,7 +8,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use crate::loads::{
-    lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress, watch_resume,
+    kubernetes, lease, put, range, stm, txn_mixed, txn_put, updates, watch, watch_get, watch_latency, watch_progress,
+    watch_resume,
 };
 pub use crate::target::Target;
 
@@ -21,6 +22,8 @@ pub struct BenchArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 enum Command {
+    /// Play the API servers of a Kubernetes cluster with --nodes nodes. Compacts the store.
+    Kubernetes(kubernetes::KubernetesArgs),
     /// Put keys.
     Put(put::PutArgs),
     /// Read keys or ranges.
@@ -58,6 +61,7 @@ enum Command {
 impl Command {
     fn common(&mut self) -> Option<&mut CommonArgs> {
         Some(match self {
+            Self::Kubernetes(args) => &mut args.common,
             Self::Put(args) => &mut args.common,
             Self::Range(args) => &mut args.common,
             Self::TxnPut(args) => &mut args.common,
@@ -176,6 +180,7 @@ pub fn run(args: &BenchArgs, target: Target) -> anyhow::Result<()> {
         common.target = target;
     }
     match &command {
+        Command::Kubernetes(args) => kubernetes::run(args),
         Command::Put(args) => put::run(args),
         Command::Range(args) => range::run(args),
         Command::TxnPut(args) => txn_put::run(args),

@@ -69,6 +69,7 @@ macro_rules! calls {
 
 calls! {
     AuthenticateRequest -> AuthenticateResponse: "/etcdserverpb.Auth/Authenticate";
+    CompactionRequest -> CompactionResponse: "/etcdserverpb.KV/Compact";
     PutRequest -> PutResponse: "/etcdserverpb.KV/Put";
     RangeRequest -> RangeResponse: "/etcdserverpb.KV/Range";
     TxnRequest -> TxnResponse: "/etcdserverpb.KV/Txn";

@@ -69,7 +69,7 @@ fn fit(number: &[u8; 8], size: usize) -> Bytes {
     key.into()
 }
 
-/// Generates random, incompressible values of one size.
+/// Generates random values of one size.
 #[derive(Clone, Debug)]
 pub struct Values {
     seed: u64,
@@ -78,7 +78,7 @@ pub struct Values {
 }
 
 impl Values {
-    /// Creates a generator of values of `size` bytes.
+    /// Creates a generator of incompressible values of `size` bytes.
     pub fn new(size: u32, seed: u64) -> Self {
         let size = size as usize;
         let mut pool = BytesMut::with_capacity(VALUE_POOL_BYTES + size);
@@ -88,6 +88,17 @@ impl Values {
             pool.extend_from_slice(&mix(!seed, word).to_le_bytes());
         }
         Self { seed, size, pool: pool.freeze() }
+    }
+
+    /// Creates a generator of values that LZ4 about halves at 5 KB. They are words, many of which recur, as the names of
+    /// fields and labels do in a Kubernetes object.
+    pub fn like_objects(size: u32, seed: u64) -> Self {
+        const WORDS: u64 = 140;
+        let (size, mut pool) = (size as usize, String::new());
+        while pool.len() < VALUE_POOL_BYTES + size {
+            pool += &format!("{:010x} ", mix(seed, mix(!seed, pool.len() as u64) % WORDS) >> 24);
+        }
+        Self { seed, size, pool: pool.into() }
     }
 
     /// The value of operation number `op`, without copying.

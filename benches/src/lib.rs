@@ -8,6 +8,7 @@
 pub mod cli;
 mod driver;
 mod grpc;
+mod guarded;
 mod keys;
 mod loads;
 pub mod pacing;

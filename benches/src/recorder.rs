@@ -96,6 +96,14 @@ impl Recorder {
         self.kinds.entry(kind).or_insert_with(histogram).saturating_record(nanos);
     }
 
+    /// Takes over the kinds and the errors of calls that were made beside the operations.
+    pub fn add_kinds_and_errors(&mut self, beside: Self) {
+        self.kinds.extend(beside.kinds);
+        for (text, count) in beside.errors {
+            *self.errors.entry(text).or_default() += count;
+        }
+    }
+
     /// Number and latencies of each kind.
     pub fn by_kind(&self) -> BTreeMap<&'static str, KindLatency> {
         let of =

@@ -306,7 +306,12 @@ impl MarkedValues {
 
     /// Creates a generator of values of `size` bytes, which must be at least [`Self::MARK_BYTES`].
     pub fn new(size: u32, seed: u64) -> Self {
-        Self { origin: Instant::now(), filler: Values::new(size - Self::MARK_BYTES, seed) }
+        Self::around(Values::new(size - Self::MARK_BYTES, seed))
+    }
+
+    /// Creates a generator of values that have one of `filler` after their mark.
+    pub fn around(filler: Values) -> Self {
+        Self { origin: Instant::now(), filler }
     }
 
     /// Returns a value that is marked with the current time and with `number`.

@@ -20,6 +20,11 @@ impl Injection {
         Self::attach(test, pid, &["--trace=fsync,fdatasync", &inject])
     }
 
+    /// Each read of a data file takes that much longer. Nothing after saying that `test` is skipped.
+    pub fn slow_reads(test: &str, pid: u32, delay: Duration) -> Option<Self> {
+        Self::attach(test, pid, &["--trace=pread64", &format!("--inject=pread64:delay_enter={}ms", delay.as_millis())])
+    }
+
     /// Each read of `file` fails with `EIO`. Nothing after saying that `test` is skipped.
     pub fn unreadable(test: &str, pid: u32, file: &Path) -> Option<Self> {
         let only = format!("--trace-path={}", file.display());

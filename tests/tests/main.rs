@@ -33,6 +33,7 @@ mod lost_disks;
 mod maintenance;
 mod measuring;
 mod networks;
+mod objects;
 mod operations;
 mod overload;
 mod packaging;

@@ -84,7 +84,7 @@ fn every_load_runs_beside_etcd() {
     let (printed, report) = script("compare.py", &["--size", "tiny"]);
     let (head, rows) = printed.split_once("|---|---|---|---|---|\n").expect("a table");
     assert!(head.contains("etcd 3.7.1"), "{printed}");
-    assert_eq!(rows.lines().filter(|row| row.split('|').count() == 7).count(), 45, "{printed}");
+    assert_eq!(rows.lines().filter(|row| row.split('|').count() == 7).count(), 56, "{printed}");
     for side in ["etcd", "daymark"] {
         for load in
             ["updates-1000", "three-members-updates-3000", "one-client", "official-puts", "puts", "gets", "lists"]

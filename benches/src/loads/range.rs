@@ -48,6 +48,9 @@ pub struct RangeArgs {
     /// Maximum number of keys in an answer; 0: all.
     #[arg(long, default_value_t = 0)]
     limit: i64,
+    /// Read this revision; 0: the current one.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
+    revision: i64,
     /// Ask for the number of keys only.
     #[arg(long)]
     count_only: bool,
@@ -120,8 +123,11 @@ impl Load for Lists {
         let (mut request, mut keys, mut announced) = (self.template.clone(), 0, 0);
         loop {
             let page = client.call(&request).await?;
+            if keys == 0 {
+                announced = page.count;
+            }
             if request.revision == 0 {
-                (request.revision, announced) = (page.header.map_or(0, |header| header.revision), page.count);
+                request.revision = page.header.map_or(0, |header| header.revision);
             }
             keys += page.kvs.len() as u64;
             let follows = page.kvs.first().is_none_or(|first| first.key >= request.key);
@@ -161,6 +167,7 @@ pub fn run(args: &RangeArgs) -> Result<()> {
     let template = RangeRequest {
         key,
         range_end,
+        revision: args.revision,
         limit: args.limit.max(args.page_size),
         serializable: args.consistency.is_serializable(),
         count_only: args.count_only,

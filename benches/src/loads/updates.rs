@@ -13,10 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use clap::Args;
 use daymark_api::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-    compare::{CompareTarget, TargetUnion},
-    request_op::Request,
-    response_op::Response,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request,
 };
 use daymark_client::KeyRange;
 use serde::Serialize;
@@ -26,11 +23,9 @@ use crate::{
     cli::CommonArgs,
     driver::{self, Load, OpResult},
     grpc::{CallError, Client, Connection},
+    guarded,
     keys::fraction,
-    loads::{
-        lease::{Keepalives, Renewing},
-        stm::mod_revision,
-    },
+    loads::lease::{Keepalives, Renewing},
     report::Report,
     target,
     watchers::{MarkedValues, Watchers},
@@ -97,7 +92,8 @@ impl Load for Updates {
             let done = self.renewals.perform(lease, client, op).await?;
             return Ok(OpResult { kind: Some("renewal"), ..done });
         }
-        let retries = self.update(client, object, op).await?;
+        let put = || put(object, &self.values, op);
+        let retries = guarded::write(client, &key(object).into(), &self.revisions[object], put).await?.retries;
         self.updated.fetch_add(1, Ordering::Relaxed);
         Ok(OpResult { retries, kind: Some("update"), ..OpResult::default() })
     }
@@ -108,47 +104,13 @@ impl Load for Updates {
     }
 }
 
-impl Updates {
-    /// Puts an object if it has the known mod revision. Otherwise the same transaction reads the object, and the put is
-    /// retried. Returns the number of retries.
-    async fn update(&self, client: &mut Client, object: usize, op: u64) -> Result<u64, CallError> {
-        let known = &self.revisions[object];
-        let mut retries = 0;
-        loop {
-            let compare = Compare {
-                key: key(object).into(),
-                target: CompareTarget::Mod as i32,
-                target_union: Some(TargetUnion::ModRevision(known.load(Ordering::Relaxed))),
-                ..Default::default()
-            };
-            let read = RangeRequest { key: key(object).into(), ..Default::default() };
-            let txn = TxnRequest {
-                compare: vec![compare],
-                success: vec![put(object, &self.values, op)],
-                failure: vec![RequestOp { request: Some(Request::RequestRange(read)) }],
-            };
-            let answer = client.call(&txn).await?;
-            let revision = match answer.responses.first().and_then(|op| op.response.as_ref()) {
-                Some(Response::ResponsePut(_)) => answer.header.map_or(0, |header| header.revision),
-                Some(Response::ResponseRange(range)) => mod_revision(&range.kvs),
-                _ => return Err(CallError::Protocol("transaction's answer does not fit its operation")),
-            };
-            known.fetch_max(revision, Ordering::Relaxed);
-            if answer.succeeded {
-                return Ok(retries);
-            }
-            retries += 1;
-        }
-    }
-}
-
 fn key(object: usize) -> String {
     format!("{PREFIX}{object:08}")
 }
 
-fn put(object: usize, values: &MarkedValues, number: u64) -> RequestOp {
+fn put(object: usize, values: &MarkedValues, number: u64) -> Request {
     let put = PutRequest { key: key(object).into(), value: values.mark(number), ..Default::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
+    Request::RequestPut(put)
 }
 
 /// Writes all objects; returns their revisions.
@@ -158,7 +120,9 @@ fn fill(args: &UpdatesArgs, values: &MarkedValues) -> Result<Vec<AtomicI64>> {
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
         let (mut client, mut revisions, objects) = (connection.client(None).await, Vec::new(), args.objects as usize);
         while revisions.len() < objects {
-            let puts = (revisions.len()..objects).take(FILL_OBJECTS).map(|object| put(object, values, 0));
+            let puts =
+                (revisions.len()..objects).take(FILL_OBJECTS).map(|object| put(object, values, !(object as u64)));
+            let puts = puts.map(|put| RequestOp { request: Some(put) });
             let answer = client.call(&TxnRequest { success: puts.collect(), ..Default::default() }).await?;
             let revision = answer.header.map_or(0, |header| header.revision);
             revisions.extend(answer.responses.iter().map(|_| AtomicI64::new(revision)));

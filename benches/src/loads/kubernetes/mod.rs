@@ -1,0 +1,299 @@
+//! `daymark bench kubernetes` plays the API servers of a cluster with a given number of nodes, by the model of
+//! `docs/scaling.md`. Its operations are their writes: of Leases, Nodes, Pods and Events. Meanwhile each API server watches
+//! the first three with previous values, and the module `chores` lists and compacts.
+
+mod chores;
+mod objects;
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicI64, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use daymark_api::{
+    etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, WatchCreateRequest, request_op::Request},
+    mvccpb::{Event, event::EventType},
+};
+use serde::Serialize;
+use tokio::runtime;
+
+use crate::{
+    cli::CommonArgs,
+    driver::{self, Load, OpResult},
+    grpc::{Address, CallError, Client, Connection},
+    guarded,
+    keys::fraction,
+    report::Report,
+    target,
+    watchers::Watchers,
+};
+use chores::{Chores, Plan, Times};
+use objects::{PODS_IN_NAMESPACE, Resource};
+
+const LEASE_BYTES: u32 = 512;
+const NODE_BYTES: u32 = 10 << 10;
+const POD_BYTES: u32 = 5 << 10;
+const EVENT_BYTES: u32 = 1 << 10;
+const PODS_ON_NODE: usize = 30;
+
+/// What is written.
+#[derive(Copy, Clone, PartialEq, Debug)]
+enum Write {
+    Lease,
+    Node,
+    CreatePod,
+    UpdatePod,
+    DeletePod,
+    Event,
+}
+
+/// The writes for one node in an hour: its Lease every 10 s, its Node every 5 minutes, and the lives of 5 of its Pods.
+const IN_AN_HOUR: [(Write, u64); 6] = [
+    (Write::Lease, 360),
+    (Write::Node, 12),
+    (Write::DeletePod, 5),
+    (Write::UpdatePod, 25),
+    (Write::CreatePod, 5),
+    (Write::Event, 15),
+];
+const WRITES_IN_AN_HOUR: u64 = 422;
+/// Steps through an hour's writes so that their kinds mix. It has no divisor in common with their number.
+const STRIDE: u64 = 261;
+/// The API servers answer one consistent list a second for so many nodes, and at least one.
+const NODES_PER_LIST: f64 = 500.0;
+/// As in kube-apiserver: Events live for an hour, and so many share a lease.
+const EVENT_TTL_SECS: i64 = 3660;
+const EVENTS_PER_LEASE: u64 = 1000;
+/// How long to wait for the next event after the last write.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Flags of `bench kubernetes`.
+#[derive(Args, Clone, Debug, Serialize)]
+#[command(
+    mut_arg("conns", |flag| flag.default_value("12")),
+    mut_arg("clients", |flag| flag.default_value("600")),
+    mut_arg("total", |flag| flag.default_value("0")),
+    mut_arg("duration", |flag| flag.default_value("60")),
+    mut_arg("rate", |flag| flag.help("Writes per second, in place of those of --nodes").long_help(None))
+)]
+pub struct KubernetesArgs {
+    #[command(flatten)]
+    #[serde(skip)]
+    pub common: CommonArgs,
+    /// Nodes of the cluster. Each has 160 KB of objects, and causes a write every 8.5 s. Objects that an earlier run has
+    /// not left are written first.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=2_000_000))]
+    nodes: u32,
+    /// Store the Nodes and Pods of only so many nodes. The writes stay as many, and meet these objects more often.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    stored_nodes: Option<u32>,
+    /// API servers. Each watches Leases, Nodes and Pods on a connection of its own.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    api_servers: u32,
+    /// Compact the whole store so often, and at least once in a run; 0: never.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    compact_every: u32,
+    /// Let an API server list all objects so often, as at its start, and at least once in a run; 0: never.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    restart_every: u32,
+    /// Write as fast as the store answers, whatever --nodes is.
+    #[arg(long, conflicts_with = "rate")]
+    full_speed: bool,
+    /// Make each write an update of a Pod, as in a large rollout.
+    #[arg(long)]
+    only_pods: bool,
+}
+
+struct Kubernetes {
+    /// Leases, Nodes and Pods.
+    watched: [Arc<Resource>; 3],
+    /// How many writes of each have begun, and how many events they have caused.
+    begun: [AtomicU64; 3],
+    changes: [AtomicU64; 3],
+    /// Pods that were deleted, and will be created again.
+    deleted: Mutex<Vec<usize>>,
+    events: Resource,
+    /// The number of the next Event, and the lease that it gets.
+    next_event: AtomicU64,
+    event_lease: AtomicI64,
+    watchers: Watchers,
+    api_servers: u64,
+    only_pods: bool,
+    seed: u64,
+}
+
+fn write_of(op: u64) -> Write {
+    let mut place = op % WRITES_IN_AN_HOUR * STRIDE % WRITES_IN_AN_HOUR;
+    for (write, count) in IN_AN_HOUR {
+        match place.checked_sub(count) {
+            Some(rest) => place = rest,
+            None => return write,
+        }
+    }
+    unreachable!("the writes add up to those of an hour")
+}
+
+impl Load for Kubernetes {
+    type ClientData = ();
+
+    async fn perform(&self, (): &mut (), client: &mut Client, op: u64) -> Result<OpResult, CallError> {
+        let write = if self.only_pods { Write::UpdatePod } else { write_of(op) };
+        let (place, kind) = match write {
+            Write::Event => return self.write_event(client, op).await,
+            Write::Lease => (0, "lease"),
+            Write::Node => (1, "node"),
+            Write::CreatePod | Write::UpdatePod | Write::DeletePod => (2, "pod"),
+        };
+        let (resource, deleted) = (&self.watched[place], || self.deleted.lock().expect("no client panicked"));
+        let count = resource.revisions.len();
+        let any = || (fraction(self.seed, op) * count as f64) as usize;
+        let object = match write {
+            // Nodes report in turn, but their order is not that of their names.
+            Write::Lease | Write::Node => in_turn(self.begun[place].fetch_add(1, Ordering::Relaxed), count),
+            Write::CreatePod => deleted().pop().unwrap_or_else(any),
+            _ => any(),
+        };
+        let key = resource.key(object);
+        let request = || match write {
+            Write::DeletePod => {
+                Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() })
+            }
+            _ => resource.put(object, op, 0),
+        };
+        let written = guarded::write(client, &key, &resource.revisions[object], request).await?;
+        self.changes[place].fetch_add(written.has_event.into(), Ordering::Relaxed);
+        if write == Write::DeletePod {
+            deleted().push(object);
+        }
+        Ok(OpResult { retries: written.retries, kind: Some(kind), ..OpResult::default() })
+    }
+
+    fn settle(&self) {
+        let changes: u64 = self.changes.iter().map(|changes| changes.load(Ordering::Relaxed)).sum();
+        self.watchers.settle(changes * self.api_servers, SETTLE_TIMEOUT);
+    }
+}
+
+/// Each of `count` numbers once in `count` turns. The factor is a prime above any count.
+fn in_turn(turn: u64, count: usize) -> usize {
+    (turn % count as u64 * 2_654_435_761 % count as u64) as usize
+}
+
+impl Kubernetes {
+    async fn write_event(&self, client: &mut Client, op: u64) -> Result<OpResult, CallError> {
+        let number = self.next_event.fetch_add(1, Ordering::Relaxed);
+        if number.is_multiple_of(EVENTS_PER_LEASE) {
+            self.event_lease.store(grant(client).await?, Ordering::Relaxed);
+        }
+        let (event, lease) = (number as usize, self.event_lease.load(Ordering::Relaxed));
+        let put = || self.events.put(event, op, lease);
+        let written = guarded::write(client, &self.events.key(event), &AtomicI64::new(0), put).await?;
+        Ok(OpResult { retries: written.retries, kind: Some("event"), ..OpResult::default() })
+    }
+}
+
+async fn grant(client: &mut Client) -> Result<i64, CallError> {
+    Ok(client.call(&LeaseGrantRequest { ttl: EVENT_TTL_SECS, id: 0 }).await?.id)
+}
+
+/// Writes the objects. Returns the revision after that, and the first lease for Events.
+fn prepare(address: &Address, resources: &[Arc<Resource>]) -> Result<(i64, i64)> {
+    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        for resource in resources {
+            let hint = "cannot write the objects, which need 160 KB of the quota for each stored node";
+            resource.fill(&connection).await.context(hint)?;
+        }
+        let mut client = connection.client(None).await;
+        Ok((chores::revision(&mut client).await?, grant(&mut client).await?))
+    })
+}
+
+/// Runs `bench kubernetes`: writes the objects, starts the watchers and the chores, writes, and prints the report.
+pub fn run(args: &KubernetesArgs) -> Result<()> {
+    let (mut common, nodes, api_servers) = (args.common.clone(), args.nodes as usize, args.api_servers);
+    let (stored, seed) = (args.stored_nodes.map_or(nodes, |stored| stored as usize), common.seed);
+    ensure!(stored <= nodes, "--stored-nodes must not exceed --nodes");
+    if common.rate == 0.0 && !args.full_speed {
+        // Rounded for the report.
+        common.rate = (nodes as f64 * WRITES_IN_AN_HOUR as f64 / 36.0).round() / 100.0;
+    }
+    let watched = [
+        Resource::new("leases", nodes, usize::MAX, LEASE_BYTES, seed),
+        Resource::new("nodes", stored, usize::MAX, NODE_BYTES, seed),
+        Resource::new("pods", stored * PODS_ON_NODE, PODS_IN_NAMESPACE, POD_BYTES, seed),
+    ]
+    .map(Arc::new);
+    let addresses = target::addresses(&common)?;
+    let (revision, event_lease) = prepare(&addresses[0], &watched)?;
+
+    // The watcher `number` has the resource `number / api_servers`, and the connection `number % api_servers`.
+    let resource_of = move |watcher: usize| watcher / api_servers as usize;
+    let watch = |watcher| {
+        let (key, range_end) = watched[resource_of(watcher)].range();
+        WatchCreateRequest { key, range_end, start_revision: revision + 1, prev_kv: true, ..Default::default() }
+    };
+    let watches: Vec<_> = (0..watched.len() * api_servers as usize).map(watch).collect();
+    let resources = watched.clone();
+    let latency = move |watcher: usize, event: &Event, _| match event.r#type() {
+        EventType::Put => resources[resource_of(watcher)].values.read(event).map(|(latency, _)| Some(latency)),
+        EventType::Delete => Ok(None),
+    };
+    let load = Arc::new(Kubernetes {
+        watchers: Watchers::start(&common, api_servers, watches.len() as u32, &watches, latency)?,
+        watched: watched.clone(),
+        begun: Default::default(),
+        changes: Default::default(),
+        deleted: Mutex::default(),
+        events: Resource::new("events", 0, PODS_IN_NAMESPACE, EVENT_BYTES, seed),
+        // An earlier run has written fewer Events than revisions.
+        next_event: AtomicU64::new(revision as u64),
+        event_lease: AtomicI64::new(event_lease),
+        api_servers: api_servers.into(),
+        only_pods: args.only_pods,
+        seed,
+    });
+
+    let length = common.duration.unwrap_or(Duration::MAX);
+    let times = |seconds: u32, first_max: Duration| {
+        let period = Duration::from_secs(seconds.into());
+        (seconds > 0).then_some(Times { first: period.min(first_max), period })
+    };
+    let period = Duration::from_secs_f64((NODES_PER_LIST / nodes as f64).min(1.0));
+    let (compactions, restarts) = (times(args.compact_every, length / 4), times(args.restart_every, length / 2));
+    let plan = Plan { cached: watched, lists: Times { first: period, period }, compactions, restarts, revision, seed };
+    let chores = Chores::start(&addresses[addresses.len() - 1], plan)?;
+    let mut outcome = driver::run(&common, load.clone())?;
+    chores.finish(&mut outcome.recorder)?;
+    let watch =
+        load.watchers.report(&mut outcome, |watcher| load.changes[resource_of(watcher)].load(Ordering::Relaxed));
+    let watch = Some(crate::report::WatchReport { prefixes: load.watched.len() as u32, ..watch });
+    Report { watch, ..Report::new("kubernetes", &common, args, outcome) }.publish(&common)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_hour_has_the_writes_of_the_model() {
+        let hour: Vec<_> = (1000..1000 + WRITES_IN_AN_HOUR).map(write_of).collect();
+        for (write, count) in IN_AN_HOUR {
+            assert_eq!(hour.iter().filter(|it| **it == write).count() as u64, count, "{write:?}");
+        }
+        assert!(hour.windows(20).all(|writes| writes.iter().any(|write| *write != Write::Lease)));
+    }
+
+    #[test]
+    fn each_node_gets_its_turn() {
+        let mut nodes: Vec<_> = (5000..6000).map(|turn| in_turn(turn, 1000)).collect();
+        assert!(!nodes.is_sorted());
+        nodes.sort_unstable();
+        assert_eq!(nodes, (0..1000).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,68 @@
+//! Objects of the sizes that Kubernetes has: `daymark bench kubernetes`, and a disk that has to be waited for.
+
+use std::time::{Duration, Instant};
+
+use daymark_client::{Client, Config};
+use daymark_tests::process::{Program, Server};
+use daymark_tests::syscalls::Injection;
+use daymark_tests::wire::runtime;
+use futures_util::future::join_all;
+use serde_json::Value;
+
+use crate::commands::fleet::Fleet;
+
+#[test]
+fn a_control_plane_is_played_twice_on_one_store() {
+    let (fleet, dir) = (Fleet::running(1), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("report.json");
+    let load =
+        format!("bench kubernetes --nodes 20 --rate 211 --clients 8 --conns 2 --duration 4 --json {}", file.display());
+    for _ in 0..2 {
+        fleet.ask(0, &load).expect(0, &["0 missing, 0 repeated"]);
+        let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("a report")).expect("JSON");
+        for kind in ["lease", "node", "pod", "event", "revision", "compaction", "cache fill"] {
+            assert!(report["kinds"][kind]["succeeded"].as_u64() > Some(0), "{kind}: {report}");
+        }
+        assert!(report["watch"]["events"].as_u64() > report["succeeded"].as_u64(), "three API servers get them");
+    }
+    fleet.ask(0, "bench kubernetes --nodes 5 --stored-nodes 6").expect(1, &["--stored-nodes must not exceed --nodes"]);
+}
+
+/// One after the other, the reads of either part would take twice the time that is allowed.
+#[test]
+fn reads_and_writes_wait_for_the_disk_side_by_side() {
+    const DELAY: Duration = Duration::from_millis(300);
+    const CALLS: u32 = 64;
+    let mut server = Server::start(&Program::daymark(), &["--daymark-net-threads=1"]);
+    let connect = |server: &Server| Client::new(Config::new([server.endpoint()])).expect("a client").kv();
+    let (key, value) = (|number: u32| format!("pods/{number:03}"), |number: u32| vec![number as u8; 5000]);
+    runtime().block_on(async {
+        let kv = connect(&server);
+        kv.put("first", value(0)).await.expect("a put");
+        daymark_tests::changing::eventually("the format has risen", || server.log().contains("raised the format"));
+        for number in 0..2 * CALLS {
+            kv.put(key(number), value(number)).await.expect("a put");
+        }
+    });
+    server.terminate();
+    server.restart();
+    runtime().block_on(async {
+        let kv = connect(&server);
+        kv.get("first").await.expect("the files are open");
+        let name = "reads_and_writes_wait_for_the_disk_side_by_side";
+        let Some(_slow) = Injection::slow_reads(name, server.pid(), DELAY) else { return };
+        let begun = Instant::now();
+        let read = async |number| assert_eq!(kv.get(key(number)).await.expect("a read").kvs[0].value, value(number));
+        join_all((0..CALLS).map(read)).await;
+        assert!((DELAY..DELAY * CALLS / 2).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+
+        let begun = Instant::now();
+        let replace = async |number| {
+            let options = daymark_client::kv::PutOptions { prev_kv: true, ..Default::default() };
+            let replaced = kv.put_with(key(number), "new", options).await.expect("a put").prev_kv;
+            assert_eq!(replaced.expect("a pair").value, value(number));
+        };
+        join_all((CALLS..2 * CALLS).map(replace)).await;
+        assert!((DELAY..DELAY * CALLS / 2).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    });
+}
