@@ -346,7 +346,8 @@ impl<L: Load> Run<L> {
             let due = pace.schedule.count_due(released, self.start.elapsed());
             pace.due.add_permits((due - released) as usize);
             released = due;
-            timer.wait_until(self.start + pace.schedule.due(released)).await.expect("the timer works");
+            let next = pace.schedule.due(released).min(self.deadline.unwrap_or(Duration::MAX));
+            timer.wait_until(self.start + next).await.expect("the timer works");
         }
         pace.due.close();
     }

@@ -26,6 +26,19 @@ fn a_control_plane_is_played_twice_on_one_store() {
         assert!(report["watch"]["events"].as_u64() > report["succeeded"].as_u64(), "three API servers get them");
     }
     fleet.ask(0, "bench kubernetes --nodes 5 --stored-nodes 6").expect(1, &["--stored-nodes must not exceed --nodes"]);
+    fleet.ask(0, "put /registry/pods/real value").expect(0, &[]);
+    fleet.ask(0, &load).expect(1, &["the store has other keys"]);
+}
+
+/// Watchers get these values with the events, and other members may have them inline.
+#[test]
+fn the_values_of_pods_count_towards_the_limit_of_a_delete() {
+    let fleet = Fleet::running(1);
+    fleet.ask(0, "tenant create blue --open --allow-unprotected").expect(0, &[]);
+    fleet.ask(0, "bench put --tenant=blue --total=4000 --val-size=12000 --clients=20").expect(0, &[]);
+    let deleted =
+        crate::commands::fleet::daymark(&[fleet.arguments(0, "del --tenant=blue --prefix"), vec![""]].concat(), &[]);
+    deleted.expect(1, &["narrower"]);
 }
 
 /// One after the other, the reads of either part would take twice the time that is allowed.

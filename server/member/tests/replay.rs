@@ -118,6 +118,18 @@ impl Machine {
     }
 }
 
+/// Each step stands for megabytes, and a member that lags gets hundreds of them at once.
+#[test]
+fn a_step_that_converts_values_ends_its_write_batch() {
+    let (mut machine, mut bytes) = (Machine::open(MemBackend::new()), Vec::new());
+    let step = daymark_core::command::FormatStep { version: 3, large_keys: vec!["k".into()] };
+    daymark_core::command::append(&mut bytes, daymark_core::command::Kind::Format, None, &step);
+    let body = EntryBody::Commands { bytes: bytes.into(), waiter: None };
+    let entries = [Committed { id: LogId { term: 1, index: 1 }, body }, machine.entry(3, &[])];
+    machine.applier.step(entries).expect_err("the second entry does not follow the first");
+    assert_eq!(machine.published.applied_index(), 1);
+}
+
 /// A member that lags gets both entries at once.
 #[test]
 fn an_alarm_is_told_although_the_next_entry_disarms_it() {

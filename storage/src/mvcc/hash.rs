@@ -24,7 +24,7 @@ use super::layout::{self, Meta, Op, Record, Value};
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::rewind::{Source, undecodable};
-use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
+use super::{Keyspace, KeyspaceState, ReadError, ReadResult, warm};
 use crate::backend::{Direction, Family, Span};
 use crate::error::{Result, StorageError};
 
@@ -222,8 +222,12 @@ fn stored(shared: &KeyspaceState) -> Result<Option<(i64, u128)>> {
 fn of_state(source: &Source<'_>, revision: i64, give_up: &GiveUp<'_>) -> ReadResult<Option<u128>> {
     let (mut sum, mut count, mut given_up) = (0_u128, 0_u64, false);
     let (mut rewound, mut separate, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
-    source.newest_in(&KeyRange::all(), Direction::Forward, revision, &mut |key, newest| {
+    let (all, mut ahead) = (KeyRange::all(), warm::Ahead::default());
+    source.newest_in(&all, Direction::Forward, revision, &mut |key, newest| {
         if let Some((meta, value)) = source.at_revision(key, newest, revision, &mut rewound)? {
+            if let Value::Separate(_) = value {
+                ahead.reach(source, &all, key);
+            }
             let value = source.value(&meta, value, revision, &mut separate)?;
             sum = sum.wrapping_add(of_pair(key, meta, value, &mut scratch));
         }

@@ -365,6 +365,11 @@ impl Writer {
         }
     }
 
+    /// Whether the next commit separates values. [`Writer::batch_bytes`] does not count them.
+    pub fn has_values_to_separate(&self) -> bool {
+        !self.to_separate.is_empty()
+    }
+
     /// Fills in the value that the previous pair of `event` lacks. Call this before the next transaction or compaction.
     pub fn read_previous(&self, event: &mut Event, unread: UnreadValue) -> Result<()> {
         let mut value = Vec::new();

@@ -95,10 +95,11 @@ pub struct KubernetesArgs {
     /// API servers. Each watches Leases, Nodes and Pods on a connection of its own.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     api_servers: u32,
-    /// Compact the whole store so often, and at least once in a run; 0: never.
+    /// Compact the whole store so often, and after a quarter of a shorter run; 0: never. Only with 0 may the store have
+    /// other keys.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     compact_every: u32,
-    /// Let an API server list all objects so often, as at its start, and at least once in a run; 0: never.
+    /// Let an API server list all objects so often, as at its start, and after half of a shorter run; 0: never.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     restart_every: u32,
     /// Write as fast as the store answers, whatever --nodes is.
@@ -202,14 +203,18 @@ async fn grant(client: &mut Client) -> Result<i64, CallError> {
 }
 
 /// Writes the objects. Returns the revision after that, and the first lease for Events.
-fn prepare(address: &Address, resources: &[Arc<Resource>]) -> Result<(i64, i64)> {
+fn prepare(address: &Address, resources: &[Arc<Resource>], compacts: bool) -> Result<(i64, i64)> {
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
+        let mut client = connection.client(None).await;
+        ensure!(
+            !compacts || !objects::has_others(&mut client).await?,
+            "the store has other keys, whose history this load would compact: use an empty store, or give --compact-every 0"
+        );
         for resource in resources {
             let hint = "cannot write the objects, which need 160 KB of the quota for each stored node";
             resource.fill(&connection).await.context(hint)?;
         }
-        let mut client = connection.client(None).await;
         Ok((chores::revision(&mut client).await?, grant(&mut client).await?))
     })
 }
@@ -230,7 +235,7 @@ pub fn run(args: &KubernetesArgs) -> Result<()> {
     ]
     .map(Arc::new);
     let addresses = target::addresses(&common)?;
-    let (revision, event_lease) = prepare(&addresses[0], &watched)?;
+    let (revision, event_lease) = prepare(&addresses[0], &watched, args.compact_every > 0)?;
 
     // The watcher `number` has the resource `number / api_servers`, and the connection `number % api_servers`.
     let resource_of = move |watcher: usize| watcher / api_servers as usize;
@@ -259,7 +264,8 @@ pub fn run(args: &KubernetesArgs) -> Result<()> {
         seed,
     });
 
-    let length = common.duration.unwrap_or(Duration::MAX);
+    let of_total = Duration::try_from_secs_f64(common.total as f64 / common.rate).ok().filter(|_| common.total > 0);
+    let length = common.duration.into_iter().chain(of_total).min().unwrap_or(Duration::MAX);
     let times = |seconds: u32, first_max: Duration| {
         let period = Duration::from_secs(seconds.into());
         (seconds > 0).then_some(Times { first: period.min(first_max), period })

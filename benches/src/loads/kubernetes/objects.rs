@@ -26,6 +26,17 @@ const PAGE_KEYS: i64 = 10_000;
 const FILL_OBJECTS: usize = 100;
 const FILL_CLIENTS: usize = 8;
 
+/// Whether the store has keys that are not of this load.
+pub async fn has_others(client: &mut Client) -> Result<bool, CallError> {
+    let ((start, end), zero) = (KeyRange::prefix(PREFIX).into_wire(), Bytes::from_static(&[0]));
+    for (key, range_end) in [(zero.clone(), start), (end, zero)] {
+        if client.call(&RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// All objects of one kind.
 pub struct Resource {
     prefix: String,

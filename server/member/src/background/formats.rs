@@ -75,16 +75,16 @@ pub struct Formats<'a> {
     pub election: Duration,
 }
 
-/// The leader's search for values that are inline, although a put would store them separately.
+/// A member's search for values that are inline, although a put would store them separately.
 #[derive(Default)]
 struct Search {
     next_key: Bytes,
-    /// Whether the keyspace has said that a search was finished.
+    /// Whether the keyspace has said that a search was finished. A snapshot comes from a member that searches, too.
     is_done: bool,
 }
 
 impl Formats<'_> {
-    /// Proposes the steps whenever this member leads. Returns only if the keyspace cannot be read.
+    /// Proposes the steps. Only the leader raises the format. Returns only if the keyspace cannot be read.
     pub async fn run(&self) -> Error {
         let (mut pause, mut search) = (limits::UPKEEP_INTERVAL, Search::default());
         loop {
@@ -100,17 +100,17 @@ impl Formats<'_> {
     /// Does what is due, and returns the pause before the next step.
     async fn step(&self, search: &mut Search) -> Result<Duration, Error> {
         let keyspace = self.published.keyspace.clone();
-        if !self.raft.status().is_leader {
-            *search = Search::default();
+        let (is_leader, format) = (self.raft.status().is_leader, keyspace.format());
+        if !is_leader && format < FORMAT_LARGE_VALUES {
             return Ok(limits::UPKEEP_INTERVAL);
         }
-        let mut has_inline_values = keyspace.usage().large_inline_values > 0;
+        // Each member searches its own copy once. While it ran 0.3.0, it has kept values inline that others have not.
+        let mut has_inline_values = is_leader && keyspace.usage().large_inline_values > 0;
         if !has_inline_values && !search.is_done && keyspace.largest_record_bytes() >= SEPARATE_VALUE_BYTES_MIN as u64 {
             let keyspace = keyspace.clone();
             has_inline_values = !self.pool.run(move |_| Ok(keyspace.are_all_separate()?)).await?;
             search.is_done = !has_inline_values;
         }
-        let format = keyspace.format();
         let uses = [(has_inline_values, FORMAT_LARGE_VALUES), (format >= FORMAT_BOOKMARKS, FORMAT_BOOKMARK_BOUND)];
         let version = uses.into_iter().filter(|(is_used, _)| *is_used).fold(format, |most, (_, of)| most.max(of));
         if version == format && !has_inline_values {

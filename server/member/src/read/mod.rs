@@ -208,11 +208,10 @@ impl Reader {
             let view = self.view_at(now, request.revision)?;
             let short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
                 Some(result) => result,
-                None if request.range_end.is_empty() => {
+                None => {
                     let (view, request) = (view.clone(), request.clone());
                     Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
                 }
-                None => Err(Error::ReadTooLong),
             };
             let response = match short {
                 Err(Error::ReadTooLong) => {
@@ -234,12 +233,11 @@ impl Reader {
                 let pieces = request.compare.len() + request.success.len().max(request.failure.len());
                 let short = match at_once(|| scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces))) {
                     Some(result) => result,
-                    None if scan::reads_single_keys(&request) => {
+                    None => {
                         let (keyspace, now, request) = (self.published.keyspace.clone(), now.clone(), request.clone());
                         let read = move || scan::txn(&keyspace, &now, &request, &mut Short::new(pieces));
                         Box::pin(self.pool.run_cold(read)).await
                     }
-                    None => Err(Error::ReadTooLong),
                 };
                 if !matches!(short, Err(Error::ReadTooLong)) {
                     return short;

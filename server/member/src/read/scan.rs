@@ -119,11 +119,6 @@ pub fn may_be_short(request: &pb::TxnRequest) -> bool {
         && ranges(&request.success).max(ranges(&request.failure)) <= SHORT_TXN_RANGES_MAX
 }
 
-/// Whether no operation of a read-only transaction reads a range of keys.
-pub fn reads_single_keys(request: &pb::TxnRequest) -> bool {
-    ranges(&request.success).chain(ranges(&request.failure)).all(|range| range.range_end.is_empty())
-}
-
 /// Answers a read-only transaction at the revision of `now`. Ranges may name another revision.
 pub fn txn(
     keyspace: &Keyspace,

@@ -235,6 +235,7 @@ impl Applier {
             let (writer, tenants) = (&self.zero.writer, &self.tenants);
             if writer.batch_bytes() + tenants.batch_bytes >= self.batch_bytes_max
                 || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
+                || writer.has_values_to_separate()
                 || tenants.ends_batch()
                 || self.zero.state.has_news()
             {

@@ -34,7 +34,7 @@ const FLUSHED_FILES_MERGED: i32 = 10;
 /// it from there. The option can only be set by its text.
 const DELAYED_WRITE_RATE: &str = "delayed_write_rate=67108864";
 
-/// A machine gets one thread for compactions, and the rate below, for each so many cores, up to [`SHARES_MAX`] times.
+/// A machine gets one thread for each compaction, and the rate below, for each so many cores, up to [`SHARES_MAX`] times.
 const CORES_PER_SHARE: usize = 4;
 const SHARES_MAX: usize = 4;
 
@@ -72,7 +72,7 @@ pub struct RocksOptions {
     pub memory_budget_bytes: usize,
     /// Maximum number of open files. Each one takes a few kilobytes in addition to the budget.
     pub files_open_max: i32,
-    /// The cores of the machine. They decide how many flushes and compactions run at a time, and how fast.
+    /// The cores of the machine. They decide the threads and the rate of flushes and compactions.
     pub cores: usize,
     /// Whether writes wait for free space once a flush or a compaction has found the disk full. If false, writes fail
     /// with [`StorageError::Full`](crate::StorageError::Full) at once.
@@ -147,7 +147,7 @@ pub(super) fn database_options(
     let shares = (options.cores / CORES_PER_SHARE).clamp(1, SHARES_MAX) as i32;
     // At most two memtables wait for their flush.
     let flushes = (shares + 1) / 2;
-    o = o.get_options_from_string(format!("max_background_flushes={flushes};max_background_compactions={shares}"))?;
+    o = o.get_options_from_string(format!("max_background_flushes={flushes};max_background_compactions=1"))?;
     o.create_if_missing(true);
     o.create_missing_column_families(true);
     // After a crash all families have the same state, so that the log can be replayed from the applied id.
@@ -159,8 +159,8 @@ pub(super) fn database_options(
     // Our environment uses the threads of this default one.
     let mut env = Env::new()?;
     env.set_high_priority_background_threads(flushes);
-    env.set_low_priority_background_threads(shares);
-    // The flushed files of a family are one compaction, which only its parts can spread over threads.
+    env.set_low_priority_background_threads(1);
+    // One compaction runs at a time, because a member keeps free space for one. Its parts run side by side.
     o.set_max_subcompactions(shares as u32);
     // Our memtable allows only one writer.
     o.set_allow_concurrent_memtable_write(false);
@@ -228,7 +228,7 @@ pub(super) fn family_options(
     o.set_max_compaction_bytes(sizes.level_bytes);
     o.set_compaction_filter_factory(Filters { family, garbage: garbage.clone() });
     // Each flush creates a file in every family. Only those of current keys and of tenants are large and overlap.
-    // The other families must not stop writes while the compaction threads work on these.
+    // The other families must not stop writes while the only compaction works on these.
     let files = if matches!(family, Family::Current | Family::Tenants) { 24 } else { 240 };
     o.set_level_zero_file_num_compaction_trigger(FLUSHED_FILES_MERGED);
     o.set_level_zero_slowdown_writes_trigger(files);
@@ -324,7 +324,7 @@ mod tests {
     fn flushes_and_compactions_grow_with_the_cores() {
         let threads = |cores| {
             let text = options_file_with(true, cores);
-            ["max_background_flushes", "max_background_compactions"].map(|name| number(&text, "DBOptions", name))
+            ["max_background_flushes", "max_subcompactions"].map(|name| number(&text, "DBOptions", name))
         };
         assert_eq!([2, 8, 16, 192].map(threads), [[1, 1], [1, 2], [2, 4], [2, 4]]);
     }
