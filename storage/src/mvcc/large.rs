@@ -66,19 +66,19 @@ pub(super) fn forget_dropped(shared: &KeyspaceState, span: Span<'_>) -> Result<(
     if batch.is_empty() { Ok(()) } else { shared.backend.write(&mut batch) }
 }
 
+/// Whether [`note_all_separate`] was called for the data of `keyspace`. The call may wait for the disk.
+pub fn are_all_separate(keyspace: &Keyspace) -> Result<bool> {
+    Ok(keyspace.meta(layout::SEPARATED_KEY)?.is_some())
+}
+
+/// Notes that all keys were searched by [`Keyspace::large_inline_keys`], and the values of those found are separate.
+pub fn note_all_separate(keyspace: &Keyspace) -> Result<()> {
+    let mut batch = WriteBatch::default();
+    batch.put(Family::Meta, layout::SEPARATED_KEY, b"");
+    keyspace.backend().write(&mut batch)
+}
+
 impl Keyspace {
-    /// Whether [`Keyspace::note_all_separate`] was called for this data. The call may wait for the disk.
-    pub fn are_all_separate(&self) -> Result<bool> {
-        Ok(self.meta(layout::SEPARATED_KEY)?.is_some())
-    }
-
-    /// Notes that all keys were searched by [`Keyspace::large_inline_keys`], and the values of those found are separate.
-    pub fn note_all_separate(&self) -> Result<()> {
-        let mut batch = WriteBatch::default();
-        batch.put(Family::Meta, layout::SEPARATED_KEY, b"");
-        self.shared().backend.write(&mut batch)
-    }
-
     /// Finds keys whose values are large but inline, because an import or an earlier version put them. Begins at `from`,
     /// and reads about `bytes_max`. Returns these keys, and where to go on; that is `None` after the last key.
     /// [`Writer::separate_values`](super::Writer::separate_values) takes the keys.

@@ -50,6 +50,7 @@ pub use event::{Event, EventKind, KeyValue};
 pub use garbage::{Merge, Merges};
 pub use history::HistoryChunk;
 pub use key_history::KeyHistoryBounds;
+pub use large::{are_all_separate, note_all_separate};
 pub use pin::{Pin, PinnedTables, VisitVersion};
 pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
 pub use read::{KvRef, ReadTxn};

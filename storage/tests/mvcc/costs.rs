@@ -10,6 +10,7 @@ use daymark_storage::backend::MemBackend;
 use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
 use daymark_storage::mvcc::{
     KeyHistoryBounds, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer,
+    are_all_separate, note_all_separate,
 };
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -258,16 +259,16 @@ fn a_value_of_a_few_kilobytes_is_written_once() {
     let (mut store, value) = (Store::new(), vec![7; 5000]);
     store.put((0..10).map(key), &value);
     let hash = store.keyspace.hash_everything(&|| false).unwrap();
-    assert!(!store.keyspace.are_all_separate().unwrap());
+    assert!(!are_all_separate(&store.keyspace).unwrap());
     store.writer.raise_format(FORMAT_LARGE_VALUES);
     store.write(|_| {});
     let hash_in_format_3 = store.keyspace.hash_everything(&|| false).unwrap();
     assert_ne!(hash, hash_in_format_3, "it covers the format");
     store.writer.separate_values(store.keyspace.large_inline_keys(&Bytes::new(), usize::MAX).unwrap().0);
     store.write(|_| {});
-    store.keyspace.note_all_separate().unwrap();
+    note_all_separate(&store.keyspace).unwrap();
     assert_eq!(store.keyspace.usage().separate_bytes, 50_000);
-    assert!(store.keyspace.are_all_separate().unwrap());
+    assert!(are_all_separate(&store.keyspace).unwrap());
     assert_eq!(store.keyspace.hash_everything(&|| false).unwrap(), hash_in_format_3, "members may differ in this");
     let before = store.keyspace.written_bytes();
     store.put((0..10).map(key), &value);

@@ -14,6 +14,7 @@ use daymark_state::published::{DiskSpace, Published};
 use daymark_storage::mvcc::layout::{
     FORMAT_BOOKMARK_BOUND, FORMAT_BOOKMARKS, FORMAT_LARGE_VALUES, FORMAT_VERSION_MAX, SEPARATE_VALUE_BYTES_MIN,
 };
+use daymark_storage::mvcc::{are_all_separate, note_all_separate};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -108,7 +109,7 @@ impl Formats<'_> {
         let mut has_inline_values = is_leader && keyspace.usage().large_inline_values > 0;
         if !has_inline_values && !search.is_done && keyspace.largest_record_bytes() >= SEPARATE_VALUE_BYTES_MIN as u64 {
             let keyspace = keyspace.clone();
-            has_inline_values = !self.pool.run(move |_| Ok(keyspace.are_all_separate()?)).await?;
+            has_inline_values = !self.pool.run(move |_| Ok(are_all_separate(&keyspace)?)).await?;
             search.is_done = !has_inline_values;
         }
         let uses = [(has_inline_values, FORMAT_LARGE_VALUES), (format >= FORMAT_BOOKMARKS, FORMAT_BOOKMARK_BOUND)];
@@ -132,7 +133,7 @@ impl Formats<'_> {
         }
         self.published.activity.note();
         if next.is_none() {
-            self.pool.run(move |_| Ok(keyspace.note_all_separate()?)).await?;
+            self.pool.run(move |_| Ok(note_all_separate(&keyspace)?)).await?;
         }
         search.next_key = next.unwrap_or_default();
         Ok(STEP_PAUSE)

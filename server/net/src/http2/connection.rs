@@ -483,10 +483,7 @@ impl<S: Service> Connection<S> {
             }
             self.handle.answer_waits.notify_one();
         }
-        match rest {
-            None => streams.send_response(stream, head, data, Fields::Borrowed(trailers), share),
-            Some(rest) => streams.send_in_pieces(stream, head, (data, *rest), Fields::Borrowed(trailers), share),
-        }
+        streams.send_response(stream, head, (data, rest), Fields::Borrowed(trailers), share);
     }
 
     fn on_ping(&mut self, payload: &[u8; 8], now: Instant) {

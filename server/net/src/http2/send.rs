@@ -33,7 +33,7 @@ pub(crate) type Fields = Cow<'static, [u8]>;
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
     /// Gives the next piece once `pieces` are sent.
-    rest: Option<Rest>,
+    rest: Option<Box<Rest>>,
     end: Option<End>,
     /// The reservation for `pieces` in the server's memory budget for responses.
     share: Option<Share>,
@@ -132,12 +132,19 @@ impl FrameWriter {
 impl<T: Owner> Streams<T> {
     /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. The server has a memory
     /// budget that limits the total size of its responses. `share` is the reservation for `data` in that budget, and is
-    /// kept for as long as `data` is queued.
-    pub fn send_response(&mut self, stream: u32, head: &[u8], data: Bytes, trailers: Fields, share: Option<Share>) {
+    /// kept for as long as `data` is queued. If the body has a `rest` after `data`, then `data` must not be empty.
+    pub fn send_response(
+        &mut self,
+        stream: u32,
+        head: &[u8],
+        (data, rest): (Bytes, Option<Box<Rest>>),
+        trailers: Fields,
+        share: Option<Share>,
+    ) {
         if !self.is_open(stream) {
             return;
         }
-        let goes_at_once = self.goes_at_once(stream, data.len());
+        let goes_at_once = rest.is_none() && self.goes_at_once(stream, data.len());
         self.out.put_fields(stream, head, false, self.peer.payload_max);
         if goes_at_once {
             // The stream ends here, so its own window need not be updated.
@@ -146,25 +153,9 @@ impl<T: Owner> Streams<T> {
             self.put_end(stream, End::Trailers(trailers));
         } else {
             self.enqueue(stream, data, Some(End::Trailers(trailers)), share);
-        }
-    }
-
-    /// As [`Self::send_response`], for a body of which only the beginning exists yet. That must not be empty.
-    pub fn send_in_pieces(
-        &mut self,
-        stream: u32,
-        head: &[u8],
-        body: (Bytes, Rest),
-        trailers: Fields,
-        share: Option<Share>,
-    ) {
-        if !self.is_open(stream) {
-            return;
-        }
-        self.out.put_fields(stream, head, false, self.peer.payload_max);
-        self.enqueue(stream, body.0, Some(End::Trailers(trailers)), share);
-        if let Some(queue) = self.open.get_mut(&stream).and_then(|state| state.queue.as_mut()) {
-            queue.rest = Some(body.1);
+            if let Some(queue) = self.open.get_mut(&stream).and_then(|state| state.queue.as_mut()) {
+                queue.rest = rest;
+            }
         }
     }
 

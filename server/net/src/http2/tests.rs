@@ -86,7 +86,7 @@ impl Server {
 
     /// Sends a response of one message.
     fn respond(&mut self, stream: u32, data: Bytes, share: Option<Share>) {
-        self.streams.send_response(stream, &block(&HEAD), data, block(&OK).into(), share);
+        self.streams.send_response(stream, &block(&HEAD), (data, None), block(&OK).into(), share);
     }
 
     /// The frames that were sent since the last call.

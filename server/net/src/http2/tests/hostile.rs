@@ -229,9 +229,13 @@ fn run(said: &[Vec<u8>], actions: &[(u32, Action)], cut: usize) -> Result<(), Co
         if let Some((stream, action)) = actions.next() {
             let (streams, stream) = (&mut server.streams, 2 * stream + 1);
             match action {
-                Action::Message(bytes) => {
-                    streams.send_response(stream, &block(&HEAD), vec![0; *bytes].into(), block(&OK).into(), None)
-                }
+                Action::Message(bytes) => streams.send_response(
+                    stream,
+                    &block(&HEAD),
+                    (vec![0; *bytes].into(), None),
+                    block(&OK).into(),
+                    None,
+                ),
                 Action::Head => streams.send_head(stream, &block(&[(":status", "200")]), false),
                 Action::Data(bytes, ends) => streams.send_data(stream, vec![0; *bytes].into(), *ends),
                 Action::Trailers => streams.send_trailers(stream, block(&OK).into()),
