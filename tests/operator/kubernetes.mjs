@@ -123,6 +123,8 @@ group('a store of Kubernetes', () => {
   });
 
   it('fits all other pages on a desktop and on a phone', async (t) => {
+    // The history that the API server has left is compacted by now.
+    await m.put('/registry/sample', '');
     await m.call('bookmark/create', { name: 'scheduler', key: base64('/registry/'), range_end: base64('/registry0') });
     await m.call('lease/grant', { ID: '7587869021383123213', TTL: 600 });
     const name = base64('/elections/scheduler');
