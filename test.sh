@@ -99,6 +99,8 @@ program_checksum() { ! runs_the_program || cksum <"$CARGO_TARGET_DIR/release/day
 
 run_doctests() { cargo test "${selection[@]}" --doc --no-fail-fast 2>&1 | tee "$work/doctests.log"; }
 
+run_guard() { scripts/guard.py 2>&1 | tee "$work/guard.log"; }
+
 # check NAME COMMAND...: a stage whose failure does not end the run. The summary learns how it ended.
 check() {
     local status=0 began=$SECONDS
@@ -167,7 +169,7 @@ check tests run_tests
 if [ -z "${targets[*]}${arguments[*]}$suite" ]; then
     ! has_library || check doctests run_doctests
     [ ${#crates[@]} -gt 0 ] || check memcheck scripts/memcheck.sh
-    [ ${#crates[@]} -gt 0 ] || check guard scripts/guard.py
+    [ ${#crates[@]} -gt 0 ] || check guard run_guard
 fi
 echo "0 $SECONDS all" >>"$work/stages.txt"
 [ ${#crates[@]} -gt 0 ] || python3 -B scripts/long.py --refuse-if-due 2>"$work/due.txt" || true

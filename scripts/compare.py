@@ -63,6 +63,7 @@ from members import (
     default_daymark,
     figures,
     machine,
+    most,
     run,
     version_of,
 )
@@ -361,13 +362,7 @@ def capacity(side: Side) -> None:
             values = side.bench(cluster, "updates", *CONTROL_PLANE, "--rate", rate, "--total", rate * side.size.update_seconds // 3)
             return values["p99_us"] < CAPACITY_P99_US_MAX and values["per_second"] > 0.95 * rate
 
-        carried, too_high = 0, 1000
-        while is_carried(too_high):
-            carried, too_high = too_high, 2 * too_high
-        for _ in range(3):
-            rate = (carried + too_high) // 2
-            carried, too_high = (rate, too_high) if is_carried(rate) else (carried, rate)
-        side.add("capacity", {"per_second": carried})
+        side.add("capacity", {"per_second": most(is_carried, 1000)})
 
 
 def overwrites(side: Side) -> None:

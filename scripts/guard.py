@@ -30,6 +30,7 @@ from counting import (
     in_order,
     run_bounded,
 )
+from gateway import call, encoded
 from members import clean_up_at_sigterm, default_daymark
 
 RECORD = pathlib.Path(__file__).with_name("guard.json")
@@ -41,11 +42,12 @@ NOT_GUARDED = {("page", "system_calls")}
 # A load runs this many times, after a first run that fills the caches. The median counts, so that it does not matter
 # into which window a rare piece of work falls, such as the growth of a table.
 WINDOWS = 3
-# How long the work of an idle cluster is counted.
-IDLE_SECONDS = 0.7
+# The work that goes by the clock is counted during so many pauses of this length.
+PAUSES = 3
+PAUSE_SECONDS = 0.6
 # The share of that work that goes on under load. A busy thread serves its timers without a wake-up or a call of their
 # own. Measured by comparing runs on a whole core and on half of one.
-IDLE_SHARE = 0.5
+TIMER_SHARES = {"instructions": 1, "copying": 1, "system_calls": 0.5, "wake_ups": 0.5, "messages": 0.5}
 # Which kind of member gives which counts. Each kind runs a load on a cluster of its own.
 COUNTERS: dict[type[Member], list[str]] = {
     SimulatedMember: ["instructions", "copying"],
@@ -120,12 +122,22 @@ def window(options: argparse.Namespace, load: Load, running: Cluster) -> None:
         run_bounded(in_order(Priority.LONE_CLIENT, [options.daymark, "bench", *arguments]))
 
 
-def idle_rates(running: Cluster) -> dict[str, float]:
-    """What timers add to the counts in one second of a load, estimated from a time without requests."""
-    before = Reading.of(running)
-    time.sleep(IDLE_SECONDS)
-    idle = Reading.of(running).since(before)
-    return {name: IDLE_SHARE * count / idle.seconds for name, count in idle.counts.items()}
+def timer_rates(load: Load, running: Cluster) -> dict[str, float]:
+    """What the clock adds to the counts in one second of a load: timers, and the time that a leader puts into the log
+    in each second with a write. It is the difference between the same few puts with and without pauses."""
+    def spell(pause: float) -> Reading:
+        before = Reading.of(running)
+        for _ in range(PAUSES):
+            time.sleep(pause)
+            if load.arguments[0] != "range":
+                call(running.leader, "kv/put", {"key": encoded("guard")})
+        return Reading.of(running).since(before)
+
+    # The first one fills the caches.
+    _, quick, slow = spell(0), spell(0), spell(PAUSE_SECONDS)
+    added = slow.since(quick)
+    seconds = max(added.seconds, PAUSES * PAUSE_SECONDS)
+    return {name: TIMER_SHARES[name] * count / seconds for name, count in added.counts.items()}
 
 
 def measure(options: argparse.Namespace, load: Load, kind: type[Member]) -> dict[str, float]:
@@ -143,9 +155,8 @@ def measure(options: argparse.Namespace, load: Load, kind: type[Member]) -> dict
         for _ in range(WINDOWS):
             window(options, load, running)
             readings.append(Reading.of(running))
-        # Timers work by the second, not by the request, so their share is taken out. Of the instructions it is too
-        # small to matter.
-        rates = {} if kind is SimulatedMember else idle_rates(running)
+        # Timers work by the second, not by the request, so their share is taken out. It grows as the machine gets slower.
+        rates = timer_rates(load, running)
     windows = [after.since(before) for before, after in itertools.pairwise(readings)]
     costs = {}
     for name in names:

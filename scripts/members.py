@@ -20,7 +20,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, BinaryIO, NoReturn
 
 # What `daymark bench --json` writes.
@@ -311,3 +311,14 @@ def commit() -> str:
     done = subprocess.run(["git", "-C", os.path.dirname(os.path.abspath(__file__)), "describe", "--always", "--dirty"],
                           stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=False)
     return done.stdout.strip() or "unknown"
+
+
+def most(is_carried: Callable[[int], bool], first: int) -> int:
+    """The largest load that is carried, to an eighth. The search doubles it from `first` on, and then bisects."""
+    carried, too_much = 0, first
+    while is_carried(too_much):
+        carried, too_much = too_much, 2 * too_much
+    for _ in range(3):
+        load = (carried + too_much) // 2
+        carried, too_much = (load, too_much) if is_carried(load) else (carried, load)
+    return carried

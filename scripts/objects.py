@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from apiserver import Certificates, TlsMember
 from gateway import call, encoded, prefix
-from members import Report, Server, bench, figures, run
+from members import Report, Server, bench, figures, most, run
 
 PODS = "/registry/bench-kubernetes/pods/"
 PODS_ON_NODE = 30
@@ -99,10 +99,4 @@ def most_nodes(play: Callable[..., Report], stored: int, seconds: int) -> int:
         report = play("--nodes", nodes, "--stored-nodes", min(nodes, stored), "--duration", seconds, "--allow-errors")
         return bool(report["failed"] == 0 and report["latency_micros"]["p99"] < NODES_P99_US_MAX)
 
-    carried, too_many = 0, 4000
-    while is_carried(too_many):
-        carried, too_many = too_many, 2 * too_many
-    for _ in range(3):
-        nodes = (carried + too_many) // 2
-        carried, too_many = (nodes, too_many) if is_carried(nodes) else (carried, nodes)
-    return carried
+    return most(is_carried, 4000)

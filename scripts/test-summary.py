@@ -8,6 +8,7 @@ The directory has what test.sh has noted. Each of these files may be missing:
   list.json     nextest's list of tests, which marks those with #[ignore]
   output.log    the output of a run that did not capture it
   doctests.log  the output of `cargo test --doc`
+  guard.log     the output of scripts/guard.py
   due.txt       what scripts/long.py says of the suites that are due
 
 Fails if a test or a stage failed, or if no test ran. On the gate (CI=true) it also fails for a skip.
@@ -23,6 +24,10 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 SLOWEST_SHOWN = 10
+# Whoever sees only the end of a long log still learns why it has failed: from the last lines of so many failures.
+FAILURES_SHOWN = 3
+LAST_LINES_SHOWN = 30
+LINE_CHARACTERS_MAX = 240
 # Stages whose failure a failed test explains.
 STAGES_OF_TESTS = ("tests", "doctests")
 
@@ -34,6 +39,8 @@ class Run:
     passed: int = 0
     skipped: int = 0
     failed: list[str] = field(default_factory=list)
+    # What some of the failed tests and stages have printed.
+    outputs: dict[str, str] = field(default_factory=dict)
     # Each as "<test>: <why>". A test may report several.
     skips: list[str] = field(default_factory=list)
     retries: list[str] = field(default_factory=list)
@@ -52,9 +59,11 @@ class Run:
         for case in ElementTree.fromstring(text).iter("testcase"):
             name = f"{case.get('classname')} {case.get('name')}"
             self.times.append((float(case.get("time", "0")), name))
-            skips = self.read_output("\n".join(case.findtext(tag, "") for tag in ("system-out", "system-err")))
+            output = "\n".join(case.findtext(tag, "") for tag in ("system-out", "system-err"))
+            skips = self.read_output(output)
             if case.find("failure") is not None or case.find("error") is not None:
                 self.failed.append(name)
+                self.outputs[name] = output
             elif skips:
                 self.skipped += 1
             else:
@@ -133,6 +142,11 @@ def main(junit: Path, notes: Path) -> int:
     show("Checks of time that were tried again", run.retries)
     if (notes / "due.txt").exists() and (due := (notes / "due.txt").read_text(encoding="utf-8").strip()):
         print(f"\n{due}\nRun them with ./test.sh --long --due, or one with ./test.sh --long SUITE.")
+    if (notes / "guard.log").exists() and any(name.startswith("guard ") for name in run.failed):
+        run.outputs = {"the guard": (notes / "guard.log").read_text(encoding="utf-8", errors="replace")} | run.outputs
+    for name, output in list(run.outputs.items())[:FAILURES_SHOWN]:
+        lines = [line[:LINE_CHARACTERS_MAX] for line in output.splitlines() if line.strip()]
+        show(f"The last lines of {name}", lines[-LAST_LINES_SHOWN:])
     show(f"SKIPPED. This {'fails' if is_gate else 'would fail'} the gate", skips, "!!! ")
     show("FAILED", run.failed, "!!! ")
     print(f"\n{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped")

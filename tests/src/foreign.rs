@@ -15,7 +15,13 @@ pub struct TimeCheck {
 /// if any of its parts may have failed for another reason.
 pub fn only_late(checks: &[TimeCheck], test: &str, said: &str) -> Option<&'static str> {
     let check = checks.iter().find(|check| check.test == test)?;
-    if check.wrong.iter().chain(&["panic: ", "Error Trace:"]).any(|message| said.contains(message)) {
+    if check.wrong.iter().chain(&["panic: "]).any(|message| said.contains(message)) {
+        return None;
+    }
+    // A failed assertion has a trace, and then its message.
+    let is_late = |line: &str| check.late.iter().any(|message| line.contains(message));
+    let message = |assertion: &str| assertion.lines().find(|line| line.contains("Error: ")).is_some_and(is_late);
+    if !said.split("Error Trace:").skip(1).all(message) {
         return None;
     }
     let failed: Vec<_> =

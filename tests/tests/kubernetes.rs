@@ -130,6 +130,9 @@ fn only_a_listed_check_of_time_is_repeated() {
     assert!(!is_repeated("TestWatch", &[failed]), "another message");
     assert!(!is_repeated("TestWatch", &["    utils.go:194: incorrect event\n", late, failed]), "also wrong");
     assert!(!is_repeated("TestWatch", &[late, failed, "    --- FAIL: TestWatch/two (1s)\n"]), "another part");
+    let assertion = |message: &str| format!("    Error Trace: a.go:7\n    Error: {message}");
+    assert!(is_repeated("TestWatch", &[&assertion(late), failed]));
+    assert!(!is_repeated("TestWatch", &[&assertion("Not equal\n"), late, failed]), "another assertion");
 }
 
 /// The end of what a failed test said, and how to run it alone.

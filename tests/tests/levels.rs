@@ -57,6 +57,14 @@ fn the_summary_names_retries_and_failures_and_the_slowest_test_first() {
 }
 
 #[test]
+fn the_summary_says_why_a_test_and_the_guard_have_failed() {
+    let inside =
+        format!("<failure/><system-out>early\n{}</system-out><system-err>the cause</system-err>", "x\n".repeat(99));
+    let (_, text) = summary(true, &inside, &[("stages.txt", "1 9 guard\n"), ("guard.log", "put +7%\n")]);
+    assert!(text.contains("\n  the cause\n") && text.contains("\n  put +7%\n") && !text.contains("early"), "{text}");
+}
+
+#[test]
 fn the_summary_has_stages_modules_and_due_suites() {
     let others =
         r#"</testcase><testcase classname="c" name="m::a" time="5"/><testcase classname="c" name="m::n::b" time="4">"#;

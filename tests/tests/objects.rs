@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use daymark_client::{Client, Config};
+use daymark_client::kv::{GetOptions, PutOptions};
+use daymark_client::txn::{Op, Txn};
+use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::syscalls::Injection;
 use daymark_tests::wire::runtime;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, join3};
 use serde_json::Value;
 
 use crate::commands::fleet::Fleet;
@@ -71,11 +73,42 @@ fn reads_and_writes_wait_for_the_disk_side_by_side() {
 
         let begun = Instant::now();
         let replace = async |number| {
-            let options = daymark_client::kv::PutOptions { prev_kv: true, ..Default::default() };
+            let options = PutOptions { prev_kv: true, ..Default::default() };
             let replaced = kv.put_with(key(number), "new", options).await.expect("a put").prev_kv;
             assert_eq!(replaced.expect("a pair").value, value(number));
         };
         join_all((CALLS..2 * CALLS).map(replace)).await;
         assert!((DELAY..DELAY * CALLS / 2).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    });
+}
+
+/// A member that has just started has next to nothing in its cache.
+#[test]
+fn no_net_thread_waits_for_the_disk() {
+    const DELAY: Duration = Duration::from_secs(20);
+    let mut server = Server::start(&Program::daymark(), &["--daymark-net-threads=1"]);
+    let connect = |server: &Server| Client::new(Config::new([server.endpoint()])).expect("a client");
+    let lease = runtime().block_on(async {
+        let client = connect(&server);
+        client.bookmarks().create("mark", "other", Default::default()).await.expect("a bookmark");
+        let lease = client.lease().grant(600, 0).await.expect("a lease").id;
+        client.kv().put_with("pods/a", vec![0; 5000], PutOptions { lease, ..Default::default() }).await.expect("a put");
+        lease
+    });
+    server.terminate();
+    server.restart();
+    runtime().block_on(async {
+        let client = connect(&server);
+        let (kv, leases, bookmarks) = (client.kv(), client.lease(), client.bookmarks());
+        kv.put("warm", "").await.expect("a put");
+        let Some(_slow) = Injection::slow_reads("no_net_thread_waits_for_the_disk", server.pid(), DELAY) else {
+            return;
+        };
+        let list = Op::get(KeyRange::prefix("pods/"), GetOptions::default());
+        let txn = Txn::new().then([list, Op::put("warm", "", PutOptions::default())]);
+        let (begun, cold) = (Instant::now(), join3(kv.txn(txn), leases.revoke(lease), bookmarks.get("mark")));
+        assert!(tokio::time::timeout(Duration::from_secs(1), cold).await.is_err(), "they need the disk");
+        kv.get_with("warm", GetOptions { serializable: true, ..Default::default() }).await.expect("a read");
+        assert!(begun.elapsed() < DELAY);
     });
 }

@@ -2,6 +2,7 @@
 //! read, watch and hold leases. `scripts/install-test-tools.sh` builds the released program from its sources.
 
 mod from_0_2_0;
+mod kubernetes;
 mod load;
 
 use std::time::Duration;

@@ -189,16 +189,18 @@ impl Access {
     /// Checks that the caller may write every key that is attached to lease `id`. Renewing or revoking a lease requires
     /// this permission, because both operations decide when the keys are deleted.
     ///
-    /// The keys are read on the calling thread, however many there are. In the thread pool, the check could wait
-    /// behind a long read, and the lease could expire meanwhile.
+    /// The keys are read in short steps, however many there are. In the pool of long reads, the check could wait
+    /// behind one, and the lease could expire meanwhile.
     pub async fn permit_renewal(&self, caller: Option<&Identity>, id: i64) -> Result<(), Error> {
         if caller.is_none() || authorize::is_root(&self.published.auth.load(), caller) {
             return Ok(());
         }
         let mut first = Bytes::new();
         loop {
-            let bytes_max = LEASE_KEYS_INLINE_BYTES_MAX;
-            let (keys, next) = lease::attached_keys_from(self.reader.keyspace(), id, &first, bytes_max)?;
+            let read = self.reader.rows(move |keyspace| {
+                Ok(lease::attached_keys_from(keyspace, id, &first, LEASE_KEYS_INLINE_BYTES_MAX)?)
+            });
+            let (keys, next) = read.await?;
             self.permit_writes(caller, &keys)?;
             let Some(next) = next else { return Ok(()) };
             first = next;

@@ -185,7 +185,8 @@ async fn run<D: Handler>(
         };
         match job {
             Some(NetThreadMessage::Connection(accepted)) => {
-                connections.spawn_local(serve(thread.clone(), accepted));
+                // Boxed, because tokio copies a task's future a dozen times, and this one has many kilobytes.
+                connections.spawn_local(Box::pin(serve(thread.clone(), accepted)));
             }
             Some(NetThreadMessage::Listen(bound, serving)) => {
                 tokio::task::spawn_local(accept::run(bound, serving, distributor.clone(), thread.stopping.clone()));

@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "RocksDB has its own files")]
 
+mod batches;
 mod copy;
 mod errors;
 mod families;
@@ -286,24 +287,6 @@ impl RocksBackend {
                 admitted => return admitted.map_err(|error| explain(&self.dir, error)),
             }
         }
-    }
-
-    fn copy_of(&self, batch: &mut WriteBatch, drains: bool) -> rocksdb::WriteBatch {
-        // The 12 bytes of each change are a tag, the family's number and two lengths.
-        let mut native = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_len() + 12 * batch.len() + 16);
-        let add = |(family, key, value): super::ChangeRef<'_>| {
-            let handle = self.family(family);
-            match value {
-                Some(value) => native.put_cf(handle, key, value),
-                None => native.delete_cf(handle, key),
-            }
-        };
-        if drains {
-            batch.drain(add)
-        } else {
-            batch.changes().for_each(add)
-        }
-        native
     }
 
     /// Repeats `write` while it fails for lack of space. After a flush has found the disk full, RocksDB refuses each

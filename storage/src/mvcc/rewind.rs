@@ -8,6 +8,7 @@
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
@@ -51,6 +52,17 @@ const BYTES_PER_STEP_OF_COUNT: usize = 1 << 10;
 
 /// Changes in memory that count as one step.
 const CHANGES_PER_STEP: usize = 16;
+
+/// One in so many pieces of a long list enters the backend's cache. With all of them, a list that is larger than the cache
+/// would evict what writes need, and its own beginning before it is read again. A list that fits gets there by repetition.
+const PIECES_PER_CACHED: u32 = 8;
+
+/// Chooses these pieces, so that a repeated list gets other ones each time.
+fn is_piece_cached() -> bool {
+    static PIECES: AtomicU32 = AtomicU32::new(0);
+    // Multiples of the golden ratio spread evenly.
+    PIECES.fetch_add(0x9E37_79B9, Ordering::Relaxed) < u32::MAX / PIECES_PER_CACHED
+}
 
 /// A separate value that a list still has to read.
 #[derive(Copy, Clone)]
@@ -274,7 +286,7 @@ impl<'a> Source<'a> {
         wanted.sort_unstable_by_key(|value| value.put);
         let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
         let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
-        self.shared.backend.get_many(Family::Large, &keys, &mut |number, value| {
+        let mut visit = |number: usize, value: Option<&[u8]>| {
             let Unread { put, len, place } = wanted[number];
             self.count_record();
             match value {
@@ -282,7 +294,12 @@ impl<'a> Source<'a> {
                 Some(_) => failure = Some(self.other_length(put)),
                 None => failure = Some(self.missing_value(put, revision)),
             }
-        })?;
+        };
+        // Only long reads can be cancelled. One without notes is made as the writer would, which repeats it soon.
+        match self.is_wanted.is_none() || !self.uses_notes || is_piece_cached() {
+            true => self.shared.backend.get_many(Family::Large, &keys, &mut visit)?,
+            false => self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?,
+        }
         failure.map_or(Ok(()), Err)
     }
 

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hashbrown::DefaultHashBuilder;
+use hashbrown::hash_map::Entry;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
@@ -243,20 +244,25 @@ impl Writer {
     pub fn read_ahead_at_once<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) -> Result<bool> {
         self.overlay.ahead.clear();
         for key in keys {
-            if self.overlay.newest(key).is_none() && !self.overlay.ahead.contains_key(key) {
-                let record = match self.cache.get(key) {
-                    Some(record) => Some(record.clone()),
-                    None => match self.shared.backend.get_at_once(Family::Current, key)? {
-                        Some(record) => record.map(Bytes::from),
-                        None => return Ok(false),
-                    },
-                };
-                self.overlay.ahead.insert(key.clone(), record);
-            }
-            let stored = self.overlay.newest(key).or_else(|| self.overlay.ahead[key].as_deref());
+            let stored = match self.overlay.newest(key) {
+                Some(stored) => Some(stored),
+                None => {
+                    // A key that is there already was checked when it was added.
+                    let Entry::Vacant(place) = self.overlay.ahead.entry(key.clone()) else { continue };
+                    let record = match self.cache.get(key) {
+                        Some(record) => Some(record.clone()),
+                        None => match self.shared.backend.get_at_once(Family::Current, key)? {
+                            Some(record) => record.map(Bytes::from),
+                            None => return Ok(false),
+                        },
+                    };
+                    place.insert(record).as_deref()
+                }
+            };
             let record = stored.map(|stored| self.shared.decode_record(key, stored)).transpose()?;
             let Some((Meta { modified: put, .. }, value)) = record.and_then(Record::live) else { continue };
-            if value.byte_len() >= layout::LARGE_VALUE_BYTES_MIN {
+            let len = value.byte_len();
+            if len >= layout::LARGE_VALUE_BYTES_MIN {
                 return Ok(false);
             }
             if matches!(value, Value::Separate(_))
@@ -264,7 +270,7 @@ impl Writer {
                 && !self.overlay.values_ahead.contains_key(&put)
             {
                 match self.shared.backend.get_at_once(Family::Large, &layout::revision_key(put))? {
-                    Some(Some(read)) if read.len() == value.byte_len() => {
+                    Some(Some(read)) if read.len() == len => {
                         self.overlay.values_ahead.insert(put, read.into());
                     }
                     _ => return Ok(false),

@@ -194,6 +194,9 @@ pub const LONG: &[&str] = &[
     "TestRuntimeReconfigDecreaseClusterSize",
 ];
 
+/// A test gives etcdctl a tenth of a second to begin waiting, and interrupts it. It ends so if it has no handler yet.
+const SIGNALLED_EARLY: &str = "unexpected exit code [130]";
+
 /// The only tests that may be repeated. They allow a tenth of a second for an event, or a second or two for etcdctl.
 pub const TIME_CHECKS: &[TimeCheck] = &[
     TimeCheck {
@@ -203,7 +206,7 @@ pub const TIME_CHECKS: &[TimeCheck] = &[
     },
     TimeCheck {
         test: "TestCtlV3Lock",
-        late: &["timed out locking", "timed out from waiting to holding"],
+        late: &["timed out locking", "timed out from waiting to holding", SIGNALLED_EARLY],
         wrong: &["\" prefix"],
     },
     TimeCheck { test: "TestDeleteEventDrop_Issue18089", late: &["timed out getting watch response"], wrong: &[] },

@@ -15,6 +15,7 @@ use daymark_core::machine;
 use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::rows::{self, Listing};
 use daymark_state::published::Published;
+use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::layout::FORMAT_BOOKMARK_BOUND;
 
 use crate::pool::Pool;
@@ -65,7 +66,14 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
 /// Reads all bookmarks from storage, on `pool`. Returns `None` if no bookmark was ever created.
 pub async fn listing(published: &Published, pool: &Pool) -> Result<Option<Listing>, Error> {
     let keyspace = published.keyspace.clone();
-    if keyspace.meta(rows::LAST_ID)?.is_none() {
+    let last_id = match at_once(|| keyspace.meta(rows::LAST_ID)) {
+        Some(last_id) => last_id?,
+        None => {
+            let keyspace = keyspace.clone();
+            pool.run_cold(move || Ok(keyspace.meta(rows::LAST_ID)?)).await?
+        }
+    };
+    if last_id.is_none() {
         return Ok(None);
     }
     pool.run(move |_| Ok(Some(Listing::read(&keyspace.pin().tables()?)?))).await

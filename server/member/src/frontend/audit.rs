@@ -140,7 +140,7 @@ impl Frontend {
             Request::Compact(compact) => compact_revision = Some(compact.revision),
             Request::LeaseRevoke(revoke) => {
                 let (keyspace, id) = (self.shared.published.keyspace.clone(), revoke.id);
-                let (few, first) = keys_of(&keyspace, id, LEASE_KEYS_MIN)?;
+                let (few, first) = self.reader.rows(move |keyspace| keys_of(keyspace, id, LEASE_KEYS_MIN)).await?;
                 if few < LEASE_KEYS_MIN {
                     return self.leases.revoke(identity, *revoke).await;
                 }

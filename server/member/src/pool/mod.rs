@@ -135,12 +135,16 @@ impl Pool {
         turns.admit((self.store, Payer::current().connection), deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Runs a short `read` that has to wait for the disk, side by side with others. Fails as [`Pool::admit`] does.
+    /// As [`Pool::admit`], for [`Pool::run_cold`].
+    pub fn admit_cold(&self) -> Result<(), Error> {
+        self.admit_to(&self.cold_turns)
+    }
+
+    /// Runs a short `read` that has to wait for the disk, side by side with others.
     pub async fn run_cold<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.admit_to(&self.cold_turns)?;
         let turn = self.cold_turns.take((self.store, Payer::current().connection)).await;
         let (done, result) = oneshot::channel();
         readers::spawn(move || {

@@ -28,6 +28,7 @@ use daymark_state::apply::state::{bookmarks, lease};
 use daymark_state::published::Published;
 use daymark_state::published::journals::{JournalRanges, Overlap};
 use daymark_state::query;
+use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::layout::LARGE_VALUE_BYTES_MIN;
 use daymark_storage::mvcc::{KeyRange, Keyspace, ReadError, ReadTxn};
 use parking_lot::Mutex;
@@ -259,7 +260,7 @@ impl Deletes {
     }
 
     /// Reserves an upper bound for deleting the keys of the leases `ids`. Returns `None` if the bound does not fit, or
-    /// if the leases have too many keys to count quickly. The caller then has to measure the keys.
+    /// if their keys cannot be counted quickly, in memory. The caller then has to measure the keys.
     ///
     /// `most` is the largest number of keys that the caller wants to delete in one command. If the whole store has no
     /// more keys than that, and deleting them all fits, the function reserves that amount and reads nothing.
@@ -276,10 +277,13 @@ impl Deletes {
             if keys >= keys_max {
                 return Ok(None);
             }
-            lease::visit_keys_of(keyspace, *id, &mut |_| {
+            let mut count = |_: &[u8]| {
                 keys += 1;
                 if keys < keys_max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
+            };
+            if at_once(|| lease::visit_keys_of(keyspace, *id, &mut count)).transpose()?.is_none() {
+                return Ok(None);
+            }
         }
         Ok(if keys < keys_max { self.estimate(keys as u64, overlap) } else { None })
     }

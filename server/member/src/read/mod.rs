@@ -209,6 +209,7 @@ impl Reader {
             let short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
                 Some(result) => result,
                 None => {
+                    self.pool.admit_cold()?;
                     let (view, request) = (view.clone(), request.clone());
                     Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
                 }
@@ -234,6 +235,7 @@ impl Reader {
                 let short = match at_once(|| scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces))) {
                     Some(result) => result,
                     None => {
+                        self.pool.admit_cold()?;
                         let (keyspace, now, request) = (self.published.keyspace.clone(), now.clone(), request.clone());
                         let read = move || scan::txn(&keyspace, &now, &request, &mut Short::new(pieces));
                         Box::pin(self.pool.run_cold(read)).await
@@ -247,6 +249,19 @@ impl Reader {
             self.read_on_pool(move |bounds| scan::txn(&keyspace, &now, &request, bounds)).await
         })
         .await
+    }
+
+    /// Runs a `read` of a few rows: on this thread if they are in memory, and otherwise again on one that may wait.
+    /// It is never refused for overload, because it may be a step in the middle of a call.
+    pub async fn rows<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Keyspace) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        if let Some(result) = at_once(|| read(&self.published.keyspace)) {
+            return result;
+        }
+        let keyspace = self.published.keyspace.clone();
+        Box::pin(self.pool.run_cold(move || read(&keyspace))).await
     }
 
     /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, this method

@@ -119,7 +119,7 @@ impl Bookmarks {
                     error,
                     Error::Compacted | Error::FutureRevision | Error::BookmarkTooFarBack | Error::BookmarksHoldTooMuch
                 );
-                let record = rows::record(self.reader.keyspace(), &advance.name)?;
+                let record = self.record(&advance.name).await?;
                 let is_unused =
                     live(record.as_ref(), advance.id).is_ok_and(|record| record.bookmark.state() == State::New);
                 if is_created && is_final && is_unused {
@@ -156,7 +156,7 @@ impl Bookmarks {
     /// Moves a bookmark back, with the events of the request or with those of history. The front end has waited for the
     /// read index, and has checked that the caller is root.
     pub async fn rewind(&self, request: pb::RewindRequest) -> Result<pb::RewindResponse, Error> {
-        let record = rows::record(self.reader.keyspace(), &request.name)?;
+        let record = self.record(&request.name).await?;
         let bookmark = live(record.as_ref(), request.id)?.bookmark.clone();
         if request.revision <= 0 || (request.last_revision == 0 && !request.events.is_empty()) {
             return Err(Error::BookmarkEventsInvalid);
@@ -185,17 +185,23 @@ impl Bookmarks {
     /// Whether a bookmark with this name exists and is not lost. The read is linearizable.
     pub async fn is_live(&self, name: &str) -> Result<bool, Error> {
         self.reader.read_barrier().await?;
-        Ok(live(rows::record(self.reader.keyspace(), name)?.as_ref(), 0).is_ok())
+        Ok(live(self.record(name).await?.as_ref(), 0).is_ok())
+    }
+
+    async fn record(&self, name: &str) -> Result<Option<rows::Record>, Error> {
+        let name = name.to_owned();
+        self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await
     }
 
     /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member
     /// may not have applied the first bookmark yet.
     async fn was_any_created(&self) -> Result<bool, Error> {
-        if self.reader.keyspace().meta(rows::LAST_ID)?.is_some() {
+        let has_id = || self.reader.rows(|keyspace| Ok(keyspace.meta(rows::LAST_ID)?.is_some()));
+        if has_id().await? {
             return Ok(true);
         }
         self.reader.read_barrier().await?;
-        Ok(self.reader.keyspace().meta(rows::LAST_ID)?.is_some())
+        has_id().await
     }
 
     /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`] if all members know it. The leader would do that only after the
@@ -227,11 +233,16 @@ impl Bookmarks {
             authorize::confirm(&table, caller)?;
             bookmarks.retain(|bookmark| authorize::bookmark(&table, caller, bookmark).is_ok());
         } else {
-            let pin = self.reader.keyspace().pin();
-            let tables = pin.tables()?;
-            let record = rows::record(&tables, &request.name)?.ok_or(Error::BookmarkNotFound)?;
+            let name = request.name.clone();
+            let read = self.reader.rows(move |keyspace| {
+                let pin = keyspace.pin();
+                let tables = pin.tables()?;
+                let record = rows::record(&tables, &name)?.ok_or(Error::BookmarkNotFound)?;
+                Ok((rows::journal(&tables, record.journal)?, record))
+            });
+            let (journal, record) = read.await?;
             authorize::bookmark(&self.published.auth.load(), caller, &record.bookmark)?;
-            bookmarks.push(record.with_lag(rows::journal(&tables, record.journal)?.as_ref(), unix_secs() as i64));
+            bookmarks.push(record.with_lag(journal.as_ref(), unix_secs() as i64));
         }
         Ok(pb::ListResponse { header: self.reader.current_header(), bookmarks })
     }

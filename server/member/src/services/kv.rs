@@ -20,6 +20,8 @@ use daymark_core::timeline::Timeline;
 use daymark_state::published::Published;
 use daymark_state::query;
 use daymark_storage::StorageError;
+use daymark_storage::backend::at_once;
+use daymark_storage::mvcc::Keyspace;
 
 use crate::access::Access;
 use crate::pool::CancelOnDrop;
@@ -101,7 +103,17 @@ impl Kv {
         let (_waits, caller) = CancelOnDrop::begin();
         let steps_max = limits::RANGE_INLINE_STEPS_MAX;
         // Short reads do not count against the memory for answers, because all of that may be in use.
-        if rehearsal::rehearse(self.reader.keyspace(), txn, steps_max, false, &Arc::default(), &caller).is_ok() {
+        let short = move |keyspace: &Keyspace, txn: &pb::TxnRequest| {
+            rehearsal::rehearse(keyspace, txn, steps_max, false, &Arc::default(), &caller)
+        };
+        let rehearsed = match at_once(|| short(self.reader.keyspace(), txn)) {
+            Some(result) => result,
+            None => {
+                let (keyspace, txn) = (self.published.keyspace.clone(), txn.clone());
+                Box::pin(self.pool.run_cold(move || short(&keyspace, &txn))).await
+            }
+        };
+        if rehearsed.is_ok() {
             return Ok(());
         }
         let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());

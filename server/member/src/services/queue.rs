@@ -23,6 +23,7 @@ use daymark_api::mvccpb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_state::watch::Engine;
+use daymark_storage::backend::at_once;
 use futures_util::future::LocalBoxFuture;
 use hashbrown::HashMap;
 use tokio::sync::Semaphore;
@@ -208,7 +209,9 @@ async fn withdraw(queues: Rc<Queues>, context: Context, (candidate, mod_revision
     let result = async {
         // The candidate before it may leave at the same time, so this repeats with the next one.
         loop {
-            let own = queues.reader.keyspace().read_current(|view| view.get(&candidate.key))?;
+            let key = candidate.key.clone();
+            let own =
+                queues.reader.rows(move |keyspace| Ok(keyspace.read_current(|view| view.get_head(&key))?)).await?;
             let own = own.filter(|kv| kv.mod_revision == mod_revision).map(|kv| kv.create_revision);
             let Some(create_revision) = own else { break };
             let ask = async || queues.last_ahead(&context, &candidate.prefix, create_revision, 0).await;
@@ -493,11 +496,12 @@ impl Queues {
         Ok(is_there.then(|| range.header.unwrap_or_default()))
     }
 
-    /// The key directly before `create_revision`, among the candidates that wait on this thread.
+    /// The key directly before `create_revision`, among the candidates that wait on this thread. `None` also if
+    /// only the disk could tell.
     fn waiting_ahead(&self, prefix: &Bytes, create_revision: i64) -> Result<Option<Ahead>, Error> {
         while let Some((before, key)) = self.waiting.last_before(prefix, create_revision) {
-            let (seen_at, found) =
-                self.reader.keyspace().read_current(|view| Ok((view.revision(), view.get(&key)?)))?;
+            let read = || self.reader.keyspace().read_current(|view| Ok((view.revision(), view.get_head(&key)?)));
+            let Some((seen_at, found)) = at_once(read).transpose()? else { break };
             if found.is_some_and(|kv| kv.create_revision == before) {
                 return Ok(Some(Ahead { key, create_revision: before, seen_at }));
             }

@@ -61,7 +61,7 @@ impl RocksBackend {
                 visit(0, self.lookup(family, rest[0], &mut value, &self.read_at_once)?.then_some(&value));
                 1
             } else if daymark_reads_are_slow() {
-                self.side_by_side(family, &rest[..rest.len().min(KEYS_SIDE_BY_SIDE)], visit)?
+                self.side_by_side(family, &rest[..rest.len().min(KEYS_SIDE_BY_SIDE)], options, visit)?
             } else {
                 let keys = &rest[..rest.len().min(KEYS_AT_ONCE)];
                 let found = self.db.batched_multi_get_cf_opt(self.family(family), keys.iter().copied(), true, options);
@@ -75,11 +75,17 @@ impl RocksBackend {
     }
 
     /// Looks up `keys`, and returns their number. Only those that are not cached go to other threads.
-    fn side_by_side(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<usize> {
+    fn side_by_side(
+        &self,
+        family: Family,
+        keys: &[&[u8]],
+        options: &ReadOptions,
+        visit: &mut VisitValue<'_>,
+    ) -> Result<usize> {
         let get = |key: &[u8], options| self.db.get_pinned_cf_opt(self.family(family), key, options);
         let cached: Vec<_> = keys.iter().map(|key| get(key, &self.read_at_once).ok()).collect();
         let missed: Vec<_> = keys.iter().zip(&cached).filter(|(_, found)| found.is_none()).collect();
-        let mut read = readers::map(missed.len(), |number| get(missed[number].0, &self.read)).into_iter();
+        let mut read = readers::map(missed.len(), |number| get(missed[number].0, options)).into_iter();
         for (place, found) in cached.into_iter().enumerate() {
             let found = found.map_or_else(|| read.next().expect("each missed key was read"), Ok);
             visit(place, found.map_err(|error| explain(&self.dir, error))?.as_deref());
@@ -126,6 +132,9 @@ impl RocksView<'_> {
         options.set_snapshot(&self.snapshot);
         // A view is read completely, and only once.
         options.fill_cache(false);
+        if waiting::is_forbidden() {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
         options
     }
 }
