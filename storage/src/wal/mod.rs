@@ -181,6 +181,10 @@ pub struct WalStats {
     pub queue_depth: u64,
     /// Bytes of entries that wait to be written.
     pub queue_bytes: u64,
+    /// Operations that wait or are being written: appends, but also votes and truncations.
+    pub unfinished_ops: u64,
+    /// Operations that have become durable since the log was opened.
+    pub finished_ops: u64,
 }
 
 impl WalStats {
@@ -379,11 +383,12 @@ impl Wal {
 
     /// Metrics of the log.
     pub fn stats(&self) -> WalStats {
-        let (queue_depth, queue_bytes) = {
-            let state = self.shared.state.lock();
-            (state.ops.len() as u64, state.queue_bytes)
-        };
         let counters = &self.shared.counters;
+        let finished_ops = counters.finished_ops.load(Ordering::Acquire);
+        let (queue_depth, queue_bytes, taken_ops) = {
+            let state = self.shared.state.lock();
+            (state.ops.len() as u64, state.queue_bytes, state.taken_ops)
+        };
         WalStats {
             bytes_written_total: counters.bytes_written.load(Ordering::Relaxed),
             sync_count: counters.syncs.load(Ordering::Relaxed),
@@ -394,6 +399,8 @@ impl Wal {
             live_bytes: counters.live_bytes.load(Ordering::Relaxed),
             queue_depth,
             queue_bytes,
+            unfinished_ops: queue_depth + taken_ops - finished_ops,
+            finished_ops,
         }
     }
 }
@@ -461,6 +468,8 @@ struct SharedLog {
 struct LogState {
     ops: VecDeque<Op>,
     queue_bytes: u64,
+    /// Operations that the worker has taken from `ops` since the log was opened.
+    taken_ops: u64,
     worker_waits: bool,
     /// Set once nothing more is accepted: to the error, or to `Stopped`.
     ended: Option<StorageError>,
@@ -481,6 +490,7 @@ struct Counters {
     sync_nanos: AtomicU64,
     sync_buckets: [AtomicU64; DURATION_BUCKETS + 1],
     live_bytes: AtomicU64,
+    finished_ops: AtomicU64,
     /// The position after the last frame.
     end: AtomicU64,
 }

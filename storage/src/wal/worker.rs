@@ -122,6 +122,7 @@ impl WalWorker {
         let state = LogState {
             ops: VecDeque::new(),
             queue_bytes: 0,
+            taken_ops: 0,
             worker_waits: false,
             ended: None,
             vote: begun.superblock.vote.clone(),
@@ -186,6 +187,7 @@ impl WalWorker {
         let done = if worked { self.perform() } else { Ok(()) };
         let count = self.batch.len();
         if done.is_ok() {
+            self.shared.counters.finished_ops.fetch_add(count as u64, Ordering::Release);
             // Operations leave the batch one by one: if a `Done` panics, the remaining ones are
             // still in the batch and get an error.
             self.batch.reverse();
@@ -227,6 +229,7 @@ impl WalWorker {
             }
         }
         state.queue_bytes -= bytes;
+        state.taken_ops += self.batch.len() as u64;
         !self.batch.is_empty()
     }
 

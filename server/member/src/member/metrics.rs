@@ -149,7 +149,7 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
     super::repair::expose(out);
     let log = published.diagnosis.log_health(Instant::now());
     out.gauge("daymark_log_is_full", "1: the disk has no space for the next segment of the log", u8::from(log.is_full));
-    out.gauge("daymark_log_unsynced_entries", "entries of the log that are not durable yet", log.unsynced_entries);
+    out.gauge("daymark_log_unsynced_entries", "entries and votes that are not durable yet", log.unsynced_entries);
     let stalled = log.stalled_for.as_secs_f64();
     out.gauge("daymark_log_stalled_seconds", "how long these have waited while none became durable", stalled);
     let sync_secs = shared.work.samples.recent_sync_secs().unwrap_or(0.0);

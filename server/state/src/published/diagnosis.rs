@@ -23,7 +23,7 @@ pub struct Diagnosis {
     /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
     log: OnceLock<Wal>,
-    /// The durable end of the log when entries were first seen to wait behind it, and when that was.
+    /// How many operations the log had finished when further ones were first seen to wait, and when that was.
     waiting: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -32,8 +32,9 @@ pub struct Diagnosis {
 pub struct LogHealth {
     /// The disk has no space for the next segment. Entries are taken until the present one is full.
     pub is_full: bool,
+    /// At least 1 while anything else waits, such as a vote. A member accepts no entries before its vote is durable.
     pub unsynced_entries: u64,
-    /// For at least this long, entries have waited and none has become durable.
+    /// For at least this long, these have waited and none has become durable.
     pub stalled_for: Duration,
 }
 
@@ -46,10 +47,11 @@ impl Diagnosis {
     /// Looks at the log. A stall counts from the first look that has met it, so it takes two looks to find one.
     pub fn log_health(&self, now: Instant) -> LogHealth {
         let Some(log) = self.log.get() else { return LogHealth::default() };
-        let (end, durable_end) = (log.last().map_or(0, |last| last.index + 1), log.durable_end());
-        let (unsynced_entries, mut waiting) = (end.saturating_sub(durable_end), self.waiting.lock());
-        let known = waiting.filter(|(behind, _)| *behind == durable_end);
-        *waiting = (unsynced_entries > 0).then_some(known.unwrap_or((durable_end, now)));
+        let (end, stats) = (log.last().map_or(0, |last| last.index + 1), log.stats());
+        let unsynced_entries = end.saturating_sub(log.durable_end()).max(stats.unfinished_ops.min(1));
+        let mut waiting = self.waiting.lock();
+        let known = waiting.filter(|(finished, _)| *finished == stats.finished_ops);
+        *waiting = (unsynced_entries > 0).then_some(known.unwrap_or((stats.finished_ops, now)));
         let stalled_for = waiting.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since));
         LogHealth { is_full: log.check_space().is_err(), unsynced_entries, stalled_for }
     }
@@ -88,5 +90,32 @@ impl Diagnosis {
     pub fn asked_for(&self, now: Instant) -> Duration {
         let series = self.questions.lock().filter(|(_, last)| now.duration_since(*last) <= QUESTION_GAP_MAX);
         series.map_or(Duration::ZERO, |(first, last)| last - first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use daymark_storage::sim_disk::SimDisk;
+    use daymark_storage::wal::{Identity, Vote, WalOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_vote_that_is_not_written_stalls_the_log() {
+        let identity = Identity { cluster_id: 1, member_id: 2 };
+        let options = WalOptions { segment_bytes: 64 << 10, ..WalOptions::new("/log", identity) };
+        let (log, mut worker, _) = Wal::open(Arc::new(SimDisk::new(1)), options).expect("a log");
+        let (diagnosis, begun) = (Diagnosis::default(), Instant::now());
+        diagnosis.follow_log(log.clone());
+        let look = |secs| {
+            let health = diagnosis.log_health(begun + Duration::from_secs(secs));
+            (health.unsynced_entries, health.stalled_for.as_secs())
+        };
+        log.save_vote(Vote { term: 7, voted_for: Some(2), committed: false }, Box::new(|_| ())).expect("queued");
+        assert_eq!([look(0), look(5)], [(1, 0), (1, 5)]);
+        worker.step().expect("written");
+        assert_eq!(look(6), (0, 0));
     }
 }

@@ -69,6 +69,9 @@ impl AlarmArgs {
     }
 }
 
+/// How long `daymark compact` waits for a member to remove the history from its disk.
+const REMOVAL_WAIT: std::time::Duration = std::time::Duration::from_secs(30);
+
 #[derive(Args)]
 pub struct CompactArgs {
     /// The oldest revision that stays readable. Default: the current one.
@@ -95,8 +98,19 @@ impl CompactArgs {
                 confirm_compaction(connection, &client, revision).await?;
             }
             // The answer waits for the removal, because a defragmentation that follows would free less without it.
-            let text = match client.kv().compact(revision, true).await {
-                Ok(_) => format!("Compacted the history before revision {revision}.\n"),
+            let compacted = match tokio::time::timeout(REMOVAL_WAIT, client.kv().compact(revision, true)).await {
+                Ok(compacted) => compacted.map(drop),
+                // The asked member's disk may hang. The compaction counts once it is committed, so that is confirmed.
+                Err(_) => match client.kv().compact(revision, false).await {
+                    Err(error) if server_error(&error) != Some(Error::Compacted) => Err(error),
+                    _ => {
+                        errln!("A member is slow to remove the history from its disk, and goes on in the background.");
+                        Ok(())
+                    }
+                },
+            };
+            let text = match compacted {
+                Ok(()) => format!("Compacted the history before revision {revision}.\n"),
                 Err(error) if server_error(&error) == Some(Error::Compacted) => {
                     format!("The history before revision {revision} is compacted already.\n")
                 }
