@@ -103,6 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "any instant serves")]
     fn a_vote_that_is_not_written_stalls_the_log() {
         let identity = Identity { cluster_id: 1, member_id: 2 };
         let options = WalOptions { segment_bytes: 64 << 10, ..WalOptions::new("/log", identity) };
