@@ -6,6 +6,7 @@
 //! takes. So merges cost at most a constant factor of the writes and reads that have made them necessary.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::revision::Revision;
 use super::{Keyspace, KeyspaceState, large, layout};
-use crate::backend::{DataFile, Family, Span};
+use crate::backend::{DataFile, DeadValue, Family, Span};
 use crate::error::Result;
 
 /// Less garbage in a family is left alone, and so is garbage below this part of the family's files.
@@ -58,7 +59,7 @@ pub struct Merge {
 
 impl Merge {
     /// A merge of the rows of these tenants.
-    pub fn of_tenants(ids: std::ops::Range<u64>, space_bytes: u64) -> Self {
+    pub fn of_tenants(ids: Range<u64>, space_bytes: u64) -> Self {
         let [start, end] = [ids.start, ids.end].map(|id| id.to_be_bytes().to_vec());
         Self { family: Family::Tenants, start, end: Some(end), space_bytes }
     }
@@ -173,11 +174,13 @@ impl Merges {
         // Set first, so that a compaction during the merge is not forgotten.
         shared.garbage.state.lock().is_current_merged |= is_all_of_current;
         shared.backend.merge(merge.family, span).inspect_err(|_| shared.garbage.note_new())?;
+        // A merge of history ends at the floor for which it was chosen. The floor may have risen since.
+        let merged_floor = span.end.and_then(layout::decode_revision_key).map_or(floor, |end| end.main - 1);
         match merge.family {
             Family::Large => large::forget_dropped(shared, span)?,
             Family::Current => shared.forget_tombstones(span, floor),
-            Family::Undo => shared.garbage.state.lock().merged_floors[0] = floor,
-            Family::Next => shared.garbage.state.lock().merged_floors[1] = floor,
+            Family::Undo => shared.garbage.state.lock().merged_floors[0] = merged_floor,
+            Family::Next => shared.garbage.state.lock().merged_floors[1] = merged_floor,
             Family::Meta | Family::Lease => shared.garbage.state.lock().meta_rest_bytes = Some(u64::MAX),
             Family::Tenants => {}
         }
@@ -214,6 +217,19 @@ struct Search<'a> {
 /// A file of large values, and the estimated part of its bytes that is dead.
 type Rated<'a> = (&'a DataFile, u64);
 
+/// A dead value with its key.
+type Dead = ([u8; 12], DeadValue);
+
+fn dead_bytes(dead: &[Dead]) -> u64 {
+    dead.iter().map(|(_, value)| u64::from(value.bytes)).sum()
+}
+
+/// The places of those in `dead`, which is sorted, that lie between the first and the last key of `file`.
+fn places_in(file: &DataFile, dead: &[Dead]) -> Range<usize> {
+    let first = dead.partition_point(|(key, _)| key[..] < file.first[..]);
+    first..dead.partition_point(|(key, _)| key[..] <= file.last[..]).max(first)
+}
+
 impl Search<'_> {
     fn files_of(&self, family: Family) -> impl Iterator<Item = &DataFile> {
         self.files.iter().filter(move |file| file.family == family)
@@ -233,29 +249,16 @@ impl Search<'_> {
     fn large(&self) -> Result<Option<Merge>> {
         let mut files: Vec<&DataFile> = self.files_of(Family::Large).collect();
         files.sort_unstable_by_key(|file| &file.first);
-        let (dead, file_bytes) = (self.shared.backend.dead_values().within(Span::ALL), self.bytes_of(Family::Large));
-        let all_dead_bytes: u64 = dead.iter().map(|(_, value)| u64::from(value.bytes)).sum();
+        let (dead, file_bytes) = (self.dead_values_in(&files)?, self.bytes_of(Family::Large));
         // The files may be compressed.
-        let raw_bytes = (self.shared.usage.load().separate_bytes + all_dead_bytes).max(file_bytes).max(1);
-        let mut is_in_file = vec![false; dead.len()];
-        let mut rated = Vec::new();
-        for file in files {
-            let first = dead.partition_point(|(key, _)| key[..] < file.first[..]);
-            let inside = first..dead.partition_point(|(key, _)| key[..] <= file.last[..]).max(first);
-            is_in_file[inside.clone()].fill(true);
-            let bytes: u128 = dead[inside].iter().map(|(_, value)| u128::from(value.bytes)).sum();
-            rated.push((file, ((bytes * u128::from(file_bytes) / u128::from(raw_bytes)) as u64).min(file.bytes)));
-        }
-        // Such values were dropped just before a crash, or by a merge that RocksDB has chosen itself.
-        let mut first = 0;
-        for run in is_in_file.chunk_by(|a, b| a == b) {
-            if !run[0] {
-                let end = [&dead[first + run.len() - 1].0[..], &[0]].concat();
-                large::forget_dropped(self.shared, Span { start: &dead[first].0, end: Some(&end) })?;
-            }
-            first += run.len();
-        }
-        let chosen = match self.threshold.is_reached(rated.iter().map(|(_, dead)| dead).sum(), file_bytes) {
+        let raw_bytes = (self.shared.usage.load().separate_bytes + dead_bytes(&dead)).max(file_bytes).max(1);
+        let on_disk =
+            |dead: &[Dead]| (u128::from(dead_bytes(dead)) * u128::from(file_bytes) / u128::from(raw_bytes)) as u64;
+        let rated: Vec<Rated<'_>> =
+            files.into_iter().map(|file| (file, on_disk(&dead[places_in(file, &dead)]).min(file.bytes))).collect();
+        // Not the sum of the ratings: values that RocksDB has dropped by itself from one file lower those of all others.
+        // Here they count as garbage instead, until the merge of that file forgets them.
+        let chosen = match self.threshold.is_reached(on_disk(&dead), file_bytes) {
             true => self.around_the_deadest(&rated),
             false => {
                 rated.split(|(file, _)| file.bytes >= SMALL_FILE_BYTES).find(|small| small.len() >= SMALL_FILES_MIN)
@@ -266,6 +269,23 @@ impl Search<'_> {
             let kept_bytes = chosen.iter().map(|(file, dead)| file.bytes - dead).sum();
             self.merge(Family::Large, &chosen[0].0.first, last, kept_bytes)
         }))
+    }
+
+    /// The dead values that lie between the keys of one of `files`, in order. Forgets those of the others that are gone.
+    /// They were dropped just before a crash, or by a merge that RocksDB has chosen itself.
+    fn dead_values_in(&self, files: &[&DataFile]) -> Result<Vec<Dead>> {
+        let dead = self.shared.backend.dead_values().within(Span::ALL);
+        let mut is_in_file = vec![false; dead.len()];
+        files.iter().for_each(|file| is_in_file[places_in(file, &dead)].fill(true));
+        let mut first = 0;
+        for run in is_in_file.chunk_by(|a, b| a == b) {
+            if !run[0] {
+                let end = [&dead[first + run.len() - 1].0[..], &[0]].concat();
+                large::forget_dropped(self.shared, Span { start: &dead[first].0, end: Some(&end) })?;
+            }
+            first += run.len();
+        }
+        Ok(dead.into_iter().zip(is_in_file).filter_map(|(value, is_in_file)| is_in_file.then_some(value)).collect())
     }
 
     /// The file with the greatest share of garbage, and those of its neighbours that are mostly garbage, too.

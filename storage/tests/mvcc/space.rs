@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, Direction, Family, RocksBackend, RocksOptions, Span};
-use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
-use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, Writer, hash};
+use daymark_storage::mvcc::layout::{self, FORMAT_LARGE_VALUES};
+use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, Revision, Writer, hash};
 
 struct Store {
     _dir: tempfile::TempDir,
@@ -126,6 +126,22 @@ fn deleted_keys_leave_nothing_behind() {
     store.backend.drop_old_tombstones();
     assert_eq!(store.rows(Family::Current), 0);
 }
+
+/// The writer caches keys that have changed twice, but not the tombstones of a large delete.
+#[test]
+fn the_writer_forgets_all_keys_of_a_large_delete() {
+    let mut store = Store::new();
+    (0..2).for_each(|round| store.round(round));
+    let mut txn = store.writer.begin();
+    assert_eq!(txn.delete_range(&KeyRange::prefix(b"key")).unwrap().len(), 1000);
+    txn.finish();
+    store.commit();
+    store.round(2);
+    let found = store.keyspace.read(0).unwrap().range(&KeyRange::all(), &RangeOptions::default()).unwrap();
+    assert_eq!(found.kvs.iter().filter(|kv| kv.version == 1).count(), 1000);
+    hash::verify(&store.keyspace, 0).unwrap();
+}
+
 /// A tenth of the keys is never rewritten, so no file is garbage as a whole.
 #[test]
 fn space_returns_without_a_defragmentation() {
@@ -151,6 +167,48 @@ fn space_returns_without_a_defragmentation() {
         assert!(store.on_disk() < 4_000_000 + (10 << 20), "{} after deletes of {bytes} bytes", store.on_disk());
         hash::verify(&store.keyspace, 0).unwrap();
     }
+}
+
+/// RocksDB also merges by itself, and tells nobody which values it has dropped.
+#[test]
+fn space_returns_after_merges_that_nobody_asked_for() {
+    // Without the two keys that stay, no file is left where the dropped values were.
+    for kept in [&[][..], &[0, 999]] {
+        let mut store = Store::new();
+        store.writer.raise_format(FORMAT_LARGE_VALUES);
+        store.put(0..1000, 100_000);
+        store.keyspace.flush().unwrap();
+        let end = layout::revision_key(Revision::first_of(store.writer.latest_revision()));
+        store.put(1000..1200, 100_000);
+        let mut txn = store.writer.begin();
+        for number in (0..1200).filter(|number| !kept.contains(number)) {
+            txn.delete(format!("key{number:06}").as_bytes()).unwrap();
+        }
+        txn.finish();
+        store.compact();
+        store.backend.merge(Family::Large, Span { start: b"", end: Some(&end) }).unwrap();
+        assert!(store.on_disk() > 15_000_000, "the later files are left: {}", store.on_disk());
+        store.collect();
+        assert!(store.on_disk() < 9_000_000, "{} with {kept:?}", store.on_disk());
+    }
+}
+
+#[test]
+fn a_compaction_just_before_a_merge_is_not_forgotten() {
+    let mut store = Store::new();
+    // Such history has few files, and RocksDB leaves them where they are.
+    let mut add_history = |rounds: std::ops::Range<u64>| {
+        rounds.for_each(|round| store.round(round));
+        store.compact();
+        store.keyspace.merges().next(0, u64::MAX, true).unwrap().expect("there is garbage")
+    };
+    let early = add_history(0..6);
+    assert_eq!((early.family, add_history(6..22).family), (Family::Undo, Family::Undo));
+    store.keyspace.merges().run(&early).unwrap();
+    while let Some(merge) = store.keyspace.merges().next(0, u64::MAX, true).unwrap() {
+        store.keyspace.merges().run(&merge).unwrap();
+    }
+    assert_eq!(store.rows(Family::Undo), 1, "only the record of the floor is needed");
 }
 
 #[test]
