@@ -6,7 +6,7 @@
 //! A change of a key adds the key's new record to the batch. It also adds an undo record, which holds the key's
 //! previous state. The batch also holds rows of the server's tables, such as leases and users, which have no history.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -23,6 +23,11 @@ use crate::backend::{Family, Mark, ValueRef, WriteBatch};
 /// Capacity of `changes` that is kept for the next batch.
 const CHANGES_KEPT_MAX: usize = 1 << 14;
 
+/// Deletes that follow this many changes of their transaction are not worth caching.
+const CACHED_DELETES_MAX: i64 = 128;
+/// `order` outlives at least this many changes after its last use.
+const ORDER_CHANGES_MIN: usize = 64;
+
 /// A write batch with indexes to read its changes back. The records in the batch are newer than those in the backend.
 #[derive(Default)]
 pub(super) struct Overlay {
@@ -34,6 +39,8 @@ pub(super) struct Overlay {
     newest: HashMap<Bytes, usize>,
     /// The keys of `newest` in order. Most batches never read a range, so this is built by the first one that does.
     order: OnceCell<BTreeSet<Bytes>>,
+    /// The number of changes at which `order` is dropped, because keeping it has cost as much as building it anew.
+    order_end: Cell<usize>,
     /// Records of the backend that were read ahead, for keys that the batch has not changed since. `None` for a key
     /// that has no record.
     pub ahead: HashMap<Bytes, Option<Bytes>>,
@@ -124,7 +131,13 @@ impl Overlay {
             change => self.key_changes.note(revision.main, key, change),
         }
         self.newest.insert(key.clone(), self.changes.len());
-        self.order.get_mut().map(|order| order.insert(key.clone()));
+        if let Some(order) = self.order.get_mut() {
+            if self.changes.len() < self.order_end.get() {
+                order.insert(key.clone());
+            } else {
+                self.order.take();
+            }
+        }
         // The batch has a newer record now, and this one may be large.
         self.ahead.remove(key);
         let had_record = !matches!(previous, Record::None);
@@ -165,6 +178,7 @@ impl Overlay {
             RangeEnd::Open => Bound::Unbounded,
         };
         let order = self.order.get_or_init(|| self.newest.keys().cloned().collect());
+        self.order_end.set(self.changes.len() + order.len().max(ORDER_CHANGES_MIN));
         order.range::<[u8], _>((Bound::Included(start), end)).map(|key| (key, self.record(self.newest[key])))
     }
 
@@ -194,14 +208,17 @@ impl Overlay {
 
     /// Prepares the commit. Calls `visit` with each changed key and its newest record, so that the writer can cache the
     /// record. Skips a key that had no record before its last change, so that new keys do not evict keys that change
-    /// often. Then clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the
-    /// commit.
-    pub fn finish(&mut self, mut visit: impl FnMut(&[u8], &[u8])) {
+    /// often. For the same reason, a key that was deleted together with many others is passed without its record. Then
+    /// clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the commit.
+    pub fn finish(&mut self, mut visit: impl FnMut(&[u8], Option<&[u8]>)) {
         self.order.take();
         for (key, place) in self.newest.drain() {
             let change = &self.changes[place];
             if change.had_record {
-                visit(&key, self.batch.value(change.record));
+                let record = self.batch.value(change.record);
+                let is_one_of_many = change.revision.sub >= CACHED_DELETES_MAX
+                    && matches!(layout::decode_record(record), Some(Record::Tombstone(_)));
+                visit(&key, (!is_one_of_many).then_some(record));
             }
         }
         // Emptying a table takes as long as it is large, and the next batch may have one change.
@@ -244,6 +261,20 @@ mod tests {
         let value = |record| String::from_utf8_lossy(layout::decode_record(record).unwrap().inline()).into_owned();
         let all = KeyRange::all();
         overlay.newest_in(&all).map(|(key, record)| format!("{key:?} {}", value(record))).collect()
+    }
+
+    #[test]
+    fn keys_stay_in_order_however_rarely_a_range_is_read() {
+        let (mut overlay, mut expected) = (Overlay::default(), BTreeSet::new());
+        for number in 0..1000 {
+            let key: &str = format!("k{:03}", number * 37 % 1000).leak();
+            put(&mut overlay, key, Revision::first_of(2 + number), "v");
+            expected.insert(format!("b{key:?} v"));
+            if [0, 10, 200, 210, 999].contains(&number) {
+                assert!(newest(&overlay).iter().eq(&expected), "after {number}");
+            }
+            assert!(number != 900 || overlay.order.get().is_none(), "an order that nobody reads is dropped");
+        }
     }
 
     #[test]

@@ -506,11 +506,11 @@ impl Writer {
         let separated = self.write_separated().inspect_err(|error| self.failed = Some(error.clone()))?;
         // This comes before the write, so that the memory of a large batch is free before the backend makes its copy.
         let has_cache = self.cache.capacity() > 0;
-        self.overlay.finish(|key, record| {
+        self.overlay.finish(|key, record| match record {
+            _ if !has_cache => {}
             // Copied, because the given bytes belong to much larger buffers.
-            if has_cache {
-                self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record));
-            }
+            Some(record) => self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record)),
+            None => drop(self.cache.remove(key)),
         });
         separated.iter().for_each(|key| drop(self.cache.remove(key)));
         self.counted_changes = 0;
@@ -706,7 +706,7 @@ impl WriteTxn<'_> {
         }
         // The keys in the batch are collected first, because the deletions change the batch.
         let own: Vec<Bytes> = self.writer.overlay.newest_in(range).map(|(key, _)| key.clone()).collect();
-        let own = own.iter().map(|key| (&key[..], Some(&b""[..])));
+        let (has_own, own) = (!own.is_empty(), own.iter().map(|key| (&key[..], Some(&b""[..]))));
         let shared = self.writer.shared.clone();
         // Deleted records need not be cached.
         let mut source = Source::uncached(&shared);
@@ -719,7 +719,7 @@ impl WriteTxn<'_> {
                 ahead.reach(&source, range, key);
             }
             // For a key in the batch `stored` is empty or an older record.
-            let own = self.writer.overlay.newest(key).map(<[u8]>::to_vec);
+            let own = if has_own { self.writer.overlay.newest(key).map(<[u8]>::to_vec) } else { None };
             let has_values = want_values || !self.options.without_events;
             let own_value = |inline: &[u8]| if has_values { Bytes::copy_from_slice(inline) } else { Bytes::new() };
             if let Some(deleted) = self.delete_stored(key, own.as_deref().unwrap_or(stored), want_values, own_value)? {

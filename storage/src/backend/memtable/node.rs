@@ -178,6 +178,15 @@ impl Node {
         may_be && unsafe { Key::of_entry(self.entries[place].load(Relaxed)) }.is(key)
     }
 
+    /// Whether `key` lies after the first entry of this leaf, and before that of the next leaf.
+    pub fn surrounds(&self, key: &Key<'_>) -> bool {
+        // SAFETY: the writer's own entries. Only the leaf of an empty tree has none.
+        let first = |leaf: &Self| unsafe { Key::of_entry(leaf.entries[0].load(Relaxed)) };
+        // SAFETY: nodes stay as long as the tree.
+        let next = unsafe { self.link.load(Relaxed).as_ref() };
+        self.len() > 0 && first(self).compare(key).is_lt() && next.is_none_or(|next| first(next).compare(key).is_gt())
+    }
+
     pub fn lock(&self) {
         self.version.store(self.version.load(Relaxed) + 1, Relaxed);
         fence(Release);

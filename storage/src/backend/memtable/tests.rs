@@ -185,6 +185,29 @@ fn it_is_a_sorted_map() {
     }
 }
 
+/// As when ranges are deleted: the writer then tries the leaf of the last key first.
+#[test]
+fn runs_of_ascending_keys_fall_between_the_others() {
+    let count = size(3000, 300);
+    for (kind, key) in KINDS {
+        let (table, mut numbers, mut model) = (Table::new(), Numbers(1), BTreeMap::new());
+        let mut keys: Vec<Vec<u8>> = (0..count).map(key).collect();
+        keys.sort();
+        for run in 1..=size(40, 8) {
+            let (first, step) = (numbers.next(count) as usize, 1 + numbers.next(8) as usize);
+            // Some runs repeat entries, which must be refused.
+            let sequence = run - numbers.next(2);
+            for user in keys[first..].iter().step_by(step) {
+                let is_new = model.insert((user.clone(), u64::MAX - sequence), ()).is_none();
+                assert_eq!(table.insert(user, sequence), is_new, "{kind}, {user:?} at {sequence}");
+            }
+        }
+        let expected = listed(&model);
+        assert!(all(&table) == expected, "{kind}");
+        expected.iter().step_by(7).for_each(|entry| look_up(&table, &expected, entry.clone(), kind));
+    }
+}
+
 /// Asks in every way for one key.
 fn look_up(table: &Table, expected: &[Owned], asked: Owned, context: &str) {
     let order = |key: &Owned| (key.0.clone(), u64::MAX - key.1);

@@ -28,9 +28,12 @@ pub(super) struct Tree {
     pub first: *const Node,
     /// The last leaf, which takes keys that arrive in order without a search. Only the writer uses this field.
     last: Cell<*const Node>,
+    /// The leaf of the writer's latest search, and whether the search before had found it, too. Then keys probably
+    /// arrive in order, as those of a deleted range do, and the next one is tried there first.
+    recent: Cell<(*const Node, bool)>,
 }
 
-// SAFETY: readers touch atomics and what is constant; `last` belongs to the one who calls `insert`, one at a time.
+// SAFETY: readers touch atomics and what is constant; `last` and `recent` belong to the one who calls `insert`, one at a time.
 unsafe impl Sync for Tree {}
 // SAFETY: nothing in it belongs to a thread.
 unsafe impl Send for Tree {}
@@ -50,7 +53,7 @@ impl Tree {
     /// The arena must live as long as the tree, and give memory to nobody but its one writer at a time.
     pub unsafe fn new(arena: Arena) -> Self {
         let first = allocate_node(arena, 0);
-        Self { arena, root: AtomicPtr::new(first), first, last: Cell::new(first) }
+        Self { arena, root: AtomicPtr::new(first), first, last: Cell::new(first), recent: Cell::new((first, false)) }
     }
 
     /// Inserts an entry. Returns false if the tree has one with the same key and sequence.
@@ -72,8 +75,8 @@ impl Tree {
             }
         }
         loop {
-            let (leaf, place) =
-                alone(self.leaf_for(&key, false).and_then(|(leaf, _)| Ok((leaf, leaf.before(&key, false)?))));
+            let leaf = self.leaf_to_change(&key);
+            let place = alone(leaf.before(&key, false));
             if leaf.has(place, &key) {
                 return false;
             }
@@ -87,6 +90,19 @@ impl Tree {
                 return true;
             }
         }
+    }
+
+    /// The leaf where `key` belongs. Only for the writer.
+    fn leaf_to_change(&self, key: &Key<'_>) -> &Node {
+        let (recent, was_repeated) = self.recent.get();
+        // SAFETY: the arena keeps nodes as long as the tree.
+        let recent = unsafe { &*recent };
+        if was_repeated && recent.surrounds(key) {
+            return recent;
+        }
+        let (leaf, _) = alone(self.leaf_for(key, false));
+        self.recent.set((leaf, ptr::eq(leaf, recent)));
+        leaf
     }
 
     /// Puts an entry into a leaf that has room.

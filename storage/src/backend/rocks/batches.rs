@@ -20,12 +20,16 @@ const PUT: u8 = 5;
 const ENCODED_CHANGE_BYTES_MAX: usize = 1 << 10;
 /// The second copy is worth it only while it stays in the cache of a core.
 const ENCODED_BYTES_MAX: usize = 256 << 10;
+/// The same two limits for a second copy that goes through main memory, as that of a large delete does.
+const TINY_CHANGE_BYTES_MAX: usize = 96;
+const TINY_BYTES_MAX: usize = 8 << 20;
 
 impl RocksBackend {
     /// With `drains`, `batch` may be freed while it is copied.
     pub(super) fn copy_of(&self, batch: &mut WriteBatch, drains: bool) -> rocksdb::WriteBatch {
         let bytes = HEADER_BYTES + batch.byte_len() + CHANGE_BYTES_MAX * batch.len();
-        if batch.byte_len() <= ENCODED_BYTES_MAX.min(ENCODED_CHANGE_BYTES_MAX * batch.len()) {
+        let fits = |all: usize, each: usize| batch.byte_len() <= all.min(each * batch.len());
+        if fits(ENCODED_BYTES_MAX, ENCODED_CHANGE_BYTES_MAX) || fits(TINY_BYTES_MAX, TINY_CHANGE_BYTES_MAX) {
             self.encode(batch, bytes)
         } else {
             self.add_each(batch, bytes, drains)
