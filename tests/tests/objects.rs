@@ -82,6 +82,36 @@ fn reads_and_writes_wait_for_the_disk_side_by_side() {
     });
 }
 
+/// The bookmark is cached here, but its events are not.
+#[test]
+fn the_watch_of_a_bookmark_holds_up_no_net_thread() {
+    const DELAY: Duration = Duration::from_secs(20);
+    let mut server = Server::start(&Program::daymark(), &["--daymark-net-threads=1"]);
+    let connect = |server: &Server| Client::new(Config::new([server.endpoint()])).expect("a client");
+    runtime().block_on(async {
+        let client = connect(&server);
+        client.bookmarks().create("mark", "pod", Default::default()).await.expect("a bookmark");
+        for _ in 0..20 {
+            client.kv().put("pod", vec![0; 5000]).await.expect("a put");
+        }
+    });
+    server.terminate();
+    server.restart();
+    runtime().block_on(async {
+        let client = connect(&server);
+        let (kv, mark) = (client.kv(), client.bookmarks().get("mark").await.expect("the bookmark"));
+        kv.put("warm", "").await.expect("a put");
+        let Some(_slow) = Injection::slow_reads("the_watch_of_a_bookmark_holds_up_no_net_thread", server.pid(), DELAY)
+        else {
+            return;
+        };
+        let (begun, mut events) = (Instant::now(), client.bookmarks().peek(&mark));
+        assert!(tokio::time::timeout(Duration::from_secs(1), events.next()).await.is_err(), "it needs the disk");
+        kv.get_with("warm", GetOptions { serializable: true, ..Default::default() }).await.expect("a read");
+        assert!(begun.elapsed() < DELAY);
+    });
+}
+
 /// A member that has just started has next to nothing in its cache.
 #[test]
 fn no_net_thread_waits_for_the_disk() {

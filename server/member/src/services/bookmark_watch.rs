@@ -33,7 +33,7 @@ use daymark_state::published::Published;
 use daymark_state::watch::bookmark::{BookmarkWatcher, share_backlog};
 use daymark_state::watch::catch_up::BlockingPool;
 use daymark_state::watch::{Engine, encode};
-use daymark_storage::mvcc::{KeyRange, Keyspace};
+use daymark_storage::mvcc::{KeyRange, Keyspace, layout};
 use futures_util::StreamExt;
 use prost::encoding::decode_varint;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -123,6 +123,7 @@ impl BookmarkWatches {
         let (keyspace, range) = (&*self.published.keyspace, position.range.clone());
         let backlog = share_backlog(&self.engine.borrow(), sink);
         let mut ended = self.published.bookmark_ended.subscribe();
+        self.load_small_page(&position).await?;
         // A bookmark that cannot be resumed gets no first response.
         position.read(keyspace, position.next_revision - 1, 0, Oversize::Omit)?;
         sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
@@ -138,6 +139,7 @@ impl BookmarkWatches {
             if position.next_revision <= watcher.after {
                 drop(watcher);
                 self.send_journal_pages(&mut position, sink, &backlog).await?;
+                self.load_small_page(&position).await?;
                 continue;
             }
             if !std::mem::replace(&mut has_caught_up, true) {
@@ -149,7 +151,11 @@ impl BookmarkWatches {
             position.next_revision = loop {
                 tokio::select! {
                     biased;
-                    _ = ended.changed() => drop(live(rows::record(keyspace, &bookmark.name)?.as_ref(), bookmark.id)?),
+                    _ = ended.changed() => {
+                        let name = bookmark.name.clone();
+                        let record = self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await?;
+                        live(record.as_ref(), bookmark.id)?;
+                    }
                     behind = watcher.fall_behind() => match behind {
                         Some(next_revision) => break next_revision,
                         None => return Ok(()),
@@ -157,7 +163,26 @@ impl BookmarkWatches {
                     () = position.progress_due() => watcher.send_progress(),
                 }
             };
+            drop(watcher);
+            // The client has fallen behind, and may stay so for long.
+            sink.wait_for_credit().await;
+            self.load_small_page(&position).await?;
         }
+    }
+
+    /// Brings into the cache what [`Position::read`] needs for a small page. This thread has to read that page without
+    /// yielding, and should not wait for the disk then.
+    async fn load_small_page(&self, position: &Position) -> Result<(), Error> {
+        let (name, next_revision) = (position.start.name.clone(), position.next_revision);
+        let load = move |keyspace: &Keyspace| {
+            keyspace.meta(layout::POSITION_KEY)?;
+            if let Some(record) = rows::record(keyspace, &name)? {
+                let revisions = next_revision.max(record.bookmark.revision + 1)..=keyspace.current_revision();
+                Page::read(keyspace, record.journal, revisions, SMALL_PAGE_BYTES, Oversize::Omit)?;
+            }
+            Ok(())
+        };
+        self.reader.rows(load).await
     }
 
     /// Sends pages until one has reached the revision that was current when it was read, or the call has ended.
