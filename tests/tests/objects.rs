@@ -82,33 +82,44 @@ fn reads_and_writes_wait_for_the_disk_side_by_side() {
     });
 }
 
-/// The bookmark is cached here, but its events are not.
+/// Such a watch makes several reads, one after the other.
 #[test]
 fn the_watch_of_a_bookmark_holds_up_no_net_thread() {
-    const DELAY: Duration = Duration::from_secs(20);
+    const DELAY: Duration = Duration::from_secs(5);
     let mut server = Server::start(&Program::daymark(), &["--daymark-net-threads=1"]);
     let connect = |server: &Server| Client::new(Config::new([server.endpoint()])).expect("a client");
-    runtime().block_on(async {
+    let mark = runtime().block_on(async {
         let client = connect(&server);
-        client.bookmarks().create("mark", "pod", Default::default()).await.expect("a bookmark");
-        for _ in 0..20 {
+        let mark = client.bookmarks().create("mark", "pod", Default::default()).await.expect("a bookmark");
+        // Each event fills a block of its own.
+        for _ in 0..4 {
             client.kv().put("pod", vec![0; 5000]).await.expect("a put");
         }
+        mark
     });
     server.terminate();
     server.restart();
     runtime().block_on(async {
         let client = connect(&server);
-        let (kv, mark) = (client.kv(), client.bookmarks().get("mark").await.expect("the bookmark"));
+        let kv = client.kv();
         kv.put("warm", "").await.expect("a put");
         let Some(_slow) = Injection::slow_reads("the_watch_of_a_bookmark_holds_up_no_net_thread", server.pid(), DELAY)
         else {
             return;
         };
-        let (begun, mut events) = (Instant::now(), client.bookmarks().peek(&mark));
-        assert!(tokio::time::timeout(Duration::from_secs(1), events.next()).await.is_err(), "it needs the disk");
-        kv.get_with("warm", GetOptions { serializable: true, ..Default::default() }).await.expect("a read");
-        assert!(begun.elapsed() < DELAY);
+        let read_beside = async {
+            loop {
+                let read = kv.get_with("warm", GetOptions { serializable: true, ..Default::default() });
+                tokio::time::timeout(DELAY * 3 / 4, read).await.expect("it waits for no disk").expect("a read");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let (begun, mut peek) = (Instant::now(), client.bookmarks().peek(&mark));
+        tokio::select! {
+            events = peek.next() => assert_eq!(events.expect("the events").expect("some").len(), 4),
+            () = read_beside => {}
+        }
+        assert!(begun.elapsed() >= DELAY, "it has needed the disk");
     });
 }
 
