@@ -88,6 +88,20 @@ fn root_takes_a_move_back_and_moves_a_tenant_home() {
 }
 
 #[test]
+fn a_take_back_outlasts_the_freeze_of_a_killed_one() {
+    runtime().block_on(async {
+        let (old, new) = hosts().await;
+        old.run(&moving(&new, "--switch")).await;
+        let id = new.json("tenant show blue").await["id"].as_u64().expect("an id");
+        let fence = Fence { attempt: 5, destination_epoch: 9, hold_millis: 2000, ..Default::default() };
+        let freeze = FenceRequest { id, action: FenceAction::Freeze.into(), fence: Some(fence), ..Default::default() };
+        new.root_caller.ok(freeze).await;
+        old.run(&moving(&new, "--take-back")).await;
+        assert!(takes_writes(&old).await && !takes_writes(&new).await);
+    });
+}
+
+#[test]
 fn a_store_that_is_taken_back_blindly_skips_revisions() {
     runtime().block_on(async {
         let (old, mut new) = hosts().await;

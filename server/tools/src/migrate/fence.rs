@@ -177,6 +177,18 @@ impl Fence {
 
     /// Stops the copy of a move for good, unless it has got beyond `revision`. Returns whether it has been stopped.
     pub async fn give_up(&self, revision: i64, original: &Destination) -> anyhow::Result<bool> {
+        let begun = Instant::now();
+        loop {
+            match self.try_to_give_up(revision, original).await {
+                // A run that was killed may have left its freeze, which ends by itself.
+                Err(error) if error.is::<Postponed>() && begun.elapsed() < SETTLE_TIMEOUT => {}
+                outcome => return outcome,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn try_to_give_up(&self, revision: i64, original: &Destination) -> anyhow::Result<bool> {
         let read = self.read().await?.unwrap_or_default();
         match read.tenant.as_ref().map_or(FenceState::Serving, state_of) {
             FenceState::Arriving => {
