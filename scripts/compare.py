@@ -416,8 +416,12 @@ def past(side: Side) -> None:
 
 def kubernetes(side: Side) -> None:
     with side.control_plane() as play:
-        report = play("--nodes", 5000, "--stored-nodes", side.size.stored_nodes, "--duration", 2 * side.size.update_seconds)
-        side.add("kubernetes", {**figures(report), "fill_seconds": report["kinds"]["cache fill"]["latency_micros"]["max"] / 1e6})
+        # On two cores, etcd sometimes lets writes time out while a cache fills.
+        report = play("--nodes", 5000, "--stored-nodes", side.size.stored_nodes, "--duration", 2 * side.size.update_seconds, "--allow-errors")
+        if report["failed"] and side.name == "daymark":
+            sys.exit(f"{report['failed']} calls of the load kubernetes have failed with Daymark")
+        side.add("kubernetes", {**figures(report), "failed": report["failed"],
+                                "fill_seconds": report["kinds"]["cache fill"]["latency_micros"]["max"] / 1e6})
 
 
 def nodes(side: Side) -> None:
@@ -506,14 +510,15 @@ def main() -> None:
     if options.rounds:
         size = size._replace(rounds=options.rounds, minutes=math.inf)
     root = tempfile.mkdtemp(prefix="daymark-compare-", dir=options.dir)
+    versions = {name: version_of(getattr(options, name)) for name in ("etcd", "daymark")}
     try:
         sides = [Side(name, getattr(options, name), options, size, results, root) for name in ("etcd", "daymark")]
         take_turns(options.loads, sides, size)
     finally:
         shutil.rmtree(root, ignore_errors=True)
-    versions = {name: version_of(getattr(options, name)) for name in ("etcd", "daymark")}
-    if options.json:
-        results.write(options.json, versions)
+        # Also after a load has failed, so that the earlier rounds are not lost.
+        if options.json and results.loads:
+            results.write(options.json, versions)
     print(f"{time.strftime('%-d %B %Y')}, etcd {versions['etcd']}, {machine()}:\n\n{table(results, size._asdict())}")
 
 
