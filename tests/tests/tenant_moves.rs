@@ -87,6 +87,26 @@ fn root_takes_a_move_back_and_moves_a_tenant_home() {
     });
 }
 
+/// Each copy brings the whole history, but a watcher of the deleted tenant must not resume in it.
+#[test]
+fn a_repeated_move_shows_no_revision_of_an_earlier_tenant() {
+    runtime().block_on(async {
+        let (old, new) = hosts().await;
+        new.run("tenant create blue --open").await;
+        let seen = new.anybody.tenant("blue").put("k", "of another tenant").await;
+        new.run("tenant delete blue").await;
+        for _ in 0..10 {
+            old.anybody.tenant("blue").put("other", "").await;
+        }
+        for flags in ["--switch", "--take-back", "--switch"] {
+            old.run(&moving(&new, flags)).await;
+        }
+        assert_eq!(revision(&new.tenant("blue")).await, 12);
+        new.anybody.tenant("blue").refused(pb::RangeRequest { revision: seen + 1, ..get("k") }).await;
+        new.anybody.tenant("blue").ok(pb::RangeRequest { revision: seen + 2, ..get("k") }).await;
+    });
+}
+
 #[test]
 fn a_take_back_outlasts_the_freeze_of_a_killed_one() {
     runtime().block_on(async {

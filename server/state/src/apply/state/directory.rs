@@ -475,8 +475,13 @@ impl Directory {
         let (revision, cluster_id) = ((around.revision_of)(record.id)?, tenancy::cluster_id(around.cluster_id, record));
         let moved = record.fence.as_ref().filter(|fence| fence.state() == FenceState::Moved);
         let (has_moved, destination) = (moved.is_some(), moved.map_or(0, |fence| fence.destination_epoch));
-        let mark = Mark { revision, cluster_id, destination, has_moved, lives_on: false };
-        keys.into_iter().for_each(|key| self.set_mark(key, mark));
+        let origin = record.origin.as_ref().map(|origin| origin.cluster_id);
+        for key in keys {
+            // The tenant has begun there when it got the name.
+            let first = self.marks.get(&key).and_then(|before| before.first_revision(cluster_id, origin, i64::MAX));
+            let others_below = first.unwrap_or(0).min(revision);
+            self.set_mark(key, Mark { revision, cluster_id, destination, has_moved, lives_on: false, others_below });
+        }
         Ok(())
     }
 

@@ -28,6 +28,9 @@ pub(super) struct Mark {
     pub has_moved: bool,
     /// Whether it goes on in this cluster, under other names.
     pub lives_on: bool,
+    /// The name has shown the revisions below this one with other tenants, too. A new copy of this history may have them
+    /// again, as when a move is taken back and repeated.
+    pub others_below: i64,
 }
 
 /// The marks, by the keys of [`of_tenant`] and [`of_client`].
@@ -44,26 +47,40 @@ pub(super) fn of_client(name: &str) -> String {
 }
 
 impl Mark {
-    /// The first revision that a tenant with `cluster_id` and `revision` may show under this name. `None` if it only
-    /// continues the history that the clients know. `origin` is the cluster id of the store that it has moved from.
+    /// The first revision that a tenant with `cluster_id` and `revision` may show under this name. `None` if the
+    /// clients know no other history. `origin` is the cluster id of the store that it has moved from.
     pub fn first_revision(self, cluster_id: u64, origin: Option<u64>, revision: i64) -> Option<i64> {
         let is_same = self.cluster_id == cluster_id || (self.destination != 0 && origin == Some(self.destination));
         let ahead = i64::from(self.has_moved) * ELSEWHERE_REVISIONS + i64::from(self.lives_on) * ADMITTED_REVISIONS;
         let last = self.revision.saturating_add(ahead);
         // A watcher resumes one after its last revision, so that one has to be compacted, too.
-        (!is_same || revision < self.revision).then_some(last.min(REVISION_MAX) + 2)
+        let past_last = (!is_same || revision < self.revision).then_some(last.min(REVISION_MAX) + 2);
+        past_last.or((self.others_below > 0).then_some(self.others_below))
     }
 
     pub fn encode(self) -> Vec<u8> {
         let flags = u8::from(self.has_moved) | u8::from(self.lives_on) << 1;
-        [&self.revision.to_be_bytes()[..], &self.cluster_id.to_be_bytes(), &self.destination.to_be_bytes(), &[flags]]
-            .concat()
+        let mut value = [self.revision as u64, self.cluster_id, self.destination].map(u64::to_be_bytes).concat();
+        value.push(flags);
+        if self.others_below > 0 {
+            value.extend(self.others_below.to_be_bytes());
+        }
+        value
     }
 
     pub fn decode(value: &[u8]) -> Option<Self> {
-        let ([revision, cluster_id, destination], [flags]) = value.as_chunks() else { return None };
+        let (first, rest) = value.split_at_checked(25)?;
+        let ([revision, cluster_id, destination], [flags]) = first.as_chunks() else { return None };
+        let others_below = if rest.is_empty() { 0 } else { i64::from_be_bytes(rest.try_into().ok()?) };
         let (revision, cluster_id) = (i64::from_be_bytes(*revision), u64::from_be_bytes(*cluster_id));
         let destination = u64::from_be_bytes(*destination);
-        Some(Self { revision, cluster_id, destination, has_moved: flags & 1 != 0, lives_on: flags & 2 != 0 })
+        Some(Self {
+            revision,
+            cluster_id,
+            destination,
+            has_moved: flags & 1 != 0,
+            lives_on: flags & 2 != 0,
+            others_below,
+        })
     }
 }
