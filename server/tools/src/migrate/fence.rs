@@ -177,11 +177,12 @@ impl Fence {
 
     /// Stops the copy of a move for good, unless it has got beyond `revision`. Returns whether it has been stopped.
     pub async fn give_up(&self, revision: i64, original: &Destination) -> anyhow::Result<bool> {
-        let begun = Instant::now();
+        let (begun, mut is_first) = (Instant::now(), true);
         loop {
+            // A run that was killed may have left its freeze, which ends by itself. It may also still be under way.
+            let may_pass = std::mem::take(&mut is_first) || self.in_state(FenceState::Frozen).await?.is_some();
             match self.try_to_give_up(revision, original).await {
-                // A run that was killed may have left its freeze, which ends by itself.
-                Err(error) if error.is::<Postponed>() && begun.elapsed() < SETTLE_TIMEOUT => {}
+                Err(error) if may_pass && error.is::<Postponed>() && begun.elapsed() < SETTLE_TIMEOUT => {}
                 outcome => return outcome,
             }
             tokio::time::sleep(POLL_INTERVAL).await;
