@@ -133,13 +133,13 @@ impl BookmarkWatches {
             if sink.is_closed() {
                 return Ok(());
             }
+            self.load_small_page(&position).await?;
             let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv, position.start.fragment);
             let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES, Oversize::Omit)?;
             self.send(page, &mut position, sink, &backlog);
             if position.next_revision <= watcher.after {
                 drop(watcher);
                 self.send_journal_pages(&mut position, sink, &backlog).await?;
-                self.load_small_page(&position).await?;
                 continue;
             }
             if !std::mem::replace(&mut has_caught_up, true) {
@@ -163,10 +163,6 @@ impl BookmarkWatches {
                     () = position.progress_due() => watcher.send_progress(),
                 }
             };
-            drop(watcher);
-            // The client has fallen behind, and may stay so for long.
-            sink.wait_for_credit().await;
-            self.load_small_page(&position).await?;
         }
     }
 
