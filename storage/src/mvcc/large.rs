@@ -6,8 +6,8 @@
 //!              a row in `meta`   the value joins DeadValues
 //! ```
 //!
-//! The family is never given a delete. Its keys are revisions, so its files do not overlap, and RocksDB never rewrites
-//! them by itself. The module `garbage` chooses the files that are worth a merge.
+//! The family is never given a delete. Its keys are revisions, so its files overlap only where older values were
+//! converted, and RocksDB rewrites no others by itself. The module `garbage` chooses the files that are worth a merge.
 
 use std::ops::ControlFlow;
 

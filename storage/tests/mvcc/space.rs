@@ -17,8 +17,12 @@ struct Store {
 
 impl Store {
     fn new() -> Self {
+        Self::with_budget(16 << 20)
+    }
+
+    fn with_budget(memory_budget_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let options = RocksOptions { memory_budget_bytes: 16 << 20, ..RocksOptions::new(dir.path()) };
+        let options = RocksOptions { memory_budget_bytes, ..RocksOptions::new(dir.path()) };
         let backend = RocksBackend::open(options).unwrap();
         let (keyspace, writer) = Keyspace::open(backend.clone()).unwrap();
         Self { _dir: dir, backend, keyspace, writer, index: 0 }
@@ -75,7 +79,11 @@ impl Store {
 
     /// Runs the merges that the keyspace asks for, and returns their number.
     fn collect(&self) -> usize {
-        let next = || self.keyspace.merges().next(0, u64::MAX, false).unwrap();
+        self.collect_if(false)
+    }
+
+    fn collect_if(&self, is_urgent: bool) -> usize {
+        let next = || self.keyspace.merges().next(0, u64::MAX, is_urgent).unwrap();
         let merges =
             std::iter::from_fn(next).take(100).map(|merge| self.keyspace.merges().run(&merge).unwrap()).count();
         assert!(merges < 100, "merges do not end");
@@ -195,19 +203,19 @@ fn space_returns_after_merges_that_nobody_asked_for() {
 
 #[test]
 fn a_compaction_just_before_a_merge_is_not_forgotten() {
-    let mut store = Store::new();
-    // Such history has few files, and RocksDB leaves them where they are.
-    let mut add_history = |rounds: std::ops::Range<u64>| {
-        rounds.for_each(|round| store.round(round));
-        store.compact();
-        store.keyspace.merges().next(0, u64::MAX, true).unwrap().expect("there is garbage")
-    };
-    let early = add_history(0..6);
-    assert_eq!((early.family, add_history(6..22).family), (Family::Undo, Family::Undo));
+    // RocksDB then flushes only when it is asked to, and leaves the three files of history where they are.
+    let mut store = Store::with_budget(RocksOptions::MEMORY_BUDGET_BYTES);
+    (0..6).for_each(|round| store.round(round));
+    store.compact();
+    let early = store.keyspace.merges().next(0, u64::MAX, true).unwrap().expect("there is garbage");
+    assert_eq!(early.family, Family::Undo);
+    // That merge also takes the file that begins at its end.
+    store.round(6);
+    store.keyspace.flush().unwrap();
+    (7..13).for_each(|round| store.round(round));
+    store.compact();
     store.keyspace.merges().run(&early).unwrap();
-    while let Some(merge) = store.keyspace.merges().next(0, u64::MAX, true).unwrap() {
-        store.keyspace.merges().run(&merge).unwrap();
-    }
+    store.collect_if(true);
     assert_eq!(store.rows(Family::Undo), 1, "only the record of the floor is needed");
 }
 
