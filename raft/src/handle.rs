@@ -285,15 +285,16 @@ impl Handle {
         self.inner.queues.tasks.run(calling).await.unwrap_or(Err(CallError::Stopped))
     }
 
-    /// Transfers leadership to the voter `to`, or to the voter with the most entries if `to` is `None`. Waits for the
-    /// next leader and returns its id. Proposed batches wait during the transfer.
+    /// Transfers leadership to the voter `to`, or to the connected voter with the most entries if `to` is `None`. Waits
+    /// for the next leader and returns its id. Proposed batches wait during the transfer.
     ///
     /// If `to` is given, the transfer fails if a different member is elected. It also fails unless `to` both answers
     /// and catches up with the log within two election timeouts.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(TransferError::Stopped)?;
-        let transferred = queues.tasks.run(leader_transfer::transfer(raft, shared.clone(), to));
+        let connected = peers.traffic().iter().filter(|peer| peer.open > 0).map(|peer| peer.member_id).collect();
+        let transferred = queues.tasks.run(leader_transfer::transfer(raft, shared.clone(), to, connected));
         transferred.await.unwrap_or(Err(TransferError::Stopped))
     }
 

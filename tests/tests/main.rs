@@ -48,6 +48,7 @@ mod shell;
 mod small_machine;
 mod snapshots;
 mod startup;
+mod stops;
 mod tenant_backup;
 mod tenant_host;
 mod tenant_kamaji;

@@ -55,7 +55,7 @@ impl DiskWatch {
         let Some(awaited) = &mut self.0 else { return };
         let waited = runtime::now().duration_since(awaited.since);
         let has_it = |id: &u64| leader_transfer::acknowledged(raft, *id) >= Some(awaited.entry);
-        let Some(to) = leader_transfer::most_advanced(raft, shared).filter(has_it) else { return };
+        let Some(to) = leader_transfer::most_advanced(raft, shared, |_| true).filter(has_it) else { return };
         // The other member may have had the entry since just after the last check.
         let taken = *awaited.taken.get_or_insert(waited.saturating_sub(shared.election / CHECKS_PER_ELECTION));
         if waited < shared.election / 2 + SLOWER_MAX * taken || shared.leadership.is_transferring() {
