@@ -10,8 +10,9 @@ use super::transport::text_of;
 
 /// Other programs take the address of the store from these. Without them, the backups would go to Amazon.
 const OF_ENDPOINT: [&str; 4] = ["AWS_ENDPOINT", "AWS_ENDPOINTS", "AWS_S3_ENDPOINT", "AWS_S3_ENDPOINT_URL"];
-/// These ask nothing of a client of S3. Amazon's platforms set some of them.
-const UNRELATED: [&str; 5] = ["AWS_PAGER", "AWS_DEFAULT_OUTPUT", "AWS_CLI_", "AWS_EXECUTION_ENV", "AWS_ENDPOINT_URL_"];
+/// These ask nothing of a client of S3. Amazon's platforms set some of them, and builds of the library AWS-LC others.
+const UNRELATED: [&str; 6] =
+    ["AWS_LC_", "AWS_PAGER", "AWS_DEFAULT_OUTPUT", "AWS_CLI_", "AWS_EXECUTION_ENV", "AWS_ENDPOINT_URL_"];
 
 /// The variables that are set and not empty, each with whether it was asked for.
 pub struct AwsVariables(BTreeMap<String, (OsString, bool)>);
