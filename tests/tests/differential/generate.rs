@@ -438,7 +438,8 @@ impl Generator {
     fn txn(&mut self) -> TxnRequest {
         let deletes = self.one_in(2);
         let depth = if self.one_in(3) { self.rng.random_range(1..=NESTED_MAX) } else { 0 };
-        self.txn_of(depth, deletes)
+        let txn = self.txn_of(depth, deletes);
+        if self.users_count && known::is_hollow(&txn) { TxnRequest::default() } else { txn }
     }
 
     fn txn_of(&mut self, depth: u32, deletes: bool) -> TxnRequest {

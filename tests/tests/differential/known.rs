@@ -165,3 +165,13 @@ pub fn txn(request: &pb::TxnRequest, answer: &mut TxnResponse, old: bool) {
         }
     }
 }
+
+/// Whether a transaction has nothing in it but such transactions. While users count none is sent: etcd lets anybody
+/// write it to the log, and Daymark only a user.
+pub fn is_hollow(txn: &pb::TxnRequest) -> bool {
+    let is_nothing = |op: &pb::RequestOp| match &op.request {
+        Some(pb::request_op::Request::RequestTxn(nested)) => is_hollow(nested),
+        other => other.is_none(),
+    };
+    txn.compare.is_empty() && txn.success.iter().chain(&txn.failure).all(is_nothing)
+}
