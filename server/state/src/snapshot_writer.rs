@@ -41,6 +41,9 @@ pub const TENANTS_BUCKET: &str = "daymark.tenants";
 /// The bucket with the rows of the tenants' directory that Daymark 0.3.0 would refuse. It ignores the bucket.
 pub const FENCES_BUCKET: &str = "daymark.fences";
 
+/// The bytes of the file in one message of the `Snapshot` call, as in etcd.
+pub const MESSAGE_BYTES: usize = 32 * 1024;
+
 /// Bytes that are read from the history at once.
 const PIECE_BYTES: usize = 4 << 20;
 /// The writer checks for cancellation after this many records.
@@ -74,7 +77,8 @@ pub struct Export<'a> {
 /// A callback that cancels the export by returning an error.
 pub type CancelCheck<'a> = dyn Fn() -> Result<(), Error> + 'a;
 
-/// A callback that receives the bytes of the file in order, several pages at a time. An error cancels the export.
+/// A callback that receives the bytes of the file in order: multiples of [`MESSAGE_BYTES`], and then the rest. An
+/// error cancels the export.
 pub type PageSink<'a> = dyn FnMut(Vec<u8>) -> Result<(), Error> + 'a;
 
 /// The source of the bucket [`TENANTS_BUCKET`].
@@ -320,7 +324,8 @@ impl Content {
     /// Adds the sorted keys. Returns the revision of the last one.
     fn sorted_keys(&self, bucket: &mut BucketWriter<'_>, out: &mut PageWriter<'_>) -> Result<Option<i64>, Error> {
         let mut last = None;
-        let (mut merge, mut batch) = (self.keys.read().map_err(file_error)?, RecordBatch::default());
+        let merge = if bucket.is_draft() { self.keys.read_lengths() } else { self.keys.read() };
+        let (mut merge, mut batch) = (merge.map_err(file_error)?, RecordBatch::default());
         while let Some(record) = merge.next_record().map_err(file_error)? {
             last = Some(record.key.0);
             if bucket.is_draft() {
@@ -436,7 +441,7 @@ impl PageWriter<'_> {
             return Ok(());
         }
         (self.check_cancelled)()?;
-        (self.pass_on)(bucket.take_finished())
+        (self.pass_on)(bucket.take_finished(MESSAGE_BYTES))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::error::{Result, StorageError};
 
 /// Number of bytes that are read ahead from each run.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Size of a record's header in a run: length of the key, length, stored length. The key and the record follow.
+/// Size of a record's head in a run: length of the key, length, stored length. The key follows.
 const HEAD_BYTES: usize = 12;
 
 /// Collects records in any order, each with a sort key. The sort is stable: records with equal keys keep their order. A
@@ -33,7 +33,7 @@ pub struct Sorter<'a, K = Key> {
     bytes: Vec<u8>,
     /// Memory that the keys in `places` point to.
     key_bytes: usize,
-    runs: Vec<Arc<dyn DiskFile>>,
+    runs: Vec<RunFile>,
 }
 
 /// The default sort key: two numbers, such as the main and the sub part of a revision.
@@ -89,11 +89,18 @@ struct BufferedRecord<K> {
     given: u32,
 }
 
+/// A run: the heads of all records, and then their bytes. So a pass that needs only lengths reads little.
+struct RunFile {
+    file: Arc<dyn DiskFile>,
+    count: usize,
+    records_at: u64,
+}
+
 /// The result of a [`Sorter`]: its records in the order of their keys. They can be read any number of times.
 pub struct Sorted<K = Key> {
     places: Vec<BufferedRecord<K>>,
     bytes: Vec<u8>,
-    runs: Vec<Arc<dyn DiskFile>>,
+    runs: Vec<RunFile>,
 }
 
 /// One record, as it is read from [`Sorted`].
@@ -180,26 +187,35 @@ impl<'a, K: SortKey> Sorter<'a, K> {
         self.sort();
         let file = unnamed_file(self.disk, &self.dir)?;
         let (mut out, mut offset) = (Vec::with_capacity(READ_AHEAD_BYTES * 2), 0);
-        let mut encoded = Vec::new();
-        for BufferedRecord { key, at, length, kept, given } in self.places.drain(..) {
-            let written = if is_whole { given } else { kept };
-            encoded.clear();
-            key.encode(&mut encoded);
-            for field in [encoded.len() as u32, length, written] {
-                out.extend_from_slice(&field.to_le_bytes());
-            }
-            out.extend_from_slice(&encoded);
-            out.extend_from_slice(&self.bytes[at..][..written as usize]);
-            if out.len() >= READ_AHEAD_BYTES {
+        let mut append = |bytes: &[u8], least: usize| {
+            out.extend_from_slice(bytes);
+            if out.len() >= least {
                 file.write_at(&out, offset)?;
                 offset += out.len() as u64;
                 out.clear();
             }
+            Ok::<_, StorageError>(offset)
+        };
+        let stored = |place: &BufferedRecord<K>| if is_whole { place.given } else { place.kept };
+        let mut head = Vec::new();
+        for place in &self.places {
+            head.clear();
+            head.extend_from_slice(&[0; HEAD_BYTES]);
+            place.key.encode(&mut head);
+            for (at, field) in [(0, (head.len() - HEAD_BYTES) as u32), (4, place.length), (8, stored(place))] {
+                head[at..at + 4].copy_from_slice(&field.to_le_bytes());
+            }
+            append(&head, READ_AHEAD_BYTES)?;
         }
-        file.write_at(&out, offset)?;
+        let records_at = append(&[], 0)?;
+        for place in &self.places {
+            append(&self.bytes[place.at..][..stored(place) as usize], READ_AHEAD_BYTES)?;
+        }
+        append(&[], 0)?;
+        self.runs.push(RunFile { file, count: self.places.len(), records_at });
+        self.places.clear();
         self.bytes.clear();
         self.key_bytes = 0;
-        self.runs.push(file);
         Ok(())
     }
 }
@@ -207,7 +223,16 @@ impl<'a, K: SortKey> Sorter<'a, K> {
 impl<K: SortKey> Sorted<K> {
     /// Returns a reader that starts at the first record.
     pub fn read(&self) -> Result<Merge<'_, K>> {
-        let mut runs = self.runs.iter().map(|file| Run::open(file.clone())).collect::<Result<Vec<Run<K>>>>()?;
+        self.merge(true)
+    }
+
+    /// Like [`Sorted::read`], for a caller that needs only keys and lengths. Records may come without their bytes.
+    pub fn read_lengths(&self) -> Result<Merge<'_, K>> {
+        self.merge(false)
+    }
+
+    fn merge(&self, with_bytes: bool) -> Result<Merge<'_, K>> {
+        let mut runs = self.runs.iter().map(|run| Run::open(run, with_bytes)).collect::<Result<Vec<Run<K>>>>()?;
         let heads = runs.iter_mut().enumerate().filter_map(|(run, at)| Some(Reverse((at.key.take()?, run)))).collect();
         Ok(Merge { sorted: self, next_place: 0, runs, heads, shown: None })
     }
@@ -245,66 +270,74 @@ impl<K: SortKey> Merge<'_, K> {
         }
         let Some(Reverse((key, run))) = self.heads.pop() else { return Ok(None) };
         self.shown = Some(run);
-        let Run { record, length, .. } = &self.runs[run];
-        Ok(Some(Record { key, bytes: record, length: *length }))
+        let Run { records, stored, length, .. } = &mut self.runs[run];
+        let bytes = records.as_mut().map_or(Ok(&[][..]), |records| records.take(*stored))?;
+        Ok(Some(Record { key, bytes, length: *length }))
     }
 }
 
 /// A position in one sorted run.
 struct Run<K> {
-    file: Arc<dyn DiskFile>,
-    offset: u64,
-    ahead: Vec<u8>,
-    used: usize,
+    heads: FileReader,
+    /// None if the bytes of the records are not wanted.
+    records: Option<FileReader>,
+    /// The number of heads that were not read yet.
+    left: usize,
     /// None at the end, and after it was taken.
     key: Option<K>,
-    /// The stored part of the record.
-    record: Vec<u8>,
+    /// The length of the record, and of the part of it that is in the file.
     length: usize,
+    stored: usize,
 }
 
 impl<K: SortKey> Run<K> {
-    fn open(file: Arc<dyn DiskFile>) -> Result<Self> {
-        let mut run = Self { file, offset: 0, ahead: Vec::new(), used: 0, key: None, record: Vec::new(), length: 0 };
+    fn open(of: &RunFile, with_bytes: bool) -> Result<Self> {
+        let reader = |offset, step| FileReader { file: of.file.clone(), offset, step, ahead: Vec::new(), used: 0 };
+        let heads = reader(0, READ_AHEAD_BYTES / 8);
+        let records = with_bytes.then(|| reader(of.records_at, READ_AHEAD_BYTES));
+        let mut run = Self { heads, records, left: of.count, key: None, length: 0, stored: 0 };
         run.advance()?;
         Ok(run)
     }
 
     fn advance(&mut self) -> Result<()> {
-        let mut record = std::mem::take(&mut self.record);
-        if !self.read(HEAD_BYTES, &mut record)? {
-            self.key = None;
-            return Ok(());
-        }
-        let [key_bytes, length, stored] = [0, 4, 8].map(|at| u32_at(&record, at) as usize);
-        self.length = length;
-        let mut whole = self.read(key_bytes, &mut record)?;
-        self.key = whole.then(|| K::decode(&record));
-        whole &= self.read(stored, &mut record)?;
-        self.record = record;
-        if whole { Ok(()) } else { Err(StorageError::Invariant { what: "a sorted run ends inside a record".into() }) }
+        let Some(left) = self.left.checked_sub(1) else { return Ok(()) };
+        let head = self.heads.take(HEAD_BYTES)?;
+        let [key_bytes, length, stored] = [0, 4, 8].map(|at| u32_at(head, at) as usize);
+        (self.left, self.length, self.stored) = (left, length, stored);
+        self.key = Some(K::decode(self.heads.take(key_bytes)?));
+        Ok(())
     }
+}
 
-    /// Replaces `out` with the next `bytes` bytes; returns false at the end of the run.
-    fn read(&mut self, bytes: usize, out: &mut Vec<u8>) -> Result<bool> {
-        // Not `resize`: in a crate that is optimised for size, that clears byte by byte.
-        out.clear();
-        while out.len() < bytes {
-            if self.used == self.ahead.len() {
-                self.ahead.resize(READ_AHEAD_BYTES, 0);
-                let read = self.file.read_at(&mut self.ahead, self.offset)?;
-                self.ahead.truncate(read);
-                self.offset += read as u64;
-                self.used = 0;
-                if read == 0 {
-                    return Ok(false);
-                }
+/// Reads a file from front to back, and lends the bytes from its buffer.
+struct FileReader {
+    file: Arc<dyn DiskFile>,
+    /// Where the bytes of `ahead` end in the file.
+    offset: u64,
+    /// The usual size of `ahead`.
+    step: usize,
+    ahead: Vec<u8>,
+    used: usize,
+}
+
+impl FileReader {
+    fn take(&mut self, bytes: usize) -> Result<&[u8]> {
+        let rest = self.ahead.len() - self.used;
+        if rest < bytes {
+            self.ahead.copy_within(self.used.., 0);
+            self.ahead.resize(bytes.max(self.step), 0);
+            // Each of many runs may have had a large record.
+            self.ahead.shrink_to_fit();
+            let read = self.file.read_at(&mut self.ahead[rest..], self.offset)?;
+            self.ahead.truncate(rest + read);
+            (self.offset, self.used) = (self.offset + read as u64, 0);
+            if rest + read < bytes {
+                return Err(StorageError::Invariant { what: "a sorted run ends inside a record".into() });
             }
-            let length = (bytes - out.len()).min(self.ahead.len() - self.used);
-            out.extend_from_slice(&self.ahead[self.used..][..length]);
-            self.used += length;
         }
-        Ok(true)
+        self.used += bytes;
+        Ok(&self.ahead[self.used - bytes..self.used])
     }
 }
 
@@ -318,9 +351,9 @@ mod tests {
     proptest! {
         #[test]
         fn records_are_sorted_with_any_memory_and_disk_space(
-            records in prop::collection::btree_map((0..1000_i64, 0..4_u32), 0..300_usize, 0..200),
+            records in prop::collection::btree_map((0..1000_i64, 0..4_u32), prop_oneof![60 => 0..300_usize, 1 => 0..3 * READ_AHEAD_BYTES], 0..200),
             memory_bytes in 1..20_000_usize,
-            space_bytes in 0..40_000_u64,
+            space_bytes in prop_oneof![0..40_000_u64, 0..1_000_000_u64],
             order: u64,
         ) {
             let disk = SimDisk::new(1);
@@ -336,11 +369,13 @@ mod tests {
             }
             let sorted = sorter.finish().unwrap();
             prop_assert!(disk.written_bytes() <= space_bytes + kept_bytes as u64);
-            for _ in 0..2 {
-                let (mut merge, mut found) = (sorted.read().unwrap(), Vec::new());
+            for with_bytes in [true, false, true] {
+                let merge = if with_bytes { sorted.read() } else { sorted.read_lengths() };
+                let (mut merge, mut found) = (merge.unwrap(), Vec::new());
                 while let Some(record) = merge.next_record().unwrap() {
                     prop_assert!(record.bytes.iter().all(|byte| *byte == record.key.1 as u8));
-                    prop_assert!(record.is_whole() || (!had_room && record.bytes.len() == record.length / 3));
+                    let is_cut = !had_room && record.bytes.len() == record.length / 3;
+                    prop_assert!(!with_bytes || record.is_whole() || is_cut);
                     found.push((record.key, record.length));
                 }
                 prop_assert_eq!(found, records.clone().into_iter().collect::<Vec<_>>());

@@ -121,14 +121,20 @@ impl BucketWriter<'_> {
         self.tree.out.is_draft
     }
 
-    /// Returns how many bytes [`BucketWriter::take_finished`] would return now.
+    /// The most bytes that [`BucketWriter::take_finished`] would return now.
     pub fn finished_bytes(&self) -> usize {
         self.tree.out.finished.len()
     }
 
-    /// Removes and returns the finished pages, which are the next bytes of the file.
-    pub fn take_finished(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.tree.out.finished)
+    /// Removes and returns the next bytes of the file: as many whole units of `unit_bytes` as are finished.
+    pub fn take_finished(&mut self, unit_bytes: usize) -> Vec<u8> {
+        let finished = &mut self.tree.out.finished;
+        let whole = finished.len() - finished.len() % unit_bytes;
+        // The caller probably takes as much the next time, and a buffer that grows is copied.
+        let mut rest = Vec::with_capacity(whole + unit_bytes);
+        rest.extend_from_slice(&finished[whole..]);
+        finished.truncate(whole);
+        std::mem::replace(finished, rest)
     }
 
     /// Completes the bucket and adds it to the file's list of buckets.
@@ -368,7 +374,7 @@ mod tests {
             for (key, value) in pairs {
                 bucket.put(key, value);
                 if bucket.finished_bytes() > 10 * PAGE_BYTES {
-                    bytes.extend(bucket.take_finished());
+                    bytes.extend(bucket.take_finished(3 * PAGE_BYTES));
                 }
             }
             bucket.finish();

@@ -15,13 +15,14 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::Sink;
+use daymark_core::request::{MessageParts, Sink};
 use daymark_core::version::CLUSTER_VERSION;
 use daymark_state::apply::registry::Registry;
 use daymark_state::published::{DiskSpace, Published, tenancy};
-use daymark_state::snapshot_writer::{Export, Exported};
+use daymark_state::snapshot_writer::{Export, Exported, MESSAGE_BYTES};
 use daymark_storage::disk::Disk;
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 use smallvec::smallvec;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
@@ -48,9 +49,6 @@ pub const SNAPSHOT_SPACE_CHECKS: u32 = 60;
 /// The files for that sort may use this part of the free space above the reserve: a quarter. Values that do not fit are
 /// read twice, which is slower.
 pub const EXPORT_SPACE_PARTS: u64 = 4;
-
-/// The size of one message, as in etcd.
-const PIECE_BYTES: usize = 32 * 1024;
 
 /// The settings and limits for `Snapshot` calls, including how many run at a time. A member has one instance.
 pub struct Snapshots {
@@ -227,14 +225,11 @@ impl SnapshotMaker {
 
     /// Writes the file and its checksum.
     fn make(&self, exported: &Exported) -> Result<(), Error> {
-        let (mut hasher, mut waiting) = (digest::Context::new(&digest::SHA256), Vec::<u8>::new());
+        let mut hasher = digest::Context::new(&digest::SHA256);
         exported.write(&|| self.check_wanted(), &mut |pages| {
             hasher.update(&pages);
-            waiting.extend_from_slice(&pages);
-            let rest = waiting.split_off(waiting.len() - waiting.len() % PIECE_BYTES);
-            self.pass_on(std::mem::replace(&mut waiting, rest).into())
+            self.pass_on(pages.into())
         })?;
-        self.pass_on(waiting.into())?;
         self.pass_on(Bytes::copy_from_slice(hasher.finish().as_ref()))
     }
 
@@ -260,7 +255,7 @@ impl SnapshotMaker {
 async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, all: &Turns) -> bool {
     let mut left = total_bytes;
     while let Some(bytes) = made.recv().await {
-        for at in (0..bytes.len()).step_by(PIECE_BYTES) {
+        for at in (0..bytes.len()).step_by(MESSAGE_BYTES) {
             tokio::select! {
                 biased;
                 () = sink.wait_for_reader() => {}
@@ -269,7 +264,7 @@ async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, al
             if sink.is_closed() || sink.is_given_up() {
                 return false;
             }
-            let blob = bytes.slice(at..(at + PIECE_BYTES).min(bytes.len()));
+            let blob = bytes.slice(at..(at + MESSAGE_BYTES).min(bytes.len()));
             // `total_bytes` does not include the checksum, which comes last.
             left = left.saturating_sub(blob.len() as u64);
             push(sink, blob, left);
@@ -280,6 +275,13 @@ async fn send(mut made: mpsc::Receiver<Bytes>, total_bytes: u64, sink: &Sink, al
 
 /// As in etcd, there is no header.
 fn push(sink: &Sink, blob: Bytes, remaining_bytes: u64) {
-    let response = pb::SnapshotResponse { header: None, remaining_bytes, blob, version: CLUSTER_VERSION.into() };
-    sink.push(smallvec![Bytes::from(response.encode_to_vec())]);
+    const BLOB_FIELD: u32 = 3;
+    let others = pb::SnapshotResponse { remaining_bytes, version: CLUSTER_VERSION.into(), ..Default::default() };
+    // The blob comes last, so that it need not be copied.
+    let mut head = others.encode_to_vec();
+    encode_key(BLOB_FIELD, WireType::LengthDelimited, &mut head);
+    encode_varint(blob.len() as u64, &mut head);
+    let mut parts: MessageParts = smallvec![head.into()];
+    parts.extend(Some(blob).filter(|blob| !blob.is_empty()));
+    sink.push(parts);
 }
