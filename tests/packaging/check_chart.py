@@ -7,7 +7,15 @@ from functools import partial
 from pathlib import Path
 
 import yaml
-from pods import SECRET_VARIABLES, SECRETS, VOLUMES, Manifest, Pod, prepare_network
+from pods import (
+    SECRET_VARIABLES,
+    SECRETS,
+    VOLUMES,
+    Manifest,
+    Pod,
+    prepare_network,
+    publish,
+)
 from sandbox import (
     DEADLINE_SECONDS,
     WORK,
@@ -68,8 +76,9 @@ def ready(pods: list[Pod]) -> list[Pod]:
 
 
 def issue_certificates(release: Release) -> None:
-    """Does the work of cert-manager."""
-    run("openssl", "req", "-x509", *NEW_KEY, "-subj", "/CN=ca", "-keyout", WORK / "ca.key", "-out", WORK / "ca.crt")
+    """Does the work of cert-manager, with one CA for all releases."""
+    if not (WORK / "ca.crt").exists():
+        run("openssl", "req", "-x509", *NEW_KEY, "-subj", "/CN=ca", "-keyout", WORK / "ca.key", "-out", WORK / "ca.crt")
     for spec in (certificate["spec"] for certificate in release.all("Certificate")):
         secret = SECRETS / spec["secretName"]
         secret.mkdir(parents=True)
@@ -301,12 +310,50 @@ def back_up_and_restore(release: Release, pods: list[Pod]) -> None:
     holds(release, Release("daymark", *values).members(), "right")
 
 
+def a_proxy_serves_a_tenant_of_a_cell() -> None:
+    common = ["replicas=1", "tls.enabled=true", "tls.certManager.issuerRef.name=ca"]
+    fleet = Release("fleet", *common, "proxy.enabled=true")
+    cell = Release("cell", *common, "settings.ETCD_DAYMARK_PROXY_NAMES=fleet-proxy")
+    for release in [fleet, cell]:
+        issue_certificates(release)
+    (proxy,) = fleet.pods("Deployment")
+    eventually("the proxy waits", lambda: "cannot read the fleet directory" in proxy.log())
+    assert not proxy.passes("readinessProbe")
+    directory, member = ready([fleet.member(0), cell.member(0)])
+    eventually("the proxy is ready", lambda: all(proxy.passes(f"{probe}Probe") for probe in ["startup", "liveness", "readiness"]))
+    for pod in [directory, member]:
+        for command in ["user add root --no-password", "user grant-role root root", "auth enable"]:
+            run(*pod.inside, "daymark", *command.split())
+    for command in ["user add fleet-proxy --no-password", "role add routes", "role grant-permission routes read /daymark/fleet/ --prefix",
+                    "user grant-role fleet-proxy routes", f"fleet add-cell c1 --at https://{member.name}.{member.domain}:2379",
+                    "tenant create blue --fleet --client-name blue-apiserver"]:
+        run(*directory.inside, "daymark", *command.split())
+
+    # A new pod has to read the directory as that user.
+    proxy.delete()
+    (proxy,) = fleet.pods("Deployment")
+    eventually("the new proxy is ready", partial(proxy.passes, "readinessProbe"))
+    service = "fleet-daymark-proxy.store.svc.cluster.local"
+    publish(service, proxy.address)
+    run("openssl", "req", "-x509", *NEW_KEY, "-subj", "/CN=blue-apiserver", "-CA", WORK / "ca.crt", "-CAkey", WORK / "ca.key",
+        "-addext=basicConstraints=CA:FALSE", "-keyout", WORK / "blue.key", "-out", WORK / "blue.crt")
+    blue: list[str | Path] = ["etcdctl", "--endpoints", f"https://{service}:2379", "--dial-timeout=60s", "--command-timeout=60s",
+                              "--cacert", WORK / "ca.crt", "--cert", WORK / "blue.crt", "--key", WORK / "blue.key"]
+    run(*blue, "put", "greeting", "hello")
+    assert "hello" in run(*member.inside, "daymark", "get", "greeting", "--tenant=blue")
+    assert f"https://{service}:2379" in run(*blue, "member", "list")
+    assert "daymark_proxy_tenants 1" in (proxy.get("metrics", "/metrics") or "")
+    for pod in [proxy, directory, member]:
+        pod.kill()
+
+
 prepare_network()
 wrong_values_are_refused()
 one_member_grows()
 one_founder_goes_ahead()
 a_replica_has_the_last_copy()
 a_quorum_is_not_enough()
+a_proxy_serves_a_tenant_of_a_cell()
 secure = Release("daymark", *SECURE)
 issue_certificates(secure)
 members = found_with_a_late_pod(secure)

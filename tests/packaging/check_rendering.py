@@ -15,6 +15,7 @@ import yaml
 Manifest = dict[str, Any]
 HELM, CHART = sys.argv[1], Path(sys.argv[2])
 BUCKET = "backup.enabled=true,backup.to=s3://bucket/prefix"
+SECURE = "tls.enabled=true,tls.certManager.issuerRef.name=ca"
 RESTORE = "clusterState=existing,restore.revision=5,storage.directory=restored"
 
 
@@ -91,6 +92,61 @@ def only_the_jobs_get_the_private_key() -> None:
         is_job = each["kind"] == "Job"
         assert [secret["secretRef"]["name"] for secret in container["envFrom"]] == ["keys", "private"][: 1 + is_job]
         assert ("--series=498aeb94" in container["args"]) == is_job
+
+
+def proxies(values: str, *flags: str) -> Manifest:
+    """Their deployment."""
+    (deployment,) = of_kind(render(f"proxy.enabled=true,{values}", *flags), "Deployment")
+    return deployment["spec"]
+
+
+def proxies_change_nothing_else() -> None:
+    without, manifests = render(SECURE), render(f"{SECURE},proxy.enabled=true")
+    added = [each for each in manifests if each not in without]
+    assert len(manifests) == len(without) + len(added) and "proxy" not in json.dumps(without)
+    assert sorted(each["kind"] for each in added) == ["Certificate"] * 2 + ["Deployment", "PodDisruptionBudget", "Service"]
+    deployment = proxies(SECURE)
+    labels = deployment["template"]["metadata"]["labels"]
+    for each in of_kind(manifests, "Service", "PodDisruptionBudget"):
+        selector = each["spec"]["selector"]
+        assert (selector.get("matchLabels", selector).items() <= labels.items()) == (each in added), each
+    for change in ["replicas=5", "readReplicas.count=0", RESTORE]:
+        assert proxies(f"{SECURE},{change}") == deployment, f"{change} would restart the proxies"
+
+
+def proxies_take_their_values() -> None:
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())["proxy"]
+    for path in set(paths(defaults, "proxy.")) - {"proxy.enabled"}:
+        manifests = render(f"{SECURE},proxy.enabled=true,{path}=null")
+        assert [each["spec"]["replicas"] for each in of_kind(manifests, "Deployment")] == [2], path
+        assert not any(word in json.dumps(manifests) for word in ["no value", "<nil>", "null"]), path
+    deployment = proxies("proxy.replicas=0,proxy.secret=login,proxy.args={--log-level=debug},nodeSelector.disk=fast,"
+                         "proxy.nodeSelector.edge=near,proxy.advertiseClientUrls=http://store.example.org:2379")
+    pod = deployment["template"]["spec"]
+    (container,) = pod["containers"]
+    assert deployment["replicas"] == 0 and pod["nodeSelector"] == {"edge": "near"}
+    assert container["envFrom"] == [{"secretRef": {"name": "login"}}]
+    assert {"--log-level=debug", "--advertise-client-urls=http://store.example.org:2379"} <= set(container["args"])
+    for version, can_sleep in [("1.29.9", False), ("1.30.0-gke.1", True)]:
+        (container,) = proxies("replicas=3", "--kube-version", version)["template"]["spec"]["containers"]
+        assert ("lifecycle" in container) == can_sleep, version
+
+
+def proxies_have_a_certificate_of_their_own() -> None:
+    values = f"{SECURE},proxy.tls.clientSecret=own,proxy.tls.commonName=edge,proxy.tls.dnsNames={{*.example.org}}"
+    manifests = render(f"proxy.enabled=true,backup.enabled=true,readReplicas.count=1,{values}")
+    issued = {each["spec"]["secretName"]: each["spec"] for each in of_kind(manifests, "Certificate")}
+    assert issued["own"]["commonName"] == "edge" and "*.example.org" in issued["daymark-proxy-server-tls"]["dnsNames"]
+    for each in of_kind(manifests, "StatefulSet", "Deployment", "Job"):
+        secrets = {volume["secret"]["secretName"] for volume in each["spec"]["template"]["spec"]["volumes"] if "secret" in volume}
+        assert secrets == {"own", "daymark-proxy-server-tls"} if each["metadata"]["name"] == "daymark-proxy" else "own" not in secrets
+    for wrong in ["clientSecret=daymark-client-tls", "clientSecret=daymark-member-tls", "commonName=root", "commonName=*", "enabled=true"]:
+        try:
+            proxies(f"{SECURE},proxy.tls.{wrong}")
+        except Refused as refusal:
+            assert wrong.split("=")[0] in str(refusal), (wrong, refusal)
+        else:
+            raise AssertionError(wrong)
 
 
 class ApiServer(BaseHTTPRequestHandler):
@@ -179,4 +235,7 @@ def an_upgrade_keeps_the_quorum() -> None:
 null_removes_a_value_or_is_refused()
 jobs_reach_the_bucket_as_the_backup_does()
 only_the_jobs_get_the_private_key()
+proxies_change_nothing_else()
+proxies_take_their_values()
+proxies_have_a_certificate_of_their_own()
 an_upgrade_keeps_the_quorum()

@@ -138,7 +138,9 @@ class Pod:
             else:
                 found |= config_maps[source["configMapRef"]["name"]]
         for variable in container.get("env", []):
-            if "valueFrom" in variable:
+            if reference := variable.get("valueFrom", {}).get("configMapKeyRef"):
+                found[variable["name"]] = config_maps[reference["name"]][reference["key"]]
+            elif "valueFrom" in variable:
                 found[variable["name"]] = {"metadata.name": self.name}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             else:
                 found[variable["name"]] = expand(variable["value"], found)

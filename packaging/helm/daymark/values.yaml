@@ -31,6 +31,37 @@ readReplicas:
   resources: {}
   nodeSelector: {}
 
+# The proxies of a fleet, behind the service NAME-proxy. This release is then the fleet directory. See docs/fleet.md.
+# A release that is a cell leaves this off, and sets settings.ETCD_DAYMARK_PROXY_NAMES.
+proxy:
+  enabled: false
+  replicas: 2
+  service:
+    type: ClusterIP
+    annotations: {}
+  # What clients get as the list of members, separated by commas. Empty: the service.
+  advertiseClientUrls: ""
+  # These count with tls.enabled. With tls.certManager.issuerRef, cert-manager makes both secrets.
+  tls:
+    # Secrets with tls.crt, tls.key and ca.crt. Empty: NAME-proxy-server-tls and NAME-proxy-client-tls.
+    serverSecret: ""
+    # For the directory and the cells. Its key can pose as any client, so guard it as that of the CA.
+    clientSecret: ""
+    # For cert-manager: the name of the client certificate, and names of the server beside those of the service.
+    commonName: fleet-proxy
+    dnsNames: []
+  # A secret with ETCDCTL_USER, if the directory has users and the certificate names none of them.
+  secret: ""
+  # Further flags; `daymark help proxy` lists them. A proxy reads no ETCD_* variables, so `settings` do not reach it.
+  #   [--max-request-bytes=10485760]
+  args: []
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+  # Empty: as for the voters.
+  nodeSelector: {}
+  # Proxies prefer different nodes without any.
+  topologySpreadConstraints: []
+
 # Further settings of the members, as variables. Put numbers in quotes. A change restarts one member after the other.
 #   ETCD_AUTO_COMPACTION_RETENTION: 1h
 #   ETCD_QUOTA_BACKEND_BYTES: "4294967296"

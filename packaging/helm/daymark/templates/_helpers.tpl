@@ -52,6 +52,8 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ .Values.tls.clientSecret | default (printf "%s-client-tls" (include "daymark.name" .)) }}
 {{- end -}}
 
+{{- define "daymark.proxyCommonName" -}}{{ (.Values.proxy.tls).commonName | default "fleet-proxy" }}{{- end -}}
+
 {{- define "daymark.clientTlsVariables" -}}
 - {name: ETCDCTL_CACERT, value: /etc/daymark/client/ca.crt}
 - {name: ETCDCTL_CERT, value: /etc/daymark/client/tls.crt}
