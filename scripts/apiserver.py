@@ -44,11 +44,13 @@ class Certificates:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.issue("ca", "/CN=ca")
-        signed = ("-CA", self.cert("ca"), "-CAkey", self.key("ca"), "-addext", "basicConstraints=CA:FALSE",
-                  "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "extendedKeyUsage=serverAuth,clientAuth")
-        self.issue("member", "/CN=member", *signed)
-        self.issue("api-server", "/CN=api-server", *signed)
-        self.issue("client", "/O=system:masters/CN=client", *signed)
+        self.issue_signed("member", "/CN=member")
+        self.issue_signed("api-server", "/CN=api-server")
+        self.issue_signed("client", "/O=system:masters/CN=client")
+
+    def issue_signed(self, name: str, subject: str) -> None:
+        self.issue(name, subject, "-CA", self.cert("ca"), "-CAkey", self.key("ca"), "-addext", "basicConstraints=CA:FALSE",
+                   "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "extendedKeyUsage=serverAuth,clientAuth")
 
     def issue(self, name: str, subject: str, *flags: str) -> None:
         run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-noenc", "-subj", subject, "-out", self.cert(name),
@@ -81,9 +83,10 @@ class TlsMember(Server):
         return f"http://127.0.0.1:{self.metrics_port}"
 
 
-def start_host(binary: str, name: str, size: int, certificates: Certificates, cleanup: contextlib.ExitStack) -> Cluster:
+def start_host(binary: str, name: str, size: int, certificates: Certificates, cleanup: contextlib.ExitStack,
+               flags: Sequence[str] = ()) -> Cluster:
     """Starts members of Daymark with TLS, authentication and otherwise their defaults. The certificate `client` is root."""
-    members = [TlsMember("daymark", binary, certificates.directory, f"{name}{number}", certificates, ()) for number in range(size)]
+    members = [TlsMember("daymark", binary, certificates.directory, f"{name}{number}", certificates, flags) for number in range(size)]
     connection = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("client"), "--key", certificates.key("client")]
     cluster = Cluster(members, cleanup, connection)
     cluster.daymark("role", "add", "root")

@@ -144,6 +144,7 @@ pub struct Caller {
     host: String,
     tenant: Option<String>,
     token: Option<String>,
+    forwarded: Option<String>,
 }
 
 impl Caller {
@@ -167,7 +168,7 @@ impl Caller {
     }
 
     fn new(connection: Connection, endpoint: &str) -> Self {
-        Self { connection: Arc::new(connection), host: endpoint.to_owned(), tenant: None, token: None }
+        Self { connection: Arc::new(connection), host: endpoint.to_owned(), tenant: None, token: None, forwarded: None }
     }
 
     /// Sends the header `daymark-tenant`.
@@ -186,6 +187,12 @@ impl Caller {
     #[must_use]
     pub fn token(&self, token: &str) -> Self {
         Self { token: Some(token.to_owned()), ..self.clone() }
+    }
+
+    /// The same connection, but its calls claim to be those of a proxy for this client.
+    #[must_use]
+    pub fn forwarding(&self, client: &str) -> Self {
+        Self { forwarded: Some(client.to_owned()), ..self.clone() }
     }
 
     /// Calls a unary method.
@@ -215,7 +222,9 @@ impl Caller {
     pub async fn send<R>(&self, path: &str, message: &[u8], is_last: bool) -> Result<Stream<R>, Refusal> {
         let mut request = Request::post(format!("http://{}{path}", self.host));
         request = request.header("content-type", "application/grpc").header("te", "trailers");
-        for (name, value) in [("daymark-tenant", &self.tenant), ("token", &self.token)] {
+        for (name, value) in
+            [("daymark-tenant", &self.tenant), ("token", &self.token), ("daymark-for", &self.forwarded)]
+        {
             if let Some(value) = value {
                 request = request.header(name, value);
             }

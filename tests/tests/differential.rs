@@ -336,6 +336,10 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "daymark: this needs all members to run, in version 0.4.0 or later",
         "Daymark's own: etcd has no fence; needs a member of 0.3.0",
     ),
+    (
+        "daymark: only a proxy may call for others: see --daymark-proxy-names",
+        "Daymark's own: etcd has no fleets; tests/tests/fleet",
+    ),
     ("context canceled", "told to a client that has cancelled, which reads no more"),
 ];
 

@@ -15,7 +15,7 @@ use std::{
     time::Instant,
 };
 
-use self::left_out::{ALONE, LEFT_OUT, LONG, NOT_IN_A_TENANT, SLOW, TIME_CHECKS};
+use self::left_out::{ALONE, LEFT_OUT, LONG, NOT_IN_A_TENANT, NOT_THROUGH_A_PROXY, SLOW, TIME_CHECKS};
 use daymark_tests::{
     etcd, foreign,
     process::{Program, apart, clear_settings, may_run_apart},
@@ -26,6 +26,8 @@ use daymark_tests::{
 const PACKAGES: [&str; 2] = ["e2e", "common"];
 /// More than there are cores: most of a test is waiting for elections, leases and processes.
 const SIDE_BY_SIDE: usize = 7;
+/// Each member then has two more processes.
+const SIDE_BY_SIDE_WITH_PROXIES: usize = 4;
 /// So many of them begin with the long tests, which do nothing but wait most of the time.
 const LONG_SIDE_BY_SIDE: usize = 3;
 /// The longest takes little more than one; some would wait for ever for what does not come.
@@ -88,10 +90,16 @@ fn etcds_own_tests_pass() {
     panic!("{} of {} failed, their logs are in {}: {}", failed.len(), tests.len(), kept.display(), names.join(" "));
 }
 
+fn is_through_proxy() -> bool {
+    Program::daymark().binary.ends_with("through-proxy.sh")
+}
+
 /// `asked` is nothing for those that are run each time, `all`, or the name of one.
 fn is_wanted(name: &str, asked: &str) -> bool {
-    let in_tenant = if Program::daymark().binary.ends_with("in-tenant.sh") { NOT_IN_A_TENANT } else { &[] };
-    let is_left_out = LEFT_OUT.iter().chain(in_tenant).any(|(_, names)| names.contains(&name));
+    let is_in_tenant = is_through_proxy() || Program::daymark().binary.ends_with("in-tenant.sh");
+    let in_tenant = if is_in_tenant { NOT_IN_A_TENANT } else { &[] };
+    let through_proxy = if is_through_proxy() { NOT_THROUGH_A_PROXY } else { &[] };
+    let is_left_out = LEFT_OUT.iter().chain(in_tenant).chain(through_proxy).any(|(_, names)| names.contains(&name));
     match asked {
         "" => !is_left_out && !SLOW.contains(&name) && !ALONE.contains(&name),
         "all" => !is_left_out,
@@ -102,8 +110,8 @@ fn is_wanted(name: &str, asked: &str) -> bool {
 
 /// A list that names what is not there would leave out something else than it says.
 fn assert_known(tests: &[Test]) {
-    let listed = LEFT_OUT.iter().chain(NOT_IN_A_TENANT).flat_map(|(_, names)| *names).chain(SLOW).chain(LONG);
-    let listed = listed.chain(ALONE).chain(TIME_CHECKS.iter().map(|check| &check.test));
+    let listed = LEFT_OUT.iter().chain(NOT_IN_A_TENANT).chain(NOT_THROUGH_A_PROXY).flat_map(|(_, names)| *names);
+    let listed = listed.chain(SLOW).chain(LONG).chain(ALONE).chain(TIME_CHECKS.iter().map(|check| &check.test));
     let whole = |name: &&str| name.split('/').next().unwrap_or_default().to_owned();
     let unknown: Vec<_> = listed.filter(|name| !tests.iter().any(|test| test.name == whole(name))).collect();
     assert!(unknown.is_empty(), "etcd has no such tests: {unknown:?}");
@@ -163,7 +171,7 @@ impl Place {
             }
         };
         thread::scope(|scope| {
-            for lane in 0..SIDE_BY_SIDE {
+            for lane in 0..if is_through_proxy() { SIDE_BY_SIDE_WITH_PROXIES } else { SIDE_BY_SIDE } {
                 scope.spawn(move || work(lane < LONG_SIDE_BY_SIDE));
             }
         });

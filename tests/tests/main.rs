@@ -18,6 +18,7 @@ mod differential;
 mod discovery;
 mod etcd_tests;
 mod faults;
+mod fleet;
 mod http;
 mod idle;
 mod incidents;

@@ -1360,9 +1360,42 @@ pub struct MoveOrigin {
     /// Where it is, for people.
     #[prost(string, tag = "4")]
     pub source: ::prost::alloc::string::String,
+    /// Whether both are cells of one fleet. Its directory keeps names from using a revision twice, so the copy keeps its
+    /// revisions whatever its names have had in this cluster before.
+    #[prost(bool, tag = "5")]
+    pub in_fleet: bool,
+}
+/// Keys that a split has handed from a tenant to one of its parts, see docs/fleet.md.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Departure {
+    /// The part has the keys below this prefix and a slash, and the key that is this prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The name of the part.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The last revision that both have in common.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// The epoch that the part had then.
+    #[prost(uint64, tag = "4")]
+    pub destination_epoch: u64,
+}
+/// Which keys a tenant has, if a fleet has split it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TenantLayout {
+    /// For a part: the name of the tenant that it was split from. Its client names reach it only through a proxy.
+    #[prost(string, tag = "1")]
+    pub whole: ::prost::alloc::string::String,
+    /// For a part: its prefix.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// For the rest of that tenant: the keys that it no longer serves.
+    #[prost(message, repeated, tag = "3")]
+    pub departures: ::prost::alloc::vec::Vec<Departure>,
 }
 /// A tenant, as all members know it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Tenant {
     /// Never used for another tenant.
     #[prost(uint64, tag = "1")]
@@ -1401,6 +1434,9 @@ pub struct Tenant {
     /// Set if a move has made it.
     #[prost(message, optional, tag = "12")]
     pub origin: ::core::option::Option<MoveOrigin>,
+    /// Missing unless a fleet has split it.
+    #[prost(message, optional, tag = "13")]
+    pub layout: ::core::option::Option<TenantLayout>,
 }
 /// What a tenant uses. The first group of fields is replicated. The second is that of the member that answers,
 /// or the sum over all members if the request asks for that.
@@ -1456,7 +1492,7 @@ pub struct TenantUsage {
     pub watchers_behind: i64,
 }
 /// The request of Create.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTenantRequest {
     /// The name of the new tenant.
     #[prost(string, tag = "1")]
@@ -1483,6 +1519,9 @@ pub struct CreateTenantRequest {
     /// Whether the Kamaji mode is to treat it as one of its own.
     #[prost(bool, tag = "8")]
     pub kamaji: bool,
+    /// With fill: its keys, if it is split. A tenant that replaces another one takes the layout of that one instead.
+    #[prost(message, optional, tag = "9")]
+    pub layout: ::core::option::Option<TenantLayout>,
 }
 /// The request of Update.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1516,13 +1555,19 @@ pub struct FenceRequest {
     /// The arguments of the action.
     #[prost(message, optional, tag = "3")]
     pub fence: ::core::option::Option<Fence>,
-    /// With HAND_OVER: unless this is 0, the call fails if the tenant has another version.
+    /// With HAND_OVER and SPLIT: unless this is 0, the call fails if the tenant has another version.
     #[prost(int64, tag = "4")]
     pub version: i64,
     /// With TAKE_BACK and OPEN: the other side of the move is lost, and may have had later revisions. The store continues
     /// far above them.
     #[prost(bool, tag = "5")]
     pub other_is_lost: bool,
+    /// With SPLIT and PURGE.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub key: ::prost::bytes::Bytes,
+    /// With PURGE.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub range_end: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `FenceRequest`.
 pub mod fence_request {
@@ -1553,6 +1598,11 @@ pub mod fence_request {
         TakeBack = 4,
         /// From ARRIVING to SERVING. The caller must have handed the original over.
         Open = 5,
+        /// As HAND_OVER, but from FROZEN to SERVING, and only the keys of the prefix in key leave. The destination in the
+        /// fence is the name of the part.
+        Split = 6,
+        /// Deletes the keys from key to range_end, all of which a split must have handed over.
+        Purge = 7,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1567,6 +1617,8 @@ pub mod fence_request {
                 Self::HandOver => "HAND_OVER",
                 Self::TakeBack => "TAKE_BACK",
                 Self::Open => "OPEN",
+                Self::Split => "SPLIT",
+                Self::Purge => "PURGE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1578,6 +1630,8 @@ pub mod fence_request {
                 "HAND_OVER" => Some(Self::HandOver),
                 "TAKE_BACK" => Some(Self::TakeBack),
                 "OPEN" => Some(Self::Open),
+                "SPLIT" => Some(Self::Split),
+                "PURGE" => Some(Self::Purge),
                 _ => None,
             }
         }
@@ -1713,6 +1767,9 @@ pub struct ListTenantsResponse {
     /// With all_members: the members whose figures are missing.
     #[prost(string, repeated, tag = "7")]
     pub members_missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the member that answers has --daymark-proxy-names.
+    #[prost(bool, tag = "8")]
+    pub trusts_proxies: bool,
 }
 /// The request of Branch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1795,7 +1852,7 @@ pub struct FillTenantRequest {
     pub bump_revision: i64,
 }
 /// A tenant after a call, or as it was before Delete.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TenantResponse {
     /// It has no revision.
     #[prost(message, optional, tag = "1")]

@@ -18,9 +18,9 @@ use tonic::{
 };
 
 pub use daymark_api::daymark::v1::{
-    CreateTenantRequest, Fence, FenceRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest,
-    ListTenantsResponse, ListedTenant, MoveOrigin, SharedName, Tenant, TenantResponse, TenantSettings, TenantUsage,
-    fence::State as FenceState, fence_request::Action as FenceAction, list_tenants_request::Order,
+    CreateTenantRequest, Departure, Fence, FenceRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest,
+    ListTenantsResponse, ListedTenant, MoveOrigin, SharedName, Tenant, TenantLayout, TenantResponse, TenantSettings,
+    TenantUsage, fence::State as FenceState, fence_request::Action as FenceAction, list_tenants_request::Order,
 };
 
 use super::{

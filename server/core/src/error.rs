@@ -29,6 +29,16 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
+impl Code {
+    /// The code with this number. Those that Daymark never sends become `Unknown`.
+    pub fn of_number(number: u8) -> Self {
+        use Code::*;
+        let early = [Canceled, InvalidArgument, DeadlineExceeded, NotFound, PermissionDenied, ResourceExhausted];
+        let late = [FailedPrecondition, OutOfRange, Unimplemented, Internal, Unavailable, DataLoss, Unauthenticated];
+        early.into_iter().chain(late).find(|code| *code as u8 == number).unwrap_or(Unknown)
+    }
+}
+
 /// A refusal by a limit of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limited {
@@ -69,6 +79,8 @@ macro_rules! errors {
             /// One of a tenant's own limits has caused the error. Code and text are those of the error itself, because
             /// clients compare them.
             Limited(Box<Limited>),
+            /// A cell has answered a proxy with this code and this text, which is not that of a variant without a value.
+            Foreign(Code, String),
             /// The settings or the data for a tenant are not valid. Contains what is wrong.
             TenantInvalid(String),
             /// The client has violated gRPC's framing. Contains what is wrong. The error ends only this call.
@@ -91,6 +103,7 @@ macro_rules! errors {
                     Self::UnknownMethod(_) | Self::Compression(_) => Code::Unimplemented,
                     Self::Inner(_) | Self::File(_) => Code::Unknown,
                     Self::Limited(limited) => limited.error.code(),
+                    Self::Foreign(code, _) => *code,
                     Self::TenantInvalid(_) => Code::InvalidArgument,
                     Self::Malformed(_) | Self::Protocol(_) | Self::Internal(_) => Code::Internal,
                     Self::MessageTooLarge(..)
@@ -147,7 +160,7 @@ macro_rules! errors {
                     Self::Inner(error) => error.text(),
                     Self::Limited(limited) => limited.error.text(),
                     Self::TenantInvalid(what) => format!("daymark: not valid for a tenant: {what}").into(),
-                    Self::File(what) | Self::Protocol(what) => what.clone().into(),
+                    Self::File(what) | Self::Protocol(what) | Self::Foreign(_, what) => what.clone().into(),
                     Self::Internal(failure) => failure.facts.clone().into(),
                 }
             }
@@ -307,6 +320,11 @@ errors! {
     Moved, Unavailable, "daymark: the store has moved to another cluster";
     Arriving, Unavailable, "daymark: the tenant is being moved here, and does not serve yet";
     FenceChanged, FailedPrecondition, "daymark: the store is in another state of a move: read its fence";
+    NotAProxy, PermissionDenied, "daymark: only a proxy may call for others: see --daymark-proxy-names";
+    CellUnreachable, Unavailable, "daymark: no member of the tenant's cell answers the proxy";
+    DirectoryUnreachable, Unavailable, "daymark: the proxy does not know the tenant, and the fleet directory does not answer";
+    AcrossParts, FailedPrecondition, "daymark: the tenant is split, and these keys are in several parts: ask for one resource at a time";
+    NeedsWholeTenant, FailedPrecondition, "daymark: the tenant is split, and so has no renewals, revocations, locks, elections, users, bookmarks, times or snapshots";
     TooManyUsers, ResourceExhausted, "daymark: the users and roles of the tenant take too much space: delete some";
     SnapshotTooSlow, ResourceExhausted, "daymark: the tenant has written more than its quota while the snapshot was read: read it faster";
     KamajiUserTaken, FailedPrecondition, "daymark: this user has the tenant of another control plane: give each its own dataStoreUsername";

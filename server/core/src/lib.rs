@@ -20,6 +20,7 @@ pub mod messages;
 #[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
 pub mod metrics;
 pub mod object_view;
+pub mod parts;
 #[cfg(feature = "replication")]
 mod replication_errors;
 pub mod request;

@@ -64,6 +64,9 @@ pub struct Route {
     pub client_name: Option<Arc<str>>,
     /// Whether the metadata `daymark-host` says that the caller is a tool of the host. It grants nothing.
     pub claims_host: bool,
+    /// Set if a proxy has forwarded the call: the cluster id that the tenant must have. The other fields then describe
+    /// the proxy's client.
+    pub forwarded_to: Option<u64>,
     /// Closes the connection.
     pub hang_up: Arc<HangUp>,
     /// Belongs to the code that selects tenants. It is dropped with the route, which is how connections are counted.

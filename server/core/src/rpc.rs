@@ -94,6 +94,14 @@ macro_rules! rpcs {
                 }
             }
 
+            /// The HTTP path of the method.
+            pub fn path(self) -> &'static str {
+                match self {
+                    $(Self::$unary => concat!("/", $service, "/", $method),)*
+                    $(Self::$other => concat!("/", $other_service, "/", $other_method),)*
+                }
+            }
+
             /// The full name of the method's service, such as `etcdserverpb.KV`.
             pub fn service(self) -> &'static str {
                 match self { $(Self::$unary => $service,)* $(Self::$other => $other_service,)* }
@@ -158,9 +166,27 @@ macro_rules! rpcs {
                     _ => None,
                 }
             }
+
+            /// The length of the encoded protobuf message in bytes.
+            pub fn encoded_len(&self) -> usize {
+                match self { $(Self::$unary(request) => request.encoded_len(),)* }
+            }
+
+            /// Appends the encoded protobuf message to `bytes`.
+            pub fn encode(&self, bytes: &mut Vec<u8>) {
+                match self { $(Self::$unary(request) => request.encode_raw(bytes),)* }
+            }
         }
 
         impl Reply {
+            /// Decodes the response message of `rpc`. Returns `None` if `Reply` has no variant for that method.
+            pub fn decode(rpc: Rpc, message: impl Buf) -> Option<Result<Self, DecodeError>> {
+                match rpc {
+                    $(Rpc::$unary => Some(<$reply>::decode(message).map(Self::$unary)),)*
+                    _ => None,
+                }
+            }
+
             /// The response header.
             pub fn header_mut(&mut self) -> &mut Option<pb::ResponseHeader> {
                 match self { $(Self::$unary(reply) => &mut reply.header,)* }

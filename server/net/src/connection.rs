@@ -73,6 +73,7 @@ async fn identify<D: Handler>(thread: &Rc<NetThread<D>>, accepted: Accepted) -> 
         if is_secure { handshake::accept(thread, socket, peer).await? } else { (socket as Socket, None) };
     let received = thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
     let routes = Routes::new(thread.options.tenant_domains.clone());
+    let routes = routes.trusting(&thread.options.proxy_names, certificate_name.as_deref());
     Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name, routes } })
 }
 
@@ -123,6 +124,10 @@ impl<D: Handler> Service for ClientStreams<D> {
 
     fn hang_up(&self) -> Arc<HangUp> {
         self.caller.routes.hang_up.clone()
+    }
+
+    fn carries_many_clients(&self) -> bool {
+        self.caller.routes.forwarded.is_some()
     }
 
     fn error_head(error: Error) -> Vec<u8> {

@@ -80,6 +80,7 @@ impl Server {
     pub fn options(transport: TransportOptions) -> NetOptions {
         NetOptions {
             tenant_domains: Default::default(),
+            proxy_names: Vec::new(),
             answers: Arc::default(),
             threads: 2,
             host: None,

@@ -29,6 +29,8 @@ use crate::traces::Tracer;
 pub struct NetOptions {
     /// The domains in which a host name selects a tenant: in lower case, and without dots at the ends.
     pub tenant_domains: Arc<[String]>,
+    /// The common names of the certificates that may call for others.
+    pub proxy_names: Vec<String>,
     /// Limits the total memory of the responses that wait to be sent.
     pub answers: Arc<Budget>,
     /// The number of net threads.

@@ -15,9 +15,19 @@ pub struct Background(Handle);
 impl Background {
     /// Creates the runtime and starts its thread.
     pub fn start() -> std::io::Result<Self> {
+        Self::start_until(pending())
+    }
+
+    /// As [`Background::start`], but the thread and all its tasks end when the second result is dropped.
+    pub fn start_scoped() -> std::io::Result<(Self, impl Sized)> {
+        let (scope, ended) = tokio::sync::oneshot::channel::<()>();
+        Ok((Self::start_until(async move { drop(ended.await) })?, scope))
+    }
+
+    fn start_until(end: impl Future<Output = ()> + Send + 'static) -> std::io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        std::thread::Builder::new().name("connections".into()).spawn(move || runtime.block_on(pending::<()>()))?;
+        std::thread::Builder::new().name("connections".into()).spawn(move || runtime.block_on(end))?;
         Ok(Self(handle))
     }
 

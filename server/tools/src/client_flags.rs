@@ -22,6 +22,10 @@ use daymark_client::dial::{Dialer, tcp};
 use daymark_client::{Client, ClientError, tenant};
 use daymark_core::error::Error as ServerError;
 use daymark_core::values;
+use daymark_proxy::directory::Directory;
+use daymark_proxy::records::Part;
+
+use crate::blocking::Background;
 
 /// How long a member may take to answer a TLS handshake.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,6 +42,9 @@ const OLD_TENANT_VARIABLE: &str = "ETCDCTL_TENANT";
 
 /// The id of `--tenant` among the arguments of a command.
 const TENANT_ID: &str = "selected_tenant";
+
+/// The ids of the flags that say which store is meant.
+const SELECTING_IDS: [&str; 3] = [TENANT_ID, "in_fleet", "selected_cell"];
 
 /// What a client needs beside its [`Config`].
 #[derive(Copy, Clone, Default)]
@@ -69,6 +76,15 @@ pub struct ClientFlags {
     /// Work inside this tenant. --user is one of its users, or root of the cluster.
     #[arg(id = TENANT_ID, long = "tenant", value_name = "NAME")]
     tenant: Option<String>,
+    /// --endpoints is the directory of a fleet. With --tenant, work in the cell that has the tenant now.
+    #[arg(id = "in_fleet", long = "fleet", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    fleet: Option<bool>,
+    /// --endpoints is the directory of a fleet. Work in this cell.
+    #[arg(id = "selected_cell", long = "cell", value_name = "NAME")]
+    cell: Option<String>,
+    /// Once the directory was asked: the members that these two flags lead to, and the parts that the tenant lacks there.
+    #[arg(skip)]
+    members_in_fleet: OnceLock<(Vec<String>, Vec<Part>)>,
     /// CA certificates for the member, PEM. Enables TLS.
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
@@ -153,7 +169,70 @@ impl ClientFlags {
     /// The same flags with only this member in `--endpoints`.
     #[must_use]
     pub fn with_endpoint(&self, endpoint: String) -> Self {
-        Self { endpoints: vec![endpoint], ..self.clone() }
+        self.with_endpoints(vec![endpoint])
+    }
+
+    /// The same flags with these members in `--endpoints`, and without `--fleet` and `--cell`.
+    #[must_use]
+    pub fn with_endpoints(&self, endpoints: Vec<String>) -> Self {
+        Self { endpoints, fleet: None, cell: None, members_in_fleet: OnceLock::new(), ..self.clone() }
+    }
+
+    /// The flags for the directory of a fleet, which is at `--endpoints`.
+    #[must_use]
+    pub fn for_directory(&self) -> Self {
+        self.with_endpoints(self.endpoints.clone()).with_tenant(None)
+    }
+
+    /// Whether `--fleet` is given.
+    pub fn is_fleet(&self) -> bool {
+        self.fleet == Some(true)
+    }
+
+    /// Returns the value of `--cell`, if it is given.
+    pub fn cell(&self) -> Option<&str> {
+        self.cell.as_deref()
+    }
+
+    /// The members to connect to. With `--fleet` or `--cell`, the first call asks the directory, and blocks meanwhile.
+    fn members(&self) -> anyhow::Result<Vec<&str>> {
+        if !self.is_fleet() && self.cell.is_none() {
+            return Ok(named(&self.endpoints));
+        }
+        if self.members_in_fleet.get().is_none() {
+            let (flags, (runtime, _scope)) = (self.clone(), Background::start_scoped()?);
+            let found = runtime.call(async move { flags.ask_directory().await })??;
+            self.members_in_fleet.get_or_init(|| found);
+        }
+        Ok(self.members_in_fleet.get().map(|(members, _)| named(members)).unwrap_or_default())
+    }
+
+    /// The parts that were split off `--tenant`, with `--fleet`.
+    pub fn parts_elsewhere(&self) -> &[Part] {
+        self.members_in_fleet.get().map_or(&[], |(_, parts)| parts)
+    }
+
+    async fn ask_directory(&self) -> anyhow::Result<(Vec<String>, Vec<Part>)> {
+        let mut parts = Vec::new();
+        let directory = Directory { client: self.for_directory().client()? };
+        let cell = match (self.cell(), self.tenant()) {
+            (Some(cell), _) => cell.to_owned(),
+            (None, Some(name)) => {
+                let (whole, record) =
+                    directory.whole_of(name).await?.with_context(|| format!("the fleet has no tenant {name:?}"))?;
+                for part in record.parts.iter().filter(|_| whole == name) {
+                    errln!("note: this leaves out {}, which is the tenant {}", part.prefix, part.name);
+                    parts.push(part.clone());
+                }
+                record.place(name).cell.clone()
+            }
+            (None, None) => {
+                bail!("--fleet needs --tenant here; give --cell for a whole cell, or see `daymark fleet status`")
+            }
+        };
+        let found = directory.cell(&cell).await?;
+        let found = found.with_context(|| format!("the fleet has no cell {cell:?}; see `daymark fleet status`"))?;
+        Ok((found.record.endpoints, parts))
     }
 
     /// Returns the value of `--tenant`, if it is given.
@@ -187,7 +266,7 @@ impl ClientFlags {
                 "snapshot must be requested to one selected node: name it with --endpoints, not the domain {domain:?}"
             );
         }
-        let several = named(&self.endpoints);
+        let several = self.members()?;
         ensure!(
             several.len() == 1,
             "snapshot must be requested to one selected node, not multiple {several:?}: choose one with --endpoints"
@@ -201,7 +280,7 @@ impl ClientFlags {
 
     /// Returns the first address in `--endpoints`.
     pub fn endpoint(&self) -> anyhow::Result<&str> {
-        named(&self.endpoints).first().copied().context("--endpoints names no member")
+        self.members()?.first().copied().context("--endpoints names no member")
     }
 
     /// Creates a client for all members in `--endpoints`. Must be called within a tokio runtime.
@@ -215,7 +294,7 @@ impl ClientFlags {
     /// the first line of standard input.
     pub fn settings(&self) -> anyhow::Result<(Config, Caller<'_>)> {
         ensure!(self.domain().is_none(), "--discovery-srv is not supported: name the members with --endpoints");
-        let mut config = Config::new(named(&self.endpoints));
+        let mut config = Config::new(self.members()?);
         config.tls = self.tls()?;
         let settings = [
             (self.dial_timeout, &mut config.connect_timeout),
@@ -332,6 +411,12 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
+    /// The tenant `tenant` at `endpoints`, with the credentials of the source.
+    pub fn new(endpoints: Vec<String>, tenant: &str) -> Self {
+        let to_tenant = Some(tenant.to_owned());
+        Self { to: endpoints, to_tenant, to_cacert: None, to_cert: None, to_key: None, to_user: None }
+    }
+
     /// Returns the value of `--to-tenant`, if it is given.
     pub fn tenant(&self) -> Option<&str> {
         self.to_tenant.as_deref()
@@ -513,15 +598,15 @@ fn gives(argument: &OsStr, flag: &str, short: Option<char>) -> bool {
 }
 
 /// Accepts the flags of `T`, but hides them from `--help` and ignores their values. etcd's tools accept the connection
-/// flags even for commands that do not connect, so scripts and aliases often pass these flags. `--tenant` is left out:
-/// whoever gives it expects an effect.
+/// flags even for commands that do not connect, so scripts and aliases often pass these flags. `--tenant`, `--fleet`
+/// and `--cell` are left out: whoever gives them expects an effect.
 #[derive(Clone, Debug)]
 pub struct WithoutEffect<T>(PhantomData<T>);
 
 impl<T: Args> Args for WithoutEffect<T> {
     fn augment_args(command: Command) -> Command {
         let known = T::augment_args(Command::new(""));
-        let ignored = known.get_arguments().filter(|argument| argument.get_id() != TENANT_ID);
+        let ignored = known.get_arguments().filter(|argument| !SELECTING_IDS.contains(&argument.get_id().as_str()));
         command.args(ignored.map(|argument| argument.clone().hide(true)))
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use daymark_api::authpb;
 use daymark_client::tenant::{
     CreateTenantRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest, MoveOrigin, SharedName, Tenant,
-    TenantSettings, Tenants,
+    TenantLayout, TenantSettings, Tenants,
 };
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Error as ServerError;
@@ -26,6 +26,7 @@ use crate::etcd_snapshot::import::{LaterChanges, Numbering};
 use crate::etcd_snapshot::progress::Progress;
 use crate::etcd_snapshot::reader::{Change, EtcdFile};
 use crate::etcd_snapshot::writer::Lease;
+use crate::sieve::Sieve;
 use crate::source::ENDED_LEASE_TTL_SECS;
 
 /// A part has at most this many bytes, unless one pair has more. Larger parts would delay the writes of other tenants.
@@ -72,6 +73,10 @@ pub struct Destination {
     pub origin: Option<MoveOrigin>,
     /// Whether the Kamaji mode is to treat it as one of its own.
     pub kamaji: bool,
+    /// Set if a fleet has split it. A tenant that replaces another one takes the layout of that one instead.
+    pub layout: Option<TenantLayout>,
+    /// If set, it gets only the keys of the part with this prefix.
+    pub only: Option<Bytes>,
 }
 
 /// Creates the tenant `destination` from the snapshot `file` and the `later` changes. Returns the tenant, and the
@@ -92,7 +97,8 @@ pub(crate) fn fill(
         Numbering::Keep => file.compact_revision()?.max(0),
         _ => file.revision()?.max(later.map_or(0, LaterChanges::last_revision)),
     };
-    let Destination { name, settings, replace, allow_unprotected, shared_names, origin, kamaji } = destination.clone();
+    let Destination { name, settings, replace, allow_unprotected, shared_names, origin, kamaji, layout, only } =
+        destination.clone();
     let (tenants, settings, compact_revision) = (root.tenants(), Some(settings), compact);
     let request = CreateTenantRequest {
         name,
@@ -103,9 +109,11 @@ pub(crate) fn fill(
         replace,
         origin,
         kamaji,
+        layout,
     };
     let tenant = runtime.wait(tenants.create_with(request))?;
-    let mut sender = Sender { runtime, tenants, tenant, part: Default::default(), part_bytes: 0, part_items: 0 };
+    let sieve = only.map(|prefix| Sieve::new(prefix, None));
+    let mut sender = Sender { runtime, tenants, tenant, sieve, part: Default::default(), part_bytes: 0, part_items: 0 };
     let checked = runtime.wait(check_client_names(root, &sender.tenant, &shared_names));
     let sent = checked.and_then(|()| send_all(&mut sender, file, later, compact, numbering));
     let revision = sent.map_err(|error| sender.abandon(error))?;
@@ -136,7 +144,7 @@ pub(crate) fn check_protection(tenant: &Tenant, asked: &TenantSettings) -> anyho
 /// The client names of `tenant` that do not reach it by themselves.
 pub(crate) async fn shared_names(root: &Client, tenant: &Tenant) -> Result<Vec<SharedName>, ClientError> {
     let names = tenant.settings.iter().flat_map(|settings| &settings.client_names);
-    if tenant.replaces || names.clone().next().is_none() {
+    if tenant.replaces || daymark_state::published::tenancy::is_part(tenant) || names.clone().next().is_none() {
         return Ok(Vec::new());
     }
     if tenant.epoch != 0 {
@@ -200,8 +208,8 @@ fn send_all(
         if change.kv.key.is_empty() && change.at.main <= compact_of_file {
             Ok(())
         } else if change.at.main >= compact {
-            sender.add(wire_change(change)?, |part| &mut part.changes)
-        } else if newest.contains(&change) {
+            sender.add_change(change)
+        } else if newest.contains(&change) && sender.sieve.as_ref().is_none_or(|sieve| sieve.keeps(&change.kv.key)) {
             sender.add(wire_change(change)?, |part| &mut part.compacted)
         } else {
             Ok(())
@@ -219,12 +227,15 @@ fn send_all(
                 // A copy, because the key may share its memory with the value.
                 false => attached.insert(Bytes::copy_from_slice(&change.kv.key), change.kv.lease),
             };
-            sender.add(wire_change(change)?, |part| &mut part.changes)
+            sender.add_change(change)
         })?;
         // Renewals and revocations are not recorded. Of the later leases, only those with keys are known to exist.
         leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
         let in_use: BTreeSet<_> = attached.into_values().collect();
         leases.extend(later_leases.into_iter().filter(|lease| in_use.contains(&lease.id)));
+    }
+    if let Some(padding) = sender.sieve.as_mut().and_then(Sieve::finish) {
+        sender.add(wire_change(padding)?, |part| &mut part.changes)?;
     }
     for lease in wire_leases(leases) {
         sender.add(lease, |part| &mut part.leases)?;
@@ -311,12 +322,19 @@ struct Sender<'a> {
     tenants: Tenants,
     /// The tenant after the last part.
     tenant: Tenant,
+    sieve: Option<Sieve>,
     part: FillTenantRequest,
     part_bytes: usize,
     part_items: usize,
 }
 
 impl Sender<'_> {
+    /// Adds the next change of the history.
+    fn add_change(&mut self, change: Change) -> anyhow::Result<()> {
+        let Some(sieve) = &mut self.sieve else { return self.add(wire_change(change)?, |part| &mut part.changes) };
+        sieve.pass(change).try_for_each(|change| self.add(wire_change(change)?, |part| &mut part.changes))
+    }
+
     /// Adds `item` to a `list` of the next part. A part has only one list, so the cluster gets all items in this order.
     fn add<T: Message>(&mut self, item: T, list: fn(&mut FillTenantRequest) -> &mut Vec<T>) -> anyhow::Result<()> {
         let (bytes, is_other_list) = (item.encoded_len(), list(&mut self.part).is_empty());

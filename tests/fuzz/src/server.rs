@@ -54,6 +54,7 @@ fn options() -> NetOptions {
     let hour = Duration::from_secs(3600);
     NetOptions {
         tenant_domains: ["example.org".to_owned()].into(),
+        proxy_names: Vec::new(),
         answers: Arc::default(),
         threads: 1,
         host: None,

@@ -22,8 +22,8 @@ use self::fake_server::FakeServer;
 use super::fleet::{Outcome, daymark};
 
 /// These reach no cluster, under either name of the program. `backup restore` does with `--into-tenant`, but only after
-/// it has read a backup, and it refuses a time limit.
-const LOCAL: &str = "demo,check,completion,man,version,options,snapshot status,snapshot restore,backup list,\
+/// it has read a backup, and it refuses a time limit. `proxy` is a server, which waits for its directory.
+const LOCAL: &str = "demo,proxy,check,completion,man,version,options,snapshot status,snapshot restore,backup list,\
                      backup verify,backup restore";
 
 /// The arguments of the commands for which a 1 in each required place is not enough.
@@ -132,7 +132,8 @@ fn fault_of(command: &(String, String)) -> Option<String> {
     let mut inside = Attempt::start(command, "blue", "1h");
     eventually(&format!("{name} calls or ends"), || inside.first_call().is_some() || inside.has_ended());
     // These work on a tenant from outside, as root of the cluster.
-    let tenant = (!name.starts_with("tenant ") && name != "migrate").then(|| "blue".to_owned());
+    let is_outside = name.starts_with("tenant ") || name.starts_with("fleet ") || name == "migrate";
+    let tenant = (!is_outside).then(|| "blue".to_owned());
     match inside.first_call() {
         Some(call) if call == [tenant, Some("secret".to_owned())] => {}
         // It first asks each member about itself. A login would need a quorum.

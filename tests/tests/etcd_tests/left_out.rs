@@ -167,6 +167,22 @@ pub const NOT_IN_A_TENANT: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// Left out beside those if the tests run through proxies, by `tests/tools/through-proxy.sh`.
+pub const NOT_THROUGH_A_PROXY: &[(&str, &[&str])] = &[
+    (
+        "needs --auto-tls, and a proxy has no directory for a certificate",
+        &[
+            "TestClusterOf3UsingV3Discovery_1endpoint",
+            "TestClusterOf3UsingV3Discovery_3endpoints",
+            "TestCtlV3LeaseKeepAliveClientAutoTLS",
+            "TestCtlV3LeaseKeepAliveClientAutoTLSDisableFastKeepAlive",
+            "TestNoErrorLogsDuringNormalOperations",
+        ],
+    ),
+    ("expects a member's version in /metrics, which describes the proxy", &["TestCurlV3CipherSuitesValid"]),
+    ("connects to an address that names no tenant, and a proxy serves only tenants", &["TestGateway"]),
+];
+
 /// Keep the machine busy for long and add little to the others.
 pub const SLOW: &[&str] = &[
     "TestCtlV3AuthCertCNWithWithConcurrentOperation",

@@ -165,6 +165,8 @@ pub struct TenantFlags {
     pub domains: Vec<String>,
     /// `--daymark-kamaji`.
     pub kamaji: bool,
+    /// `--daymark-proxy-names`.
+    pub proxy_names: Vec<String>,
 }
 
 /// How much history automatic compaction keeps (`--auto-compaction-mode` and `--auto-compaction-retention`).
@@ -258,6 +260,7 @@ impl Config {
         }
         let for_peers: Vec<_> = listen_peer.iter().collect();
         let peer_tls = tls::peer_tls(given, &for_peers, &data_dir, &mut warnings)?;
+        let proxy_names = tls::proxy_names(given, client_tls.as_ref(), &mut warnings)?;
         let config = Self {
             data_dir,
             wal_dir: Some(given.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
@@ -316,7 +319,7 @@ impl Config {
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
             scrub_interval: duration(given, "daymark-scrub-interval"),
             shares_core: truth(given, "daymark-share-core"),
-            tenants: TenantFlags { domains: domains(given)?, kamaji: truth(given, "daymark-kamaji") },
+            tenants: TenantFlags { domains: domains(given)?, kamaji: truth(given, "daymark-kamaji"), proxy_names },
             name,
         };
         Ok((config, warnings))

@@ -272,6 +272,7 @@ const OURS: &[Flag] = &[
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
     used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma list"),
     used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),
+    used   ("daymark-proxy-names", Text, "", "common names of a fleet's proxies, which may call for others; comma list"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use daymark_net::listen::forwarding::ANY_PROXY;
 pub use daymark_net::options::{CertificateSource, PeerTlsOptions, SERVED_SUITES, TlsOptions, Versions};
 
 use super::flags::RawSettings;
@@ -40,6 +41,22 @@ const NOT_SERVED: [&str; 16] = [
     "TLS_RSA_WITH_AES_256_GCM_SHA384",
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
+
+/// Reads `--daymark-proxy-names`. A name counts only in a certificate that `clients` verifies.
+pub fn proxy_names(
+    given: &RawSettings,
+    clients: Option<&TlsOptions>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<String>, String> {
+    let names = given.text("daymark-proxy-names").split(',').map(str::trim).filter(|name| !name.is_empty());
+    let names: Vec<_> = names.map(str::to_owned).collect();
+    if names.iter().any(|name| name == ANY_PROXY) {
+        warnings.push("with --daymark-proxy-names=*, every client may pose as any other in any tenant".into());
+    } else if !names.is_empty() && !clients.is_some_and(|tls| tls.client_cert_auth) {
+        return Err("--daymark-proxy-names needs --client-cert-auth; without TLS, its value * trusts everybody".into());
+    }
+    Ok(names)
+}
 
 /// Reads the TLS options for client connections. Returns `None` if no certificate is configured. `listen` are the URLs
 /// of `--listen-client-urls` and `--listen-client-http-urls`. A self-signed certificate is kept below `data_dir`.

@@ -154,19 +154,23 @@ impl Frontend {
     fn serve_watchers(&self) {
         serve_watchers(self.mailbox(), &mut *self.engine.borrow_mut(), limits::TURN_TIME_MAX);
         let version = self.shared.published.fence.version();
-        if self.fence_seen.replace(version) != version {
+        if self.fence_seen.replace(version) != version || self.mailbox().last_allowed().is_some() {
             self.follow_fence();
         }
     }
 
-    /// Tells watchers the last revision of a store that moves, and ends its streams once it has gone.
+    /// Tells watchers the last revision of a store that moves, and ends its streams once it has gone or was split.
     #[cold]
     fn follow_fence(&self) {
         let (state, mut engine) = (self.shared.published.fence.state(), self.engine.borrow_mut());
-        if matches!(state, FenceState::Frozen | FenceState::Moved) {
+        let is_split = self.mailbox().last_allowed().is_some();
+        if is_split || matches!(state, FenceState::Frozen | FenceState::Moved) {
             moving::send_last_progress(&mut engine);
         }
-        if state == FenceState::Moved {
+        if is_split {
+            self.mailbox().end_stop();
+        }
+        if is_split || state == FenceState::Moved {
             moving::end_streams(&mut engine);
             self.moved.notify_waiters();
         }

@@ -26,6 +26,7 @@ use daymark_core::budget::Budget;
 use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
+use daymark_core::parts::WireRange;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
 use daymark_core::rpc::{Rpc, Scope};
 use daymark_diagnostics::load::recorder::Recorder;
@@ -116,6 +117,9 @@ impl Shared {
         json
     }
 }
+
+/// For a stream that needs the whole tenant.
+const ALL_KEYS: WireRange<'static> = (&[0], &[0]);
 
 /// Whether the quota has space for what a request may add.
 enum Space {
@@ -431,6 +435,12 @@ impl Frontend {
         if has_moved && !context.is_host { Err(Error::Moved) } else { Ok(()) }
     }
 
+    /// Fails if a split has taken a key of `range` from this tenant, unless the host looks at what is left.
+    fn check_not_split_off(&self, context: &Context, range: WireRange<'_>) -> Result<(), Error> {
+        let tenancy = self.shared.published.tenant.as_ref().filter(|_| !context.is_host);
+        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range))
+    }
+
     /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
     /// The match names every request, so a new RPC does not compile until it has a service.
     #[deny(clippy::wildcard_enum_match_arm)]
@@ -640,9 +650,18 @@ impl Frontend {
         }
         let caller = self.access.admit_stream(&context, Streaming::Call(&request)).await?;
         match request {
-            StreamRequest::RangeStream(request) => self.kv.range_stream(caller, request, sink).await,
-            StreamRequest::Snapshot(_) => self.maintenance.snapshot(sink, context.is_host).await,
+            StreamRequest::RangeStream(request) => {
+                let (key, range_end) = (request.key.clone(), request.range_end.clone());
+                self.check_not_split_off(&context, (&key, &range_end))?;
+                self.kv.range_stream(caller, request, sink).await?;
+                self.check_not_split_off(&context, (&key, &range_end))
+            }
+            StreamRequest::Snapshot(_) => {
+                self.check_not_split_off(&context, ALL_KEYS)?;
+                self.maintenance.snapshot(sink, context.is_host).await
+            }
             StreamRequest::Observe(request) => {
+                self.check_not_split_off(&context, ALL_KEYS)?;
                 let observing = self.queues.observe(&context, request, sink);
                 self.access.with_token_in_use(&context, observing).await.map_err(Error::inside)
             }

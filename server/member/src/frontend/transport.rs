@@ -19,8 +19,8 @@ use daymark_state::published::DiskSpace;
 use daymark_state::published::members::Role;
 use daymark_state::published::tenancy::{self, Tenancy};
 
-use super::Frontend;
 use super::meter::{self, CountedStream};
+use super::{ALL_KEYS, Frontend};
 use crate::access::Refusal;
 use crate::services::watch::{self, Permission};
 
@@ -54,6 +54,7 @@ impl Handler for Frontend {
             let (this, stream, of_host) = (this.clone(), stream.clone(), of_host.clone());
             Box::pin(async move {
                 this.access.admit_watch(context, create).await?;
+                this.check_not_split_off(context, (&create.key, &create.range_end))?;
                 if let Some(tenant) = &this.shared.published.tenant {
                     let stats = this.engine.borrow().stats();
                     tenant.set_watchers(this.thread, stats.watchers, stats.behind);
@@ -82,6 +83,7 @@ impl Handler for Frontend {
     async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
         let served = async {
             self.check_stream_context(&context)?;
+            self.check_not_split_off(&context, ALL_KEYS)?;
             self.note_client(&context, &sink);
             let requests = self.counted(Rpc::BookmarkWatch, requests, &sink, |_| Subject::default());
             let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
@@ -98,6 +100,7 @@ impl Handler for Frontend {
     ) {
         let served = async {
             self.check_stream_context(&context)?;
+            self.check_not_split_off(&context, ALL_KEYS)?;
             self.note_client(&context, &sink);
             let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
             self.leases.keep_alive_stream(&context, requests, &sink).await

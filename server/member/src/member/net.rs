@@ -125,7 +125,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         .is_enabled(Gate::CompactHashCheck)
         .then_some((config.compact_hash_check_interval, HashSource::Kept));
     let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
-    let of_tenants = tenants::Options { checkpoints, kamaji: config.tenants.kamaji };
+    let trusts_proxies = !config.tenants.proxy_names.is_empty();
+    let of_tenants = tenants::Options { checkpoints, kamaji: config.tenants.kamaji, trusts_proxies };
     let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
     let source = metrics::source(
@@ -162,6 +163,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let options = NetOptions {
         answers,
         tenant_domains: config.tenants.domains.clone().into(),
+        proxy_names: config.tenants.proxy_names.clone(),
         threads: net_threads,
         host: raft.host().filter(|_| config.shares_core),
         adapts_policy: config.shares_core,

@@ -122,6 +122,7 @@ fn log_service(config: &Config) {
         "daymark-share-core" = config.shares_core,
         "daymark-tenant-domain" = ?config.tenants.domains,
         "daymark-kamaji" = config.tenants.kamaji,
+        "daymark-proxy-names" = ?config.tenants.proxy_names,
         "further settings"
     );
 }

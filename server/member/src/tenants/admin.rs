@@ -29,6 +29,8 @@ const REVISION_MAX: i64 = 1 << 61;
 const HOLD_MILLIS_MAX: i64 = 300_000;
 /// For the texts that say where a move comes from or leads.
 const PLACE_BYTES_MAX: usize = 1024;
+/// Enough for a part for each resource of a large Kubernetes cluster.
+const LAYOUT_BYTES_MAX: usize = 256 << 10;
 
 /// How long a list waits for the figures of another member.
 const LOAD_WAIT: Duration = Duration::from_secs(1);
@@ -148,7 +150,11 @@ impl Admin {
             kamaji |= std::mem::take(&mut create.kamaji);
             epoch = if has_fences { rand::random_range(1..=u64::MAX) } else { 0 };
         }
-        let is_visible = !matches!(&change, TenantChange::Fill(part) if !part.finish);
+        let is_visible = match &change {
+            TenantChange::Fill(part) => part.finish,
+            TenantChange::Fence(request) => request.action() != Action::Purge,
+            _ => true,
+        };
         let unix_secs = machine::unix_secs() as i64;
         let command = TenantCommand { actor: actor.text.clone(), unix_secs, kamaji, epoch, change: Some(change) };
         // The transport bounds the size. A part may be larger than a write, so that every pair fits into one.
@@ -209,7 +215,9 @@ impl Admin {
 fn needs_fences(change: &TenantChange) -> bool {
     let is_protected = |settings: &Option<v1::TenantSettings>| settings.as_ref().is_some_and(|it| it.protected);
     match change {
-        TenantChange::Create(create) => create.origin.is_some() || is_protected(&create.settings),
+        TenantChange::Create(create) => {
+            create.origin.is_some() || create.layout.is_some() || is_protected(&create.settings)
+        }
         TenantChange::Update(update) => update.defaults || is_protected(&update.settings),
         TenantChange::Fence(_) => true,
         TenantChange::Delete(_) | TenantChange::Fill(_) => false,
@@ -233,6 +241,9 @@ fn validate(change: &mut TenantChange, defaults: &v1::TenantSettings) -> Result<
                 require(create.fill && !create.replace, "an origin needs fill, and excludes replace")?;
                 require(origin.source.len() <= PLACE_BYTES_MAX, "the source is too long")?;
             }
+            if let Some(layout) = &create.layout {
+                require(create.fill && layout.encoded_len() <= LAYOUT_BYTES_MAX, "a layout needs fill, and is short")?;
+            }
             complete(create.settings.get_or_insert_default(), defaults)
         }
         TenantChange::Update(v1::UpdateTenantRequest { defaults: true, name, new_name, settings, .. }) => {
@@ -245,6 +256,9 @@ fn validate(change: &mut TenantChange, defaults: &v1::TenantSettings) -> Result<
         }
         TenantChange::Fence(request) => {
             require(Action::try_from(request.action).is_ok(), "the action is unknown")?;
+            if let Action::Split | Action::Purge = request.action() {
+                require(request.id != 0 && !request.key.is_empty(), "a split needs a tenant and a prefix")?;
+            }
             let fence = request.fence.get_or_insert_default();
             require((0..=HOLD_MILLIS_MAX).contains(&fence.hold_millis), "a freeze lasts for at most five minutes")?;
             require(fence.destination.len() <= PLACE_BYTES_MAX, "the destination is too long")

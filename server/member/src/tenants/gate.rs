@@ -82,6 +82,8 @@ pub(super) struct Seat {
     pub gate: Arc<Gate>,
     /// Whether the caller is the host, who has no rate and takes none of the tenant's connections.
     is_host: bool,
+    /// Whether it counts as a connection. A proxy counts those of its own clients, because only it sees them end.
+    is_counted: bool,
     number: u64,
     /// For each lane, the debts of the connections that were closed before it began. It waits for these, too.
     begins: [Position; LANES],
@@ -104,7 +106,7 @@ pub(super) fn seat_of(route: &Route) -> Option<Arc<Seat>> {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        self.gate.connections.fetch_sub(u64::from(!self.is_host), Ordering::Relaxed);
+        self.gate.connections.fetch_sub(u64::from(self.is_counted), Ordering::Relaxed);
         for lane in [Lane::Calls, Lane::Renewals, Lane::LongReads, Lane::History] {
             self.with_shares(lane, |shares, rate| shares.close(self.number, rate));
         }
@@ -263,8 +265,8 @@ impl Gate {
         if let Some(seat) = seat_of(route).filter(|seat| Arc::ptr_eq(&seat.gate, self) && seat.is_host == is_host) {
             return Ok(seat);
         }
-        let (others, seat) = self.new_seat(is_host);
-        if !is_host && others >= self.tenancy.setting(|settings| tenancy::limit(settings.max_connections)) {
+        let (others, seat) = self.new_seat(is_host, !is_host && route.forwarded_to.is_none());
+        if seat.is_counted && others >= self.tenancy.setting(|settings| tenancy::limit(settings.max_connections)) {
             route.hang_up.order(Duration::ZERO);
             return Err(self.refuse(Error::TooManyConnections, "max_connections"));
         }
@@ -273,8 +275,8 @@ impl Gate {
     }
 
     /// Returns the number of the other connections, and a seat.
-    pub(super) fn new_seat(self: &Arc<Self>, is_host: bool) -> (u64, Arc<Seat>) {
-        let others = self.connections.fetch_add(u64::from(!is_host), Ordering::Relaxed);
+    pub(super) fn new_seat(self: &Arc<Self>, is_host: bool, is_counted: bool) -> (u64, Arc<Seat>) {
+        let others = self.connections.fetch_add(u64::from(is_counted), Ordering::Relaxed);
         let begins = self
             .debts
             .lock()
@@ -286,6 +288,7 @@ impl Gate {
             Arc::new(Seat {
                 gate: self.clone(),
                 is_host,
+                is_counted,
                 number,
                 begins,
                 long_read: Arc::default(),
@@ -348,7 +351,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_burst_passes_then_calls_wait_then_fail() {
-        let seat = gate(2).new_seat(false).1;
+        let seat = gate(2).new_seat(false, true).1;
         let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(false))).collect();
         let answers: Vec<_> = calls.iter_mut().map(|call| call.now_or_never().map(|it| it.is_ok())).collect();
         assert_eq!([answers[1], answers[8], answers[19]], [Some(true), None, Some(false)]);
@@ -357,7 +360,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_long_reads_of_its_connection_wait_for_a_list() {
         let gate = gate(100);
-        let [lister, other] = [(); 2].map(|()| gate.new_seat(false).1);
+        let [lister, other] = [(); 2].map(|()| gate.new_seat(false, true).1);
         let list = async |seat: &Arc<Seat>, bytes| {
             let bill = Bill::new(seat.clone());
             bill.clone().begin_long_read().await(Duration::ZERO);

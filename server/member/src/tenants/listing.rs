@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::list_tenants_request::Order;
 use daymark_state::apply::registry::Slot;
-use daymark_state::published::tenancy::settings;
+use daymark_state::published::tenancy::{is_part, settings};
 
 use super::Tenants;
 
@@ -54,7 +54,7 @@ impl Tenants {
             tenant: Some(v1::Tenant::clone(&record)),
             usage,
         });
-        v1::ListTenantsResponse { tenants: listed.collect(), ..response }
+        v1::ListTenantsResponse { tenants: listed.collect(), trusts_proxies: self.options.trusts_proxies, ..response }
     }
 
     /// The requests, connections and watchers of the tenants that this member has served. Each has only its id.
@@ -98,7 +98,7 @@ impl Tenants {
             let reaches = index.by_id.get(&first).map(|slot| slot.tenancy.record().name.clone());
             Some(v1::SharedName { client_name: name.clone(), reaches: reaches.unwrap_or_default() })
         };
-        settings(record).client_names.iter().filter_map(shared).collect()
+        settings(record).client_names.iter().filter(|_| !is_part(record)).filter_map(shared).collect()
     }
 }
 

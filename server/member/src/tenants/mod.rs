@@ -46,6 +46,8 @@ pub struct Options {
     pub checkpoints: Option<Duration>,
     /// Whether the control planes of an unchanged Kamaji get tenants.
     pub kamaji: bool,
+    /// Whether some proxy may call for others.
+    pub trusts_proxies: bool,
 }
 
 /// The tenants of a member, as its net threads share them.

@@ -10,11 +10,14 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
+use daymark_core::parts;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::{Rpc, Scope};
 use daymark_core::subject::Client;
 use daymark_net::handler::{Condition, Handler, Served};
+use daymark_net::listen::forwarding::PROBE;
 use daymark_state::apply::registry::Slot;
+use daymark_state::published::tenancy::Tenancy;
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use hashbrown::HashMap;
@@ -148,6 +151,12 @@ impl Router {
         if let Request::Authenticate(login) = request {
             return Box::pin(self.log_in(context, login)).await;
         }
+        if let Request::MemberList(_) = request
+            && context.route.as_ref().is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE))
+        {
+            self.zero.check_stream_context(context)?;
+            return self.zero.reader.read_barrier().await.map(|_| Reply::MemberList(Default::default()));
+        }
         match self.select(context).await? {
             Some(selected) => selected.call(request).await,
             None if request.rpc().scope() == Scope::Tenants => Box::pin(self.admin.answer(context, request)).await,
@@ -211,6 +220,11 @@ impl Selected {
         if self.access.has_changed().unwrap_or(true) {
             return Err(Error::TenantChanged);
         }
+        let tenancy = &self.guest.hosted.slot.tenancy;
+        let splits = tenancy.splits();
+        if splits > 0 && !self.context.is_host {
+            check_split(tenancy, &request)?;
+        }
         let payer = Payer { account: bill.clone().map(|bill| bill as _), ..payer_of(&self.context) };
         let reads_keys =
             matches!(request, Request::Range(_) | Request::Txn(_)) && guest::written_bytes(&request).is_none();
@@ -224,9 +238,18 @@ impl Selected {
         if let Some(bill) = bill {
             bill.charge_bytes(written_bytes.unwrap_or(0) + answer.as_ref().map_or(0, Reply::encoded_len));
         }
-        // The answer may have revisions that the tenant has reached under other names.
-        if reads_keys && self.access.has_changed().unwrap_or(true) { Err(Error::TenantChanged) } else { answer }
+        // The answer may have revisions that the tenant has reached under other names. Or this member has learned of a
+        // split within the read barrier, and has read keys that a part has changed since.
+        let has_changed = || self.access.has_changed().unwrap_or(true) || tenancy.splits() != splits;
+        if reads_keys && has_changed() { Err(Error::TenantChanged) } else { answer }
     }
+}
+
+/// Fails if `request` needs keys that a split has taken from `tenancy`. Its proxy then finds out where they are.
+fn check_split(tenancy: &Tenancy, request: &Request) -> Result<(), Error> {
+    let mut has_left = parts::needs_whole_tenant(request.rpc());
+    parts::visit_ranges(request, &mut |range| has_left |= tenancy.check_range(range).is_err());
+    if has_left { Err(Error::Moved) } else { Ok(()) }
 }
 
 /// The caller of `context`, without a rate.

@@ -6,6 +6,9 @@
 //! 3. Everything else is for tenant zero.
 //!
 //! Whether a tenant does not exist or is somebody else's, the caller gets the same error.
+//!
+//! A call that a proxy has forwarded goes through the same rules, with the proxy's client as the caller. It is never for
+//! tenant zero, and never of the host.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use daymark_core::request::{Context, Reply, Request, Route};
 use daymark_state::apply::registry::Slot;
 use daymark_state::auth::authorize;
 use daymark_state::published::fence::FenceState;
-use daymark_state::published::tenancy::settings;
+use daymark_state::published::tenancy::{self, settings};
 use tokio::sync::watch;
 
 use super::gate::Seat;
@@ -48,13 +51,17 @@ enum Found {
     /// By the certificate, which is proof enough.
     Bound(Option<Arc<Slot>>),
     Named(Option<Arc<Slot>>),
+    /// A proxy asks for a tenant that is not here, so its route is outdated.
+    Elsewhere,
 }
 
 impl Router {
     /// Returns the tenant of a call; `None` for tenant zero.
     pub(super) async fn select(&self, context: &Context) -> Result<Option<Selected>, Error> {
         let Some(route) = &context.route else { return Ok(None) };
-        if let Some(user) = route.client_name.as_deref().filter(|_| self.tenants.options.kamaji) {
+        if let Some(user) =
+            route.client_name.as_deref().filter(|_| self.tenants.options.kamaji && route.forwarded_to.is_none())
+        {
             Box::pin(Kamaji(self).admit(context, user)).await?;
         }
         match self.select_now(context, route).await {
@@ -87,7 +94,7 @@ impl Router {
     pub(super) async fn enter_as_operator(&self, slot: Arc<Slot>, context: &Context) -> Result<Selected, Error> {
         check_fence(&slot, false, false)?;
         let (access, guest) = (slot.tenancy.follow_access(), self.guest(slot).await?);
-        let seat = guest.hosted.gate.new_seat(true).1;
+        let seat = guest.hosted.gate.new_seat(true, false).1;
         Ok(Selected { guest, context: as_root(context), seat, access })
     }
 
@@ -115,7 +122,11 @@ impl Router {
             Found::Zero => return self.zero.call(context, request).await,
             Found::Bound(slot) => (slot, true),
             Found::Named(slot) => (slot, false),
+            Found::Elsewhere => return Err(Error::Moved),
         };
+        if let Some(slot) = slot.as_ref().filter(|_| route.forwarded_to.is_some()) {
+            check_fence(slot, false, false)?;
+        }
         let is_protected = !is_bound && self.zero.access.auth_enabled();
         let mut refusal = if is_protected { Error::AuthenticationFailed } else { Error::NoSuchTenant };
         if let Some(slot) = slot {
@@ -143,6 +154,7 @@ impl Router {
             Found::Zero => return Ok(None),
             Found::Bound(slot) => (slot.ok_or(Error::NoSuchTenant)?, true),
             Found::Named(slot) => (slot.ok_or_else(|| self.refusal(context))?, false),
+            Found::Elsewhere => return Err(Error::Moved),
         };
         // From here on no change is missed, so the record is read afterwards, and checked again.
         let (access, record) = (slot.tenancy.follow_access(), slot.tenancy.record());
@@ -154,10 +166,16 @@ impl Router {
         {
             return Err(Error::TenantChanged);
         }
+        // The proxy has to learn that the tenant is elsewhere, also for a caller whose token is only valid there.
+        let is_forwarded = route.forwarded_to.is_some();
+        if is_forwarded {
+            check_fence(&slot, false, false)?;
+        }
         let guest = self.guest(slot).await?;
-        let is_open_to_all = !self.zero.access.auth_enabled();
-        let inside = if !is_bound && self.is_operator(context) {
-            as_root(context)
+        let (is_open_to_all, is_operator) = (!self.zero.access.auth_enabled(), !is_bound && self.is_operator(context));
+        let inside = if is_operator {
+            // The host may read what a move or a split has left behind. Through a proxy it would take that for current.
+            Context { is_host: !is_forwarded, ..as_root(context) }
         } else {
             // Anybody with a certificate of the same authority could have the name of one of the tenant's users.
             let certificate_name = context.certificate_name.clone().filter(|_| is_bound);
@@ -165,6 +183,7 @@ impl Router {
             Context { certificate_name, is_host: route.claims_host && is_open_to_all && !is_bound, ..context.clone() }
         };
         let is_let_in = inside.is_host
+            || is_operator
             || is_bound
             || settings.open
             || is_open_to_all
@@ -187,6 +206,21 @@ impl Router {
             .client_name
             .as_deref()
             .and_then(|name| index.clients.get(name).filter(|ids| !ids.is_empty() || !self.is_user(name)));
+        if let Some(store) = route.forwarded_to {
+            let found = named.flatten().map(|slot| (slot, slot.tenancy.record()));
+            let cluster_id = self.zero.shared.published.cluster_id;
+            let Some((slot, record)) = found.filter(|(_, record)| tenancy::cluster_id(cluster_id, record) == store)
+            else {
+                return Found::Elsewhere;
+            };
+            // By the record, because the client names of a part are not in the index.
+            let is_client = |name: &str| settings(&record).client_names.iter().any(|client| client == name);
+            return match route.client_name.as_deref().is_some_and(is_client) {
+                true => Found::Bound(Some(slot.clone())),
+                false if bound.is_some() => Found::Bound(None),
+                false => Found::Named(Some(slot.clone())),
+            };
+        }
         match (bound, named) {
             (None, None) => Found::Zero,
             (None, Some(slot)) => Found::Named(slot.cloned()),

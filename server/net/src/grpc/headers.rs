@@ -16,6 +16,7 @@ use super::compression;
 use super::status::{REPEATED_TEXT_BYTES_MAX, Status, truncate_for_error};
 use crate::http2::Head;
 use crate::listen::caller::Caller;
+use crate::listen::forwarding::FORWARDED_HEADER;
 use crate::listen::routes::HOST_HEADER;
 
 /// What the request headers say about a call.
@@ -94,7 +95,7 @@ impl CallHead {
         let mut context = Context { peer: caller.peer, certificate_name, ..Context::default() };
         let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
         let (mut token, mut authorization, mut encoding, mut tenant) = (None, None, None, None);
-        let mut claims_host = false;
+        let (mut claims_host, mut forwarded) = (false, None);
         for (name, value) in fields {
             match name {
                 b"content-type" => content_type = value,
@@ -110,6 +111,7 @@ impl CallHead {
                 b"grpcgateway-accept" => context.certificate_name = None,
                 b"daymark-tenant" => tenant = tenant.or(Some(value)),
                 name if name == HOST_HEADER.as_bytes() => claims_host = true,
+                name if name == FORWARDED_HEADER.as_bytes() => forwarded = forwarded.or(Some(value)),
                 b"hasleader" => context.requires_leader |= value == b"true",
                 b"client-api-version" => {
                     let version = std::str::from_utf8(value).map(str::to_owned);
@@ -138,7 +140,13 @@ impl CallHead {
         }
         let token = token.or(authorization);
         context.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
-        context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref(), claims_host);
+        match (forwarded, &caller.routes.forwarded) {
+            (Some(value), Some(callers)) => callers.identify(value, &mut context).map_err(Status::from)?,
+            (Some(_), None) => return Err(Status::from(Error::NotAProxy).into()),
+            (None, _) => {
+                context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref(), claims_host);
+            }
+        }
         Ok(Self { rpc, context: Rc::new(context), timeout, is_gzip })
     }
 }

@@ -27,7 +27,7 @@ use crate::handler::Handler;
 
 /// Returns the error for a method that the API declares but Daymark does not serve.
 pub(super) fn not_served(rpc: Rpc) -> Error {
-    Error::UnknownMethod(format!("/{}/{}", rpc.service(), rpc.method()))
+    Error::UnknownMethod(rpc.path().to_owned())
 }
 
 /// Decodes the request of the unary method `rpc`. Fails if the message is malformed or the method is not served.

@@ -191,8 +191,8 @@ impl<S: Service> Connection<S> {
     ) -> Self {
         let streams_max = thread.transport.max_concurrent_streams as usize;
         Self {
+            receiver: Receiver::new(thread.started.elapsed().as_secs()).shared(service.carries_many_clients()),
             service,
-            receiver: Receiver::new(thread.started.elapsed().as_secs()),
             thread,
             handle: ConnectionHandle::new(Streams::new(streams_max)),
             socket,

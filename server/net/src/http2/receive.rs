@@ -69,6 +69,8 @@ struct Rates {
     settings_frames: usize,
     cancels_left: usize,
     window_updates_left: usize,
+    /// Whether the client is a proxy, whose cancellations and window updates are those of any number of clients.
+    is_shared: bool,
 }
 
 impl Rates {
@@ -79,6 +81,9 @@ impl Rates {
             self.cancels_left = CANCELLED_STREAMS_MAX * seconds + open_streams;
             self.window_updates_left = WINDOW_UPDATES_MAX;
             (self.second, self.settings_frames, self.stream_errors) = (second, 0, 0);
+        }
+        if self.is_shared {
+            (self.cancels_left, self.window_updates_left) = (usize::MAX, usize::MAX);
         }
     }
 }
@@ -111,8 +116,15 @@ impl Receiver {
                 settings_frames: 0,
                 cancels_left: CANCELLED_STREAMS_MAX,
                 window_updates_left: WINDOW_UPDATES_MAX,
+                is_shared: false,
             },
         }
+    }
+
+    /// Lifts the limits that the many clients of a proxy could reach together.
+    pub fn shared(mut self, is_shared: bool) -> Self {
+        self.rates.is_shared = is_shared;
+        self
     }
 
     /// Consumes frames from `read` until a frame causes an event, and returns that event. Returns `None` if more bytes

@@ -35,6 +35,11 @@ pub(crate) trait Service {
         Arc::default()
     }
 
+    /// Whether the client is a proxy. Its connection must not end because one of its clients cancels many calls.
+    fn carries_many_clients(&self) -> bool {
+        false
+    }
+
     /// Returns the encoded headers of a response that reports `error` and has no body. An [`Answer`] that cannot be
     /// sent at once must wait in memory. If the server's memory budget for responses has no room for the `Answer`, the
     /// connection sends these headers instead.

@@ -10,6 +10,7 @@ pub mod accept;
 pub(crate) mod caller;
 pub mod early;
 pub mod eviction;
+pub mod forwarding;
 pub mod handshake;
 pub mod listener;
 pub mod rejections;

@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use daymark_core::request::{HangUp, Route};
 
+use super::forwarding::{ANY_PROXY, ForwardedCallers};
+
 /// The header, or the metadata, that names a tenant.
 pub(crate) const TENANT_HEADER: &str = "daymark-tenant";
 /// The metadata with which a tool of the host says so.
@@ -22,12 +24,20 @@ pub(crate) struct Routes {
     last: RefCell<Option<Arc<Route>>>,
     /// With this, the handler has the connection closed.
     pub hang_up: Arc<HangUp>,
+    /// Set if the client is a proxy, which may call for others.
+    pub forwarded: Option<Box<ForwardedCallers>>,
 }
 
 impl Routes {
     /// A host name `NAME.DOMAIN` selects the tenant `NAME` if `DOMAIN` is in `domains`.
     pub fn new(domains: Arc<[String]>) -> Self {
         Self { domains, ..Self::default() }
+    }
+
+    /// Lets the client call for others, if the `name` in its certificate is one of `proxy_names`.
+    pub fn trusting(self, proxy_names: &[String], name: Option<&str>) -> Self {
+        let is_proxy = proxy_names.iter().any(|proxy| proxy == ANY_PROXY || Some(proxy.as_str()) == name);
+        Self { forwarded: is_proxy.then(Box::default), ..self }
     }
 
     /// The route of a request with this value of [`TENANT_HEADER`] and this `HOST:PORT`. `claims_host` says that it has
@@ -76,6 +86,7 @@ impl Routes {
                 host: host.map(text),
                 client_name: client_name.cloned(),
                 claims_host,
+                forwarded_to: None,
                 hang_up: self.hang_up.clone(),
                 seat: Default::default(),
             })

@@ -216,8 +216,11 @@ impl Registry {
                 is_news,
             })
         });
-        let fence = slot.tenancy.fence.version();
+        let (fence, splits) = (slot.tenancy.fence.version(), slot.tenancy.splits());
         slot.tenancy.set_record(record.clone());
+        if let Some((published, departure)) = slot.opened().zip(tenancy::departures(record).get(splits)) {
+            published.mailboxes.iter().for_each(|mailbox| mailbox.stop_after(departure.revision));
+        }
         if let Some(published) = slot.opened().filter(|_| slot.tenancy.fence.version() != fence) {
             published.mailboxes.iter().for_each(|mailbox| mailbox.wake());
         }

@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::fence_request::Action;
+use daymark_api::etcdserverpb::DeleteRangeRequest;
 use daymark_core::command::{AuthCommand, Command, Identity, TenantChange, TenantCommand};
 use daymark_core::error::Error;
+use daymark_core::parts::{self, Overlap};
 use daymark_core::request::Reply;
 use daymark_storage::backend::scope::DIRECTORY;
 use daymark_storage::mvcc::{self, Event, Writer};
@@ -26,7 +28,7 @@ use super::state::{Failure, Outcome, fence};
 use crate::auth::authorize;
 use crate::published::fence::FenceState;
 use crate::published::mailbox::CommandResult;
-use crate::published::tenancy::{fence_state, settings};
+use crate::published::tenancy::{departures, fence_state, settings};
 
 /// The tenants, as the applier holds them.
 pub(super) struct Tenants {
@@ -116,6 +118,12 @@ impl Tenants {
         if let Some(Err(error)) = record.fence.as_ref().map(|fence| fence::permits(fence, &command)) {
             return Ok(Err(error));
         }
+        if record.layout.is_some() {
+            let is_just_split = self.directory.changed.split.contains(&id);
+            if let Err(error) = if is_just_split { Err(Error::Frozen) } else { fence::permits_keys(record, &command) } {
+                return Ok(Err(error));
+            }
+        }
         self.busiest.count(id);
         self.change(id, |Space { writer, state, .. }| {
             state.begin_entry(entry);
@@ -162,6 +170,7 @@ impl Tenants {
     fn change_directory(&mut self, zero: &mut Space, command: TenantCommand) -> Outcome<(Arc<v1::Tenant>, i64)> {
         let command = match command.change {
             Some(TenantChange::Fill(part)) if !part.finish && self.is_arriving(part.id) => return self.append(part),
+            Some(TenantChange::Fence(request)) if request.action() == Action::Purge => return self.purge(request),
             change => TenantCommand { change, ..command },
         };
         let is_of_store = matches!(command.change, Some(TenantChange::Update(_) | TenantChange::Fence(_)));
@@ -201,6 +210,23 @@ impl Tenants {
         };
         let revision = self.change(part.id, append)??;
         Ok((self.directory.records[&part.id].clone(), revision))
+    }
+
+    /// Deletes keys that a split has handed to a part. No other command may name them.
+    fn purge(&mut self, request: v1::FenceRequest) -> Outcome<(Arc<v1::Tenant>, i64)> {
+        let v1::FenceRequest { id, key, range_end, .. } = request;
+        let (records, changed) = (&self.directory.records, &self.directory.changed);
+        let record = records.get(&id).filter(|record| !record.filling).ok_or(Error::TenantNotFound)?.clone();
+        let has_left = |it: &v1::Departure| parts::overlap(&it.prefix, (&key, &range_end)) == Overlap::Inside;
+        if record.fence.is_some() || changed.ids.contains(&id) || !departures(&record).iter().any(has_left) {
+            return Err(Error::FenceChanged.into());
+        }
+        let delete = |Space { writer, state, .. }: &mut Space| {
+            let command = Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
+            state.unix_secs = 0;
+            state.apply(writer, None, command).map(|reply| reply.map(|_| writer.latest_revision()))
+        };
+        Ok((record, self.change(id, delete)???))
     }
 
     /// Moves the changes of the tenants and of the directory into the batch of `outer`. This may be repeated.
@@ -268,7 +294,8 @@ fn log_line(command: &TenantCommand) -> Option<(&'static str, Option<String>)> {
         TenantChange::Fill(part) if part.finish => ("filled a tenant", None),
         TenantChange::Fill(_) => return None,
         TenantChange::Fence(request) => match request.action() {
-            Action::Read => return None,
+            Action::Read | Action::Purge => return None,
+            Action::Split => ("handed keys of a tenant over to a part", None),
             Action::Freeze => ("froze a store for its move", None),
             Action::Thaw => ("ended an attempt to move a store", None),
             Action::HandOver => ("handed a store over to its copy", None),

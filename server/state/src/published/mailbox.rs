@@ -106,6 +106,8 @@ pub struct Mailbox {
     applied_bytes_max: usize,
     /// The last revision whose events are missing in `applied` although the thread wanted them. 0 if none are.
     left_out: AtomicI64,
+    /// See [`Self::stop_after`]; otherwise `i64::MAX`.
+    last_allowed: AtomicI64,
     /// Whether the thread has watchers.
     wants_events: AtomicBool,
     /// The ranges of these watchers. Without them, every event wakes the thread.
@@ -138,6 +140,7 @@ impl Mailbox {
             applied_bytes: AtomicUsize::new(0),
             applied_bytes_max,
             left_out: AtomicI64::new(0),
+            last_allowed: AtomicI64::new(i64::MAX),
             wants_events: AtomicBool::new(false),
             watched,
             woken_at: AtomicI64::new(0),
@@ -260,6 +263,25 @@ impl Mailbox {
     /// left out of the queue, or 0 if none were. The thread must read the history on disk up to that revision.
     pub fn left_out(&self) -> i64 {
         self.left_out.load(Ordering::Acquire)
+    }
+
+    /// Called by the apply thread when a split has taken keys from the store at `revision`: after the tenant's record is
+    /// published, and before any later revision is. The watchers of that moment must learn of no later one. They would
+    /// see the deletes of the keys that have left, or resume in the part at a revision that means something else there.
+    pub fn stop_after(&self, revision: i64) {
+        self.last_allowed.fetch_min(revision, Ordering::SeqCst);
+        self.wake();
+    }
+
+    /// The last revision that the present watchers may learn of, after [`Self::stop_after`].
+    #[inline]
+    pub fn last_allowed(&self) -> Option<i64> {
+        Some(self.last_allowed.load(Ordering::SeqCst)).filter(|revision| *revision != i64::MAX)
+    }
+
+    /// Called by the net thread, right before it ends all watch streams.
+    pub fn end_stop(&self) {
+        self.last_allowed.store(i64::MAX, Ordering::SeqCst);
     }
 
     /// Called by the net thread: waits until [`Self::wake`] is called. Returns at once if `wake` was called since the

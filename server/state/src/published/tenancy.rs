@@ -2,11 +2,12 @@
 //! exists, and a few figures that background work looks at without opening the data.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use daymark_api::daymark::v1;
 use daymark_core::error::{Error, Limited};
+use daymark_core::parts::{self, Overlap, WireRange};
 use tokio::sync::watch;
 
 use super::fence::{FenceState, PublishedFence};
@@ -16,6 +17,8 @@ pub struct Tenancy {
     /// Never 0, and never used for another tenant.
     pub id: u64,
     record: ArcSwap<v1::Tenant>,
+    /// The number of the departures in the record. It is stored after the record.
+    splits: AtomicUsize,
     is_closed: AtomicBool,
     access: watch::Sender<()>,
     /// The fence of its record.
@@ -63,6 +66,21 @@ pub fn is_unfinished(record: &v1::Tenant) -> bool {
     record.filling || fence_state(record) == FenceState::Arriving
 }
 
+/// The keys that splits have taken from the tenant of `record`, in the order of the splits.
+pub fn departures(record: &v1::Tenant) -> &[v1::Departure] {
+    record.layout.as_ref().map_or(&[], |layout| &layout.departures)
+}
+
+/// Whether a split has taken a key of `range` from the tenant of `record`.
+pub fn has_departed(record: &v1::Tenant, range: WireRange<'_>) -> bool {
+    departures(record).iter().any(|departure| parts::overlap(&departure.prefix, range) != Overlap::Outside)
+}
+
+/// Whether the tenant of `record` was split off another one.
+pub fn is_part(record: &v1::Tenant) -> bool {
+    record.layout.as_ref().is_some_and(|layout| !layout.whole.is_empty())
+}
+
 impl Tenancy {
     /// A tenant with this record, on a member with so many net threads.
     pub fn new(record: Arc<v1::Tenant>, threads: usize) -> Self {
@@ -73,6 +91,7 @@ impl Tenancy {
             fence,
             lost_bookmarks: AtomicU64::new(0),
             host_watchers: AtomicU64::new(0),
+            splits: AtomicUsize::new(departures(&record).len()),
             record: ArcSwap::new(record),
             is_closed: AtomicBool::new(false),
             access: watch::Sender::new(()),
@@ -88,6 +107,17 @@ impl Tenancy {
         self.record.load_full()
     }
 
+    /// How many parts were split off it. Costs one atomic load.
+    #[inline]
+    pub fn splits(&self) -> usize {
+        self.splits.load(Ordering::SeqCst)
+    }
+
+    /// Fails if a split has taken a key of `range` away.
+    pub fn check_range(&self, range: WireRange<'_>) -> Result<(), Error> {
+        if self.splits() > 0 && has_departed(&self.record.load(), range) { Err(Error::Moved) } else { Ok(()) }
+    }
+
     /// Returns one of its settings.
     pub fn setting<T>(&self, which: impl FnOnce(&v1::TenantSettings) -> T) -> T {
         which(settings(&self.record.load()))
@@ -96,6 +126,7 @@ impl Tenancy {
     /// Called by apply: replaces the record.
     pub fn set_record(&self, record: Arc<v1::Tenant>) {
         let old = self.record.swap(record.clone());
+        self.splits.store(departures(&record).len(), Ordering::SeqCst);
         self.fence.set(record.fence.as_ref());
         let (before, after) = (settings(&old), settings(&record));
         let is_same_door = old.name == record.name

@@ -116,6 +116,9 @@ impl Engine {
             return;
         }
         let left_out = self.mailbox.left_out();
+        if self.mailbox.last_allowed().is_some() {
+            return;
+        }
         if left_out > self.cursor {
             self.missing = None;
             return self.skip_to(left_out);

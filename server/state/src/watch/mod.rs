@@ -403,6 +403,11 @@ impl Engine {
         }
         self.subscribe();
         let current = self.keyspace.current_revision();
+        // The caller may have checked the range before a split, and `current` may be from after it.
+        if self.mailbox.last_allowed().is_some() {
+            self.mailbox.set_wants_events(!self.watchers.is_empty());
+            return self.end(stream.0, Err(Error::Moved));
+        }
         let header = self.headers.at(current);
         let created = pb::WatchResponse { header: Some(header), watch_id, created: true, ..Default::default() };
         self.respond(stream.0, created);
@@ -608,6 +613,9 @@ impl Engine {
 impl WatchTurn for Engine {
     fn handle_applied(&mut self, batch: Arc<AppliedBatch>) {
         if self.watchers.is_empty() || batch.first_revision > batch.last_revision {
+            return;
+        }
+        if self.mailbox.last_allowed().is_some_and(|last| batch.last_revision > last) {
             return;
         }
         self.missing = None;

@@ -157,6 +157,10 @@ fn record(
     stopped: mpsc::Receiver<()>,
 ) -> anyhow::Result<()> {
     ensure!(!args.every.is_zero() && !args.full_every.is_zero(), "--every and --full-every must be above 0");
+    ensure!(
+        !args.reach.is_fleet(),
+        "a backup does not follow a tenant to its next cell: back up each cell, with --cell"
+    );
     let place = Place::open(&args.to, &args.store, runtime)?.encrypting(&args.keys)?;
     place.create()?;
     let schedule = Schedule { every: args.every, full_every: args.full_every, keep: args.keep };

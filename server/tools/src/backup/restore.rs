@@ -6,6 +6,8 @@
 //! then builds the directory from them. By default the restored cluster continues at a much higher revision, and all
 //! earlier revisions count as compacted. A client that resumes a watch then gets an error instead of missing events.
 
+mod in_fleet;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -35,6 +37,7 @@ use crate::tenant_fill::{self, Destination};
 #[derive(Args, Clone, Debug)]
 pub struct RestoreArgs {
     /// A directory or s3://BUCKET/PREFIX with backups; or one snapshot as a file, a pipe, or - for standard input.
+    /// With --fleet, {cell} in it stands for the cell in which --tenant was at that time.
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
@@ -90,6 +93,9 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     }
     ensure!(!args.is_snapshot() || !args.choice.is_given(), "a single snapshot has no --time, --revision or --series");
     ensure!(args.reach.command_timeout().is_none(), "a restore has no --command-timeout");
+    if args.reach.is_fleet() {
+        return in_fleet::restore(args, runtime);
+    }
     // The name may come from a variable.
     if let Some(name) = args.reach.tenant() {
         errln!("restoring only the tenant {name}");

@@ -14,6 +14,7 @@ mod data;
 mod demo;
 mod ensure;
 mod etcdctl;
+mod fleet;
 mod founding;
 mod health;
 mod http;
@@ -23,6 +24,7 @@ mod member_changes;
 mod members;
 mod mirror;
 pub mod output;
+mod proxy;
 mod replicas;
 mod restart;
 mod status;
@@ -46,8 +48,19 @@ use crate::migrate;
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
 /// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
 /// to the new cluster.
-const LONG_RUNNING: [&[&str]; 6] =
-    [&["bench"], &["backup", "run"], &["backup", "restore"], &["migrate"], &["mirror"], &["tenant", "move"]];
+const LONG_RUNNING: [&[&str]; 11] = [
+    &["proxy"],
+    &["fleet", "move"],
+    &["fleet", "split"],
+    &["fleet", "drain"],
+    &["fleet", "balance"],
+    &["bench"],
+    &["backup", "run"],
+    &["backup", "restore"],
+    &["migrate"],
+    &["mirror"],
+    &["tenant", "move"],
+];
 
 /// A sub-command with its arguments.
 #[derive(Subcommand)]
@@ -79,6 +92,10 @@ pub enum Command {
     Bookmark(bookmark::BookmarkArgs),
     /// Tenants, each an etcd of its own: create, change, branch, save, restore, move.
     Tenant(tenant::TenantArgs),
+    /// Several clusters behind one address: add and drain cells, move and split tenants.
+    Fleet(fleet::FleetArgs),
+    /// Serve the tenants of a fleet at one address, until stopped.
+    Proxy(proxy::ProxyArgs),
     /// The state of a cluster as one file, in etcd's form.
     #[command(subcommand)]
     Snapshot(etcd_snapshot::cli::SnapshotCommand),
@@ -119,6 +136,8 @@ impl Command {
             Self::Restart(arguments) => arguments.run(),
             Self::Bookmark(arguments) => arguments.run().map(done),
             Self::Tenant(arguments) => arguments.run().map(done),
+            Self::Fleet(arguments) => arguments.run(),
+            Self::Proxy(arguments) => arguments.run().map(done),
             Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
             Self::Backup(command) => command.run().map(done),
             Self::Migrate(arguments) => arguments.run().map(done),
@@ -243,8 +262,8 @@ fn with_environment(
             let variables =
                 variables.into_iter().filter(|(variable, _)| match client_flags::flag_of(variable).as_deref() {
                     Some("command-timeout") => !is_long_running,
-                    // That command takes its tenant as an argument.
-                    Some("tenant") => inner.get_name() != "tenant",
+                    // These commands take their tenant as an argument, or serve all.
+                    Some("tenant") => !["tenant", "fleet", "proxy"].contains(&inner.get_name()),
                     _ => true,
                 });
             let rest = arguments.split_off(depth);

@@ -10,24 +10,25 @@ use daymark_client::kv::GetOptions;
 use daymark_client::{Client, KeyRange};
 use prost::Message;
 
-use crate::source;
-
 /// Pages aim at this size, and have at most this many keys.
 const PAGE_BYTES: usize = 2 << 20;
 const PAGE_KEYS_MAX: usize = 2_000;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Compares all keys of the clusters `old` and `new` at `revision`, and prints its progress to stderr. Fails if only
+/// Compares the `keys` of the clusters `old` and `new` at `revision`, and prints its progress to stderr. Fails if only
 /// one cluster has a key, or if a key differs in its value, revisions, version or lease. Also fails if a read fails.
-pub async fn all_keys(old: &Client, new: &Client, revision: i64) -> anyhow::Result<()> {
-    let (mut start, mut limit, mut keys, mut reported_at) = (source::ANY_KEY, 16, 0, Instant::now());
+pub async fn all_keys(old: &Client, new: &Client, keys: KeyRange, revision: i64) -> anyhow::Result<()> {
+    let (mut start, last_end) = keys.into_wire();
+    let rest =
+        |start| if last_end[..] == [0] { KeyRange::From(start) } else { KeyRange::Between(start, last_end.clone()) };
+    let (mut limit, mut keys, mut reported_at) = (16, 0, Instant::now());
     loop {
         let options = GetOptions { revision, limit: limit as i64, ..GetOptions::default() };
-        let copy = new.kv().get_with(KeyRange::From(start.clone()), options).await.context("the new cluster")?;
+        let copy = new.kv().get_with(rest(start.clone()), options).await.context("the new cluster")?;
         // etcd walks through a whole range to count it, whatever the limit. So the old cluster gets a bounded range.
         let end = copy.kvs.last().filter(|_| copy.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
-        let range = end.clone().map_or(KeyRange::From(start.clone()), |end| KeyRange::Between(start, end));
+        let range = end.clone().map_or(rest(start.clone()), |end| KeyRange::Between(start, end));
         let options = GetOptions { revision, limit: limit as i64 + 1, ..GetOptions::default() };
         let original = old.kv().get_with(range, options).await.context("the old cluster")?.kvs;
         if let Some(at) = (0..original.len().max(copy.kvs.len())).find(|&at| original.get(at) != copy.kvs.get(at)) {

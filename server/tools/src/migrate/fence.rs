@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
-use daymark_client::tenant::{self, FenceAction, FenceRequest, FenceState, Tenant, TenantResponse};
+use daymark_client::tenant::{self, Departure, FenceAction, FenceRequest, FenceState, Tenant, TenantResponse};
 use daymark_client::{Client, ClientError};
 use daymark_core::error::{Code, Error as ServerError};
 use daymark_core::messages::SWITCH_MEMBER_ID;
@@ -33,6 +33,8 @@ pub(super) struct Fence {
     pub root: Client,
     /// The id of its tenant, or 0 outside the tenants. `None` if only the alarm can stop it.
     id: Cell<Option<u64>>,
+    /// Whether the alarm may stop it if it has no fence.
+    pub allows_alarm: bool,
     /// What this command has done to the store, until it is undone or final.
     held: Cell<Option<Held>>,
 }
@@ -77,7 +79,7 @@ async fn settled<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> anyhow::R
 impl Fence {
     /// `id` is that of the store's tenant, 0 outside the tenants, and `None` if the caller cannot learn it.
     pub fn new(store: Client, root: Client, id: Option<u64>) -> Self {
-        Self { store, root, id: Cell::new(id), held: Cell::default() }
+        Self { store, root, id: Cell::new(id), allows_alarm: true, held: Cell::default() }
     }
 
     /// The record of the store, as of now. Outside the tenants it has only the fence. `None` if there is no fence.
@@ -122,6 +124,7 @@ impl Fence {
             self.held.set(None);
             self.id.set(None);
         }
+        ensure!(self.allows_alarm, "the old cluster has no fence: all its members must run, in version 0.4.0 or later");
         if self.alarm().await?.is_none() {
             errln!("stopping the writes of the old cluster; daymark alarm disarm would allow them again");
             self.held.set(Some(Held::Alarm));
@@ -131,11 +134,14 @@ impl Fence {
     }
 
     /// Makes the stop final, if the store is still at `revision`, and its settings at `version`. After an error that
-    /// is [`Postponed`] it is certain that the store was not handed over.
-    pub async fn hand_over(&self, revision: i64, version: i64) -> anyhow::Result<()> {
+    /// is [`Postponed`] it is certain that the store was not handed over. With a `part`, only its keys are.
+    pub async fn hand_over(&self, revision: i64, version: i64, part: Option<Departure>) -> anyhow::Result<()> {
         let Some(Held::Freeze { attempt }) = self.held.take() else { return Ok(()) };
-        let fence = tenant::Fence { attempt, revision, ..Default::default() };
-        let handed = settled(async || self.send(FenceAction::HandOver, fence.clone(), |it| it.version = version).await);
+        let action = if part.is_some() { FenceAction::Split } else { FenceAction::HandOver };
+        let Departure { prefix, name: destination, destination_epoch, .. } = part.unwrap_or_default();
+        let fence = tenant::Fence { attempt, revision, destination, destination_epoch, ..Default::default() };
+        let complete = |request: &mut FenceRequest| (request.version, request.key) = (version, prefix.clone());
+        let handed = settled(async || self.send(action, fence.clone(), complete).await);
         let Err(error) = handed.await else { return Ok(()) };
         let why = match error.downcast_ref().and_then(server_error) {
             Some(ServerError::FenceChanged) => "the switch has taken longer than the old store may stay frozen",
@@ -215,7 +221,7 @@ impl Fence {
             self.stop(original, Duration::ZERO).await?;
             let is_unwritten = source::header(&self.store).await?.revision == revision;
             if is_unwritten {
-                self.hand_over(revision, 0).await?;
+                self.hand_over(revision, 0, None).await?;
             }
             anyhow::Ok(is_unwritten)
         };

@@ -33,7 +33,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb::{AlarmType, ResponseHeader};
 use daymark_client::tenant::{FenceState, Tenant, is_unknown};
-use daymark_client::{Client, ClientError, Config};
+use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_core::error::Error as ServerError;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -43,7 +43,7 @@ use self::replay::Replay;
 use self::standing::Side;
 use self::switch::Switch;
 use self::tenants::Arrival;
-pub use self::tenants::NewTenant;
+pub use self::tenants::{Consent, NewPart, NewTenant, check_splittable};
 use self::users::Users;
 use crate::blocking::Background;
 use crate::client_flags::{Caller, ClientFlags, TargetFlags, server_error};
@@ -51,6 +51,7 @@ use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
+use crate::sieve::{PADDING_KEY, Sieve};
 use crate::{source, tenant_fill};
 
 /// The advice in the error message when the new cluster is not a copy of the old one.
@@ -100,6 +101,23 @@ struct Clusters {
     old_endpoints: Vec<String>,
     new: Client,
     new_endpoints: Vec<String>,
+    /// Set if the new one gets only a part of the old tenant.
+    part: Option<NewPart>,
+}
+
+/// How a migration has ended.
+enum Outcome {
+    TakenBack {
+        revision: i64,
+    },
+    /// An earlier run had made the switch.
+    Complete {
+        revision: i64,
+    },
+    Switched {
+        revision: i64,
+        pause: Duration,
+    },
 }
 
 impl MigrateArgs {
@@ -134,13 +152,43 @@ impl MigrateArgs {
 
     fn run_into(&self, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<()> {
         let runtime = Background::start()?;
-        runtime.wait(self.source.within_timeout(self.migrate(&runtime, tenant))).context(
+        let outcome = runtime.wait(self.source.within_timeout(self.migrate(&runtime, tenant))).context(
             "not switched; if the switch had begun, run this command again, or an old etcd refuses writes until daymark \
              alarm disarm",
-        )?
+        )??;
+        let end = if self.source.tenant().is_some() { "delete the old tenant" } else { "stop the old one" };
+        let next = format!("lead the clients to the new cluster, and {end}");
+        match outcome {
+            Outcome::TakenBack { revision } => {
+                outln!("taken back: the old store serves again, at revision {revision}; lead the clients to it");
+            }
+            Outcome::Complete { revision } => {
+                outln!("the move is complete; it has switched at revision {revision}: {next}")
+            }
+            Outcome::Switched { revision, pause } => {
+                outln!("switched at revision {revision} after {:.2} s: {next}", pause.as_secs_f64());
+            }
+        }
+        self.switch.then.as_deref().map_or(Ok(()), run_command)
     }
 
-    async fn migrate(&self, runtime: &Background, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<()> {
+    /// Moves a tenant, or a part of it, between two cells of a fleet, and switches at once. Returns how long writes have
+    /// waited, unless an earlier run had switched. Blocks, and leaves no task behind that would renew leases.
+    pub fn switch_in_fleet(
+        source: ClientFlags,
+        target: TargetFlags,
+        new: NewTenant<'_>,
+    ) -> anyhow::Result<Option<Duration>> {
+        let switch = SwitchFlags { at_once: true, then: None, take_back: false, new_is_lost: false };
+        let (runtime, _scope) = Background::start_scoped()?;
+        let outcome = runtime.wait(Self::of_tenant(source, target, switch).migrate(&runtime, Some(&new)));
+        // The remedy is that of `daymark migrate`. A fleet starts again by itself.
+        let outcome =
+            outcome.map_err(|error| anyhow!(format!("{error:#}").replace(START_AGAIN, "the copy cannot follow")))?;
+        Ok(if let Outcome::Switched { pause, .. } = outcome { Some(pause) } else { None })
+    }
+
+    async fn migrate(&self, runtime: &Background, tenant: Option<&NewTenant<'_>>) -> anyhow::Result<Outcome> {
         let (old, caller) = self.source.settings()?;
         let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
         let new_caller = self.target.caller(caller);
@@ -151,6 +199,7 @@ impl MigrateArgs {
             old: connect(&old, caller)?,
             new: connect(&new, new_caller)?,
             new_endpoints: new.endpoints.clone(),
+            part: tenant.and_then(|tenant| tenant.part.cloned()),
         };
         // Transactions keep their order only on one connection.
         let member =
@@ -158,7 +207,8 @@ impl MigrateArgs {
         let members = new.endpoints.iter().map(member).collect::<Result<_, _>>()?;
         let explain = |error| self.source.explain(error, NEEDS_ROOT);
         let root = connect(&old, Caller { tenant: None, ..caller })?;
-        let old = Side::find(clusters.old.clone(), root, caller.tenant, &old.endpoints).await.map_err(explain)?;
+        let mut old = Side::find(clusters.old.clone(), root, caller.tenant, &old.endpoints).await.map_err(explain)?;
+        old.fence.allows_alarm = tenant.is_none_or(|tenant| tenant.in_fleet.is_none());
         let root = connect(&new, Caller { tenant: None, ..new_caller })?;
         // Until the operator has restored it, the new cluster may not run.
         let name = new_caller.tenant.filter(|_| self.snapshot.is_none() && !self.switch.new_is_lost);
@@ -166,20 +216,14 @@ impl MigrateArgs {
 
         if self.switch.take_back {
             let revision = standing::take_back(&old, (!self.switch.new_is_lost).then_some(&found)).await?;
-            outln!("taken back: the old store serves again, at revision {revision}; lead the clients to it");
-            return self.switch.then.as_deref().map_or(Ok(()), run_command);
+            return Ok(Outcome::TakenBack { revision });
         }
         old.fence.read().await.map_err(explain)?;
-        let switched = match standing::complete_earlier_switch(&old, &found, self.snapshot.is_some()).await? {
-            Some(revision) => format!("the move is complete; it has switched at revision {revision}"),
-            None => {
-                let (revision, pause) = self.copy(&clusters, members, &old, found, tenant).await?;
-                format!("switched at revision {revision} after {:.2} s", pause.as_secs_f64())
-            }
-        };
-        let end = if caller.tenant.is_some() { "delete the old tenant" } else { "stop the old one" };
-        outln!("{switched}: lead the clients to the new cluster, and {end}");
-        self.switch.then.as_deref().map_or(Ok(()), run_command)
+        if let Some(revision) = standing::complete_earlier_switch(&old, &found, self.snapshot.is_some()).await? {
+            return Ok(Outcome::Complete { revision });
+        }
+        let (revision, pause) = self.copy(&clusters, members, &old, found, tenant).await?;
+        Ok(Outcome::Switched { revision, pause })
     }
 
     /// Copies the `old` store into the `new` one, follows it, and switches. `members` has a client for each member of the
@@ -266,6 +310,10 @@ impl MigrateArgs {
         if let Some(tenant) = arriving {
             replay.append_to(new.fence.root.tenants(), tenant.id);
         }
+        if let Some(part) = &clusters.part {
+            let padding = clusters.new.kv().get(KeyRange::Key(PADDING_KEY)).await?.kvs.pop();
+            replay.sift(Sieve::new(part.prefix.clone(), padding));
+        }
         let (new, arrival, needs_order) = (&new, arrival.as_ref(), !self.switch.at_once);
         Switch { clusters, old, new, arrival, applied, users, history, compared, needs_order }.run(&mut replay).await
     }
@@ -343,10 +391,16 @@ impl Clusters {
         }
     }
 
+    /// Compares all keys that the new cluster gets, at `revision`.
+    async fn compare(&self, revision: i64) -> anyhow::Result<()> {
+        let of_part = |part: &NewPart| KeyRange::prefix([&part.prefix[..], b"/"].concat());
+        compare::all_keys(&self.old, &self.new, self.part.as_ref().map_or(KeyRange::All, of_part), revision).await
+    }
+
     /// Compares the clusters before anything is written. Returns false if a compaction has ended the comparison.
     async fn compare_unwritten(&self, revision: i64) -> anyhow::Result<bool> {
         loop {
-            let Err(error) = compare::all_keys(&self.old, &self.new, revision).await else { return Ok(true) };
+            let Err(error) = self.compare(revision).await else { return Ok(true) };
             match error.downcast_ref::<ClientError>() {
                 Some(cause) if source::is_compacted(cause) => return Ok(false),
                 Some(_) if is_transient(&error) => errln!("comparing again: {error:#}"),

@@ -24,6 +24,7 @@ use super::leases::Leases;
 use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::{Form, Revision};
 use super::{Postponed, START_AGAIN, is_transient};
+use crate::sieve::Sieve;
 use crate::source;
 
 /// The advice if a revision does not fit into a request with a comparison.
@@ -62,6 +63,8 @@ pub struct Replay {
     compacted: i64,
     /// The id of the new tenant, if it is arriving, and the service of its cluster.
     arriving: Option<(Tenants, u64)>,
+    /// Set if the new tenant gets only the keys of a part.
+    sieve: Option<Sieve>,
 }
 
 impl Replay {
@@ -88,12 +91,18 @@ impl Replay {
             unguarded_since: None,
             compacted: 1,
             arriving: None,
+            sieve: None,
         }
     }
 
     /// Lets the replay append to the new tenant, which has this `id` and is arriving.
     pub fn append_to(&mut self, tenants: Tenants, id: u64) {
         self.arriving = Some((tenants, id));
+    }
+
+    /// Replays only what `sieve` keeps.
+    pub fn sift(&mut self, sieve: Sieve) {
+        self.sieve = Some(sieve);
     }
 
     /// Replays revisions as they arrive, and retries through restarts and elections of both clusters. Returns only with
@@ -163,11 +172,12 @@ impl Replay {
                 false => self.backlog.revisions.try_recv().ok(),
             };
             let Some(received) = received else { break };
-            let (revision, _) = received.context(START_AGAIN)?;
+            let (mut revision, _) = received.context(START_AGAIN)?;
             let expected = self.next.back().map_or(self.revision(), |last| last.number) + 1;
             // The snapshot has the first few already.
             if revision.number >= expected {
                 ensure!(revision.number == expected, "the old cluster has not sent revision {expected}");
+                self.sieve.iter_mut().for_each(|sieve| revision.sift(sieve));
                 self.next.push_back(revision);
             }
         }

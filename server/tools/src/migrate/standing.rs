@@ -68,7 +68,13 @@ impl<'a> Side<'a> {
     /// The store as the origin of a copy.
     pub async fn as_origin(&self) -> Result<MoveOrigin, ClientError> {
         let (cluster_id, epoch) = (self.cluster_id().await?, self.tenant.as_ref().map_or(0, |tenant| tenant.epoch));
-        Ok(MoveOrigin { cluster_id, is_tenant: self.name.is_some(), epoch, source: self.place.clone() })
+        Ok(MoveOrigin {
+            cluster_id,
+            is_tenant: self.name.is_some(),
+            epoch,
+            source: self.place.clone(),
+            in_fleet: false,
+        })
     }
 
     /// A store that has moved still answers this call.

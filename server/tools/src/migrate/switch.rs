@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use daymark_client::tenant::Departure;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -12,7 +13,7 @@ use super::replay::Replay;
 use super::standing::Side;
 use super::tenants::{self, Arrival};
 use super::users::Users;
-use super::{Clusters, Postponed, REPORT_INTERVAL, START_AGAIN, bookmarks, compare, is_transient};
+use super::{Clusters, Postponed, REPORT_INTERVAL, START_AGAIN, bookmarks, is_transient};
 use crate::source;
 
 /// The switch begins only when the new cluster is at most this far behind.
@@ -162,7 +163,12 @@ impl Switch<'_> {
             None => 0,
         };
         let revision = *self.applied.borrow();
-        self.old.fence.hand_over(revision, version).await
+        let Some(part) = &self.clusters.part else { return self.old.fence.hand_over(revision, version, None).await };
+        tenants::check_splittable(old).await?;
+        let (name, destination_epoch) =
+            (self.new.name.unwrap_or_default().to_owned(), self.new.as_destination().await?.epoch);
+        let departure = Departure { prefix: part.prefix.clone(), name, revision, destination_epoch };
+        self.old.fence.hand_over(revision, version, Some(departure)).await
     }
 
     /// Catches up and compares all keys, unless that was done since the watch last broke.
@@ -174,7 +180,7 @@ impl Switch<'_> {
         }
         let (epoch, revision) = (self.history.epoch(), *self.applied.borrow());
         self.history.check().await.map_err(with_remedy)?;
-        compare::all_keys(&self.clusters.old, &self.clusters.new, revision).await.map_err(with_remedy)?;
+        self.clusters.compare(revision).await.map_err(with_remedy)?;
         self.compared = Some(epoch);
         Ok(())
     }

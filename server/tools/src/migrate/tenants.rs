@@ -5,10 +5,14 @@
 //! must not be a whole cluster with tenants, whose changes the migration would not see.
 
 use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
 use daymark_client::Client;
-use daymark_client::tenant::{FenceState, ListTenantsRequest, ListedTenant, MoveOrigin, Tenant, TenantSettings};
+use daymark_client::tenant::{
+    FenceState, ListTenantsRequest, ListedTenant, MoveOrigin, Tenant, TenantLayout, TenantSettings,
+};
 use daymark_core::error::Error as ServerError;
 use daymark_core::tenant_settings::with_defaults;
+use futures_util::future::LocalBoxFuture;
 
 use super::fence::{Fence, is_unavailable_to_caller, state_of};
 use crate::blocking::Background;
@@ -25,6 +29,21 @@ pub struct NewTenant<'a> {
     pub allow_unprotected: bool,
     /// Whether an earlier run has filled it. This matters only where the new cluster does not record that.
     pub exists: bool,
+    /// Set within a fleet. Both sides must then use their fences: proxies cannot follow the alarm that stands in for one.
+    pub in_fleet: Option<&'a Consent>,
+    /// Set if it gets only a part of the old tenant, which then serves on without these keys.
+    pub part: Option<&'a NewPart>,
+}
+
+/// Fails if the switch is no longer wanted. It is asked after the version of the old tenant was read.
+pub type Consent = dyn Fn() -> LocalBoxFuture<'static, anyhow::Result<()>>;
+
+/// The keys that a split takes from a tenant.
+#[derive(Clone)]
+pub struct NewPart {
+    /// The name of that tenant.
+    pub whole: String,
+    pub prefix: Bytes,
 }
 
 /// A tenant on its way into the new cluster.
@@ -101,14 +120,17 @@ impl Arrival<'_> {
             replace: false,
             allow_unprotected: self.new.allow_unprotected,
             shared_names,
-            origin: Some(self.origin.clone()),
+            origin: Some(MoveOrigin { in_fleet: self.new.in_fleet.is_some(), ..self.origin.clone() }),
             kamaji: old.kamaji && old.name == self.name,
+            layout: self.layout(&old),
+            only: self.new.part.map(|part| part.prefix.clone()),
         };
-        let (runtime, root) = (runtime.clone(), self.root.clone());
+        let (runtime, root, needs_fences) = (runtime.clone(), self.root.clone(), self.new.in_fleet.is_some());
         let fill = move || loop {
             let filled = tenant_fill::fill(&runtime, &root, &destination, &file, None, Numbering::Keep);
             let refusal = filled.as_ref().err().and_then(|error| server_error(error.downcast_ref()?));
-            if refusal != Some(ServerError::FencesNotEverywhere) || destination.origin.take().is_none() {
+            if refusal != Some(ServerError::FencesNotEverywhere) || needs_fences || destination.origin.take().is_none()
+            {
                 return filled;
             }
         };
@@ -149,12 +171,26 @@ impl Arrival<'_> {
     /// Gives the `copy` the settings that the old tenant has now. Returns the version of these, or 0.
     pub async fn copy_settings(&self, copy: &Tenant) -> anyhow::Result<i64> {
         let (settings, shared_names, old) = self.settings().await?;
+        ensure!(copy.layout == self.layout(&old), "the old tenant was split after the copy had begun");
+        if let Some(consent) = self.new.in_fleet {
+            consent().await?;
+        }
         self.find_again(copy).await?;
         let tenant = self.root.tenants().update(self.name, |present| present.clone_from(&settings)).await;
         let tenant = tenant.context("the new cluster")?;
         tenant_fill::check_client_names(&self.root, &tenant, &shared_names).await?;
         tenant_fill::check_protection(&tenant, &settings).unwrap_or_else(|error| errln!("warning: {error}"));
         Ok(old.version)
+    }
+
+    /// The layout of the new tenant, if the old one has the record `old`.
+    fn layout(&self, old: &Tenant) -> Option<TenantLayout> {
+        let of_part = |part: &NewPart| TenantLayout {
+            whole: part.whole.clone(),
+            prefix: part.prefix.clone(),
+            departures: Vec::new(),
+        };
+        self.new.part.map(of_part).or_else(|| old.layout.clone())
     }
 
     /// The settings for the new tenant, the client names that have not led to the old one by themselves, and its record.
@@ -172,6 +208,13 @@ impl Arrival<'_> {
         );
         Ok(((self.new.settings)(settings), shared.collect(), tenant))
     }
+}
+
+/// Fails if the tenant of `client` has something that cannot be divided among parts.
+pub async fn check_splittable(client: &Client) -> anyhow::Result<()> {
+    ensure!(client.auth().user_list().await?.is_empty(), "the tenant has users, and a split one can have none");
+    ensure!(client.bookmarks().list().await?.is_empty(), "the tenant has bookmarks, and a split one can have none");
+    Ok(())
 }
 
 /// Fails if `old` is a whole cluster with tenants.

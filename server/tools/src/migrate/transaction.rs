@@ -22,6 +22,8 @@ use daymark_client::kv::{DeleteOptions, GetOptions, PutOptions};
 use daymark_client::txn::{Compare, Is, Op, Txn};
 use daymark_client::{Client, ClientError, KeyRange};
 
+use crate::sieve::Sieve;
+
 /// The default of `--max-txn-ops`. The operations of a nested transaction and of those around it count together.
 const OPS_MAX: usize = 128;
 /// The maximum number of operations on each level of a nested transaction, so that four levels fit into `OPS_MAX`.
@@ -96,6 +98,14 @@ impl Revision {
             }
         }
         revisions
+    }
+
+    /// Keeps only the changes of the part of `sieve`, or else gets its padding.
+    pub fn sift(&mut self, sieve: &mut Sieve) {
+        self.changes.retain(|change| sieve.keeps(&change.kv.key));
+        if self.changes.is_empty() {
+            self.changes.push(Change { kv: sieve.pad(self.number), is_delete: false, is_superseded: false });
+        }
     }
 
     /// The approximate memory that the changes take, in bytes.

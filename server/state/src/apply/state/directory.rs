@@ -37,7 +37,7 @@ use super::rows::undecodable;
 use super::{Outcome, fence, fill};
 use crate::auth::table::AuthTable;
 use crate::published::fence::FenceState;
-use crate::published::tenancy::{self, fence_state, is_unfinished, settings};
+use crate::published::tenancy::{self, fence_state, is_part, is_unfinished, settings};
 
 const CLIENT_PREFIX: &[u8] = b"client/";
 const DEFAULTS: &[u8] = b"defaults";
@@ -81,6 +81,8 @@ pub struct Changed {
     pub clients: BTreeSet<String>,
     /// The part of `ids` that has got rows of its own, which cannot be read before the batch is committed.
     pub filled: BTreeSet<u64>,
+    /// The part of `ids` that a split has taken keys from. Their watchers must be stopped before their next revision.
+    pub split: BTreeSet<u64>,
     /// Whether the defaults or the fence of tenant zero have changed.
     pub cluster: bool,
     marks: BTreeSet<String>,
@@ -156,7 +158,9 @@ pub fn restore(
     }
     directory.last_id = tenants.iter().chain(absent).map(|record| record.id).fold(directory.last_id, u64::max);
     directory.restore_marks(bump, used, before.values().map(Arc::as_ref).chain(absent));
-    let is_new = |record: &v1::Tenant| record.epoch != 0 || record.fence.is_some() || settings(record).protected;
+    let is_new = |record: &v1::Tenant| {
+        record.epoch != 0 || record.fence.is_some() || record.layout.is_some() || settings(record).protected
+    };
     let has_fences = tenants.iter().any(is_new)
         || directory.defaults.is_some()
         || !directory.marks.is_empty()
@@ -331,7 +335,7 @@ impl Directory {
         let (id, settings) = (self.last_id + 1, Some(request.settings.unwrap_or_default()));
         let cluster_id = request.origin.as_ref().filter(|origin| origin.is_tenant).map_or(0, |it| it.cluster_id);
         let record = v1::Tenant { id, name: request.name, settings, version: 1, filling, replaces, ..record };
-        let record = v1::Tenant { cluster_id, origin: request.origin, ..record };
+        let record = v1::Tenant { cluster_id, origin: request.origin, layout: request.layout, ..record };
         check_clients(around.auth, &record, &[])?;
         unfinished.map(|id| self.remove(id));
         (self.last_id, self.is_unprotected) = (id, self.is_unprotected || request.allow_unprotected);
@@ -376,6 +380,11 @@ impl Directory {
             return Err(Error::TenantVersion.into());
         }
         let revision = if old.id == 0 { around.writer.latest_revision() } else { (around.revision_of)(old.id)? };
+        if request.action() == Action::Split {
+            let Some(record) = fence::split(&old, request, revision)? else { return Ok(old.into()) };
+            self.changed.split.insert(record.id);
+            return Ok(self.put(record).into());
+        }
         let fence = fence::step(old.fence.as_ref(), request, revision, unix_secs)?;
         let is_lost = request.other_is_lost && fence_state(&old) != FenceState::Serving && fence.is_none();
         let past_copy =
@@ -386,7 +395,8 @@ impl Directory {
             return Ok(Done { record: Arc::new(record), first_revision: past_copy });
         }
         let done = self.replace(around, &old, record)?;
-        Ok(Done { first_revision: done.first_revision.max(past_copy), ..done })
+        let is_from_cell = request.action() == Action::Open && old.origin.as_ref().is_some_and(|it| it.in_fleet);
+        Ok(Done { first_revision: done.first_revision.filter(|_| !is_from_cell).max(past_copy), ..done })
     }
 
     /// Makes `record` the next version of `old`. Its names may differ.
@@ -438,6 +448,7 @@ impl Directory {
             }
             self.remove(replaced.id);
             (record.settings, record.kamaji) = (replaced.settings.clone(), replaced.kamaji);
+            record.layout.clone_from(&replaced.layout);
             // The tenant lives in another cluster, and must not come to life here as well.
             record.fence = replaced.fence.clone().filter(|fence| fence.state() == FenceState::Moved);
         }
@@ -556,9 +567,10 @@ impl Directory {
         record
     }
 
-    /// Adds the tenant to those of its client names. One that is to replace another gets its clients only then.
+    /// Adds the tenant to those of its client names. One that is to replace another gets its clients only then. A part
+    /// never gets them: a client that came without a proxy would take it for the whole tenant.
     fn bind(&mut self, record: &v1::Tenant) {
-        for name in settings(record).client_names.iter().filter(|_| !record.replaces) {
+        for name in settings(record).client_names.iter().filter(|_| !record.replaces && !is_part(record)) {
             let tenants = self.tenants_of(name);
             match tenants.first() {
                 _ if tenants.contains(&record.id) => {}
@@ -569,7 +581,8 @@ impl Directory {
     }
 
     fn unbind(&mut self, record: &v1::Tenant, kept: &[String]) {
-        for name in settings(record).client_names.iter().filter(|name| !record.replaces && !kept.contains(name)) {
+        let is_bound = !record.replaces && !is_part(record);
+        for name in settings(record).client_names.iter().filter(|name| is_bound && !kept.contains(name)) {
             let keeps_place = self.has_fences;
             let tenants = self.tenants_of(name);
             if keeps_place && tenants.first() == Some(&record.id) {

@@ -10,13 +10,17 @@
 //! ```
 //!
 //! The hand-over alone decides. It succeeds only while the freeze of its own attempt holds at the revision that the
-//! copy has, and the copy is opened only after it.
+//! copy has, and the copy is opened only after it. A split is a hand-over of some keys: the original serves on, and
+//! refuses these keys for good.
 
 use daymark_api::daymark::v1::fence::State;
 use daymark_api::daymark::v1::fence_request::Action;
-use daymark_api::daymark::v1::{Fence, FenceRequest};
+use daymark_api::daymark::v1::{Departure, Fence, FenceRequest, Tenant};
 use daymark_core::command::{AuthCommand, Command};
 use daymark_core::error::Error;
+use daymark_core::parts;
+
+use crate::published::tenancy::{departures, fence_state, has_departed, is_part};
 
 /// The fence after `request`, of a store that has `fence` and `revision`. `None` stands for a store that serves.
 pub(super) fn step(
@@ -41,6 +45,50 @@ pub(super) fn step(
         (Action::Open | Action::TakeBack, State::Serving) | (Action::Thaw | Action::Read, _) => Ok(fence.cloned()),
         _ => Err(Error::FenceChanged),
     }
+}
+
+/// The tenant `old`, which has `revision`, after the split that `request` asks for. `None` if it was made before.
+pub(super) fn split(old: &Tenant, request: &FenceRequest, revision: i64) -> Result<Option<Tenant>, Error> {
+    let (frozen, given) = (old.fence.clone().unwrap_or_default(), request.fence.clone().unwrap_or_default());
+    let (prefix, destination_epoch) = (request.key.clone(), given.destination_epoch);
+    if departures(old).iter().any(|it| it.prefix == prefix && it.destination_epoch == destination_epoch) {
+        return Ok(None);
+    }
+    if ![0, old.version].contains(&request.version) {
+        return Err(Error::TenantVersion);
+    }
+    let overlaps = |it: &Departure| parts::has_key(&it.prefix, &prefix) || parts::has_key(&prefix, &it.prefix);
+    let holds = frozen.state() == State::Frozen && frozen.attempt == given.attempt;
+    if !holds
+        || [frozen.revision, given.revision] != [revision; 2]
+        || is_part(old)
+        || departures(old).iter().any(overlaps)
+    {
+        return Err(Error::FenceChanged);
+    }
+    let mut layout = old.layout.clone().unwrap_or_default();
+    layout.departures.push(Departure { prefix, name: given.destination, revision, destination_epoch });
+    // A move that has begun before must not hand over to a copy that lacks this departure.
+    Ok(Some(Tenant { fence: None, layout: Some(layout), version: old.version + 1, ..old.clone() }))
+}
+
+/// Fails if `command` names a key that a split has taken from the tenant of `record`. It may have been proposed before.
+#[inline]
+pub fn permits_keys(record: &Tenant, command: &Command) -> Result<(), Error> {
+    // A copy repeats all that its original has done.
+    if departures(record).is_empty() || fence_state(record) == State::Arriving {
+        return Ok(());
+    }
+    let mut has_left = false;
+    match command {
+        Command::Put(put) => has_left = has_departed(record, (&put.key, &[])),
+        Command::DeleteRange(delete) => has_left = has_departed(record, (&delete.key, &delete.range_end)),
+        Command::Txn(txn) => parts::visit_ranges_of_txn(txn, &mut |range| has_left |= has_departed(record, range)),
+        // The parts would keep their keys of the lease.
+        Command::LeaseRevoke(_) => has_left = true,
+        _ => {}
+    }
+    if has_left { Err(Error::Moved) } else { Ok(()) }
 }
 
 /// Fails if a store with `fence` must not apply `command`. What a copy lacks must not change any more: keys, leases,

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use clap::Args;
 use daymark_client::{Client, ClientError, Config};
 use daymark_core::error::Error as ServerError;
+use daymark_core::parts::{self, Overlap};
+use daymark_proxy::records::Part;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
@@ -160,6 +162,17 @@ impl Session {
     /// The addresses of the members that this session calls.
     pub fn endpoints(&self) -> &[String] {
         &self.config.endpoints
+    }
+
+    /// Fails if a split has taken some of the keys from `start` to `end` from this tenant.
+    pub fn check_one_part(&self, start: &[u8], end: &[u8]) -> anyhow::Result<()> {
+        for Part { name, prefix, .. } in self.flags.parts_elsewhere() {
+            anyhow::ensure!(
+                parts::overlap(prefix.as_bytes(), (start, end)) == Overlap::Outside,
+                "the keys of {prefix} have a history of their own: use --tenant {name} for them, and narrower ranges here"
+            );
+        }
+        Ok(())
     }
 
     /// A session with the same flags that calls only the member at `endpoint`.

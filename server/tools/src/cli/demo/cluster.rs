@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -29,13 +29,19 @@ const PORTS_ATTEMPTS: u16 = 50;
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Three members in a temporary directory. When this is dropped, the members are killed and the directory is removed.
-/// If the demo itself is killed, the kernel kills the members, and the directory stays.
-pub struct Cluster {
-    pub members: [Member; 3],
+/// The ports and the temporary directory of a demo. If the demo itself is killed, the kernel kills its processes, and
+/// the directory stays.
+pub struct Site {
+    pub first_port: u16,
     directory: PathBuf,
     /// Keeps other demos from these ports, also while no member listens on them.
     _claim: UdpSocket,
+}
+
+/// Three members. When this is dropped, they are killed and their directory is removed.
+pub struct Cluster {
+    pub members: [Member; 3],
+    site: Site,
 }
 
 /// One member, which may be running.
@@ -46,21 +52,80 @@ pub struct Member {
     process: Option<Child>,
 }
 
-impl Cluster {
-    /// Finds free ports from `wanted_port` on, and creates the directory. Starts no member.
+impl Site {
+    /// Finds free ports from `wanted_port` on, and creates the directory.
     pub fn create(wanted_port: u16) -> anyhow::Result<Self> {
         let (claim, first_port) = claim_ports(wanted_port)?;
         let directory = std::env::temp_dir().join(format!("daymark-demo-{:08x}", rand::random::<u32>()));
         DirBuilder::new().mode(0o700).create(&directory).with_context(|| {
             format!("cannot create {}; set TMPDIR to a directory that you can write to", directory.display())
         })?;
+        Ok(Self { first_port, directory, _claim: claim })
+    }
+
+    /// The log of the process `name`.
+    pub fn log(&self, name: &str) -> PathBuf {
+        self.directory.join(format!("{name}.log"))
+    }
+
+    /// The command that starts the member `name` of the cluster of `founders`.
+    pub fn member(&self, name: &str, client_url: &str, peer_url: &str, founders: &str) -> anyhow::Result<Command> {
+        let mut command = this_program()?;
+        command.args(["--name", name, "--data-dir"]).arg(self.directory.join(name));
+        command.args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url]);
+        command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
+        command.args(["--initial-cluster", founders]);
+        command.arg("--initial-cluster-token").arg(self.directory.file_name().unwrap_or_default());
+        // A forgotten load must not fill the disk.
+        command.arg("--auto-compaction-retention=1h");
+        Ok(command)
+    }
+
+    /// Starts the process `name`, without waiting for it. It lives at most as long as the calling thread.
+    pub fn spawn(&self, name: &str, mut command: Command) -> anyhow::Result<Child> {
+        let log = File::options().create(true).append(true).open(self.log(name)).context("cannot open the log")?;
+        // In a group of its own, it gets no Ctrl-C from the terminal.
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
+        let demo = getpid();
+        let die_with_demo = move || {
+            set_parent_process_death_signal(Some(Signal::KILL))?;
+            // The demo may have been killed before that call.
+            if getppid() == Some(demo) { Ok(()) } else { Err(ErrorKind::Interrupted.into()) }
+        };
+        // SAFETY: between fork and exec, the closure makes two system calls, and neither allocates nor locks.
+        unsafe { command.pre_exec(die_with_demo) };
+        command.spawn().with_context(|| format!("cannot start {name}"))
+    }
+
+    /// Removes the directory. Its processes must have ended.
+    pub fn remove(&self) -> anyhow::Result<()> {
+        match fs::remove_dir_all(&self.directory) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                bail!("cannot remove {}: {error}", self.directory.display())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The last lines of a log.
+pub fn tail(log: &Path) -> String {
+    let log = fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<_> = log.lines().collect();
+    lines[lines.len().saturating_sub(3)..].join("\n")
+}
+
+impl Cluster {
+    /// Finds free ports from `wanted_port` on, and creates the directory. Starts no member.
+    pub fn create(wanted_port: u16) -> anyhow::Result<Self> {
+        let site = Site::create(wanted_port)?;
         let members = std::array::from_fn(|place| Member {
             name: NAMES[place],
-            client_port: first_port + place as u16,
-            log: directory.join(format!("{}.log", NAMES[place])),
+            client_port: site.first_port + place as u16,
+            log: site.log(NAMES[place]),
             process: None,
         });
-        Ok(Self { members, directory, _claim: claim })
+        Ok(Self { members, site })
     }
 
     pub fn endpoints(&self) -> Vec<String> {
@@ -72,33 +137,10 @@ impl Cluster {
         let founders = self.members.each_ref().map(|member| format!("{}={}", member.name, member.peer_url()));
         let member = &mut self.members[place];
         ensure!(member.process.is_none(), "{} runs already", member.name);
-        let log = File::options().create(true).append(true).open(&member.log).context("cannot open the log")?;
-        let (client_url, peer_url) = (format!("http://{}", member.endpoint()), member.peer_url());
-        let mut command = this_program()?;
-        command.args(["--name", member.name, "--data-dir"]).arg(self.directory.join(member.name));
-        command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
-        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-        command.args(["--initial-cluster", &founders.join(",")]);
-        command.arg("--initial-cluster-token").arg(self.directory.file_name().unwrap_or_default());
+        let client_url = format!("http://{}", member.endpoint());
+        let mut command = self.site.member(member.name, &client_url, &member.peer_url(), &founders.join(","))?;
         command.args(["--listen-console-urls", &member.console_url(), "--console-allow-writes"]);
-        // A forgotten load must not fill the disk.
-        command.arg("--auto-compaction-retention=1h");
-        // These are meant for a real member of this machine.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_bytes().starts_with(b"ETCD_")) {
-            command.env_remove(name);
-        }
-        command.env_remove("NOTIFY_SOCKET");
-        // In a group of its own, the member gets no Ctrl-C from the terminal.
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
-        let demo = getpid();
-        let die_with_demo = move || {
-            set_parent_process_death_signal(Some(Signal::KILL))?;
-            // The demo may have been killed before that call.
-            if getppid() == Some(demo) { Ok(()) } else { Err(ErrorKind::Interrupted.into()) }
-        };
-        // SAFETY: between fork and exec, the closure makes two system calls, and neither allocates nor locks.
-        unsafe { command.pre_exec(die_with_demo) };
-        member.process = Some(command.spawn().context("cannot start a member")?);
+        member.process = Some(self.site.spawn(member.name, command)?);
         Ok(())
     }
 
@@ -113,12 +155,7 @@ impl Cluster {
             // It may have ended already.
             let _ = process.kill().and_then(|()| process.wait());
         }
-        match fs::remove_dir_all(&self.directory) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                bail!("cannot remove {}: {error}", self.directory.display())
-            }
-            _ => Ok(()),
-        }
+        self.site.remove()
     }
 }
 
@@ -164,9 +201,7 @@ impl Member {
     }
 
     pub fn log_tail(&self) -> String {
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<_> = log.lines().collect();
-        lines[lines.len().saturating_sub(3)..].join("\n")
+        tail(&self.log)
     }
 
     /// Reads the metrics, because they need no login, even after the user has turned authentication on.
@@ -250,11 +285,18 @@ fn claim_ports(wanted: u16) -> anyhow::Result<(UdpSocket, u16)> {
 
 /// A command that runs this program. `daymark-portable` starts it through a dynamic loader. The executable is then that
 /// loader, and only the kernel's copy of the command line still has the loader's arguments.
-fn this_program() -> anyhow::Result<Command> {
+pub fn this_program() -> anyhow::Result<Command> {
     let mut command = Command::new(std::env::current_exe().context("cannot find this program; is /proc mounted?")?);
     let line = fs::read("/proc/self/cmdline").context("cannot read /proc/self/cmdline")?;
     let words: Vec<_> = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0).collect();
     let of_loader = words.len().saturating_sub(std::env::args_os().len());
     command.args(words.iter().skip(1).take(of_loader).map(|word| OsStr::from_bytes(word)));
+    // These are meant for a real member of this machine, or a real cluster.
+    let is_foreign = |name: &[u8]| {
+        [&b"ETCD_"[..], b"ETCDCTL_", b"DAYMARK_TENANT", b"NOTIFY_SOCKET"].iter().any(|it| name.starts_with(it))
+    };
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_foreign(name.as_bytes())) {
+        command.env_remove(name);
+    }
     Ok(command)
 }

@@ -4,6 +4,7 @@
 //! input, and reports what the cluster does. `cluster` owns the processes and the files, and `load` writes keys.
 
 mod cluster;
+mod fleet;
 mod load;
 
 use std::io::IsTerminal;
@@ -37,6 +38,9 @@ pub struct DemoArgs {
     /// The writes of the load in each second.
     #[arg(long, value_name = "NUMBER", default_value = "5", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rate: u32,
+    /// Run a fleet instead: so many cells of one member, a directory and a proxy.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(2..=3))]
+    cells: Option<u16>,
     /// The first of nine ports on 127.0.0.1. If one of them is in use, the demo takes higher ones.
     // Not 2379: real clients that look for a stopped member there must not write to a cluster that is thrown away.
     #[arg(long, default_value = "23791", value_parser = clap::value_parser!(u16).range(1..=65_000))]
@@ -54,12 +58,22 @@ impl DemoArgs {
             let mut signals =
                 kinds.into_iter().map(signal).collect::<Result<Vec<_>, _>>().context("cannot watch signals")?;
             let signaled = futures_util::future::select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv())));
-            let mut cluster = Cluster::create(self.port)?;
-            let outcome = tokio::select! {
-                outcome = self.operate(&mut cluster) => outcome,
-                _ = signaled => Ok(()),
+            let (outcome, removed) = if let Some(cells) = self.cells {
+                let mut fleet = fleet::Fleet::create(self.port)?;
+                let outcome = tokio::select! {
+                    outcome = fleet.operate(cells, self.load, self.rate) => outcome,
+                    _ = signaled => Ok(()),
+                };
+                fleet.kill();
+                (outcome, fleet.site.remove())
+            } else {
+                let mut cluster = Cluster::create(self.port)?;
+                let outcome = tokio::select! {
+                    outcome = self.operate(&mut cluster) => outcome,
+                    _ = signaled => Ok(()),
+                };
+                (outcome, cluster.remove())
             };
-            let removed = cluster.remove();
             outcome.and(removed).inspect(|()| outln!("The members are stopped, and their data is deleted."))
         })
     }

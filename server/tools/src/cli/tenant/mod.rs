@@ -3,6 +3,7 @@
 
 mod apply;
 mod file;
+mod fleet;
 mod settings;
 mod view;
 
@@ -49,6 +50,9 @@ enum Command {
     Create {
         /// Lower-case letters, digits, '-', '_' and '.'.
         name: String,
+        /// With --fleet: further tenants with the same settings.
+        #[arg(value_name = "NAME")]
+        more: Vec<String>,
         #[command(flatten)]
         new: NewFlags,
     },
@@ -134,6 +138,9 @@ struct NewFlags {
     /// Allow tenants although the cluster has no authentication, so that anybody may use and delete all of them.
     #[arg(long)]
     allow_unprotected: bool,
+    /// With --fleet: a new tenant goes to the emptiest cell of this pool, unless --cell names one.
+    #[arg(long, value_name = "NAME")]
+    pool: Option<String>,
     #[command(flatten)]
     settings: SettingsFlags,
 }
@@ -186,6 +193,15 @@ impl TenantArgs {
     /// Runs the sub-command. The result goes to stdout, and progress to stderr.
     pub fn run(&self) -> anyhow::Result<()> {
         ensure!(self.reach.tenant().is_none(), "`daymark tenant` works outside the tenants: leave out --tenant");
+        if self.reach.is_fleet() {
+            let runtime = Background::start()?;
+            let done = runtime.wait(self.reach.within_timeout(self.execute_in_fleet(&runtime)));
+            return done?.map_err(|error| tenant_fill::explain(&self.reach.for_directory(), error));
+        }
+        if let Command::Create { new, .. } | Command::Restore(RestoreArgs { new, .. }) = &self.command {
+            let has_more = matches!(&self.command, Command::Create { more, .. } if !more.is_empty());
+            ensure!(new.pool.is_none() && !has_more, "--pool and several names need --fleet");
+        }
         if let Command::Move(arguments) = &self.command {
             return arguments.run(&self.reach);
         }
@@ -210,7 +226,7 @@ impl TenantArgs {
             _ => None,
         };
         let (text, tenant) = match &self.command {
-            Command::Create { name, new } => {
+            Command::Create { name, new, .. } => {
                 let (settings, allow_unprotected) = (Some(new.settings()), new.allow_unprotected);
                 let request =
                     CreateTenantRequest { name: name.clone(), settings, allow_unprotected, ..Default::default() };
@@ -235,7 +251,8 @@ impl TenantArgs {
                 (format!("tenant {name} serves, at revision {revision}; running clients list again"), tenant)
             }
             Command::Update { name, remove_client_name, settings } => {
-                (format!("updated tenant {name}"), cluster.update(name, remove_client_name, settings).await?)
+                let change = cluster.change_of(name, remove_client_name, settings).await?;
+                (format!("updated tenant {name}"), tenants.update(name, change).await?)
             }
             Command::Suspend { name } => {
                 cluster.find(name).await?;
@@ -273,7 +290,9 @@ impl TenantArgs {
                 (text, tenant)
             }
             Command::Restore(arguments) => {
-                let (tenant, revision) = arguments.run(cluster).await?;
+                let (name, settings) = (arguments.name.clone(), arguments.new.settings());
+                let destination = Destination { name, settings, ..Destination::default() };
+                let (tenant, revision) = arguments.run_into(cluster, destination, arguments.numbering()).await?;
                 let access = view::access(&settings_of(&tenant));
                 (format!("restored tenant {} at revision {revision}; access: {access}", tenant.name), tenant)
             }
@@ -327,19 +346,24 @@ impl TenantArgs {
     }
 
     async fn list(&self, cluster: &Cluster, sort: Sort, limit: i64) -> anyhow::Result<()> {
-        let order = match sort {
-            Sort::Name => Order::Name,
-            Sort::Largest => Order::Largest,
-            Sort::Busiest => Order::Busiest,
-            Sort::Lagging => Order::Lagging,
-            Sort::Fullest => Order::Fullest,
-        };
-        let request = ListTenantsRequest { order: order.into(), limit, all_members: true, ..Default::default() };
-        let list = cluster.root.tenants().list_with(request).await?;
+        let list = cluster.root.tenants().list_with(sort.request(limit)).await?;
         let tenants: Vec<_> = list.tenants.iter().map(view::json).collect();
         let json = json!({ "tenants": tenants, "count": list.count, "bytes": list.bytes, "quota_bytes": list.quota_bytes,
  "members_missing": list.members_missing });
         self.write_out.print(&view::table(&list), &json)
+    }
+}
+
+impl Sort {
+    fn request(self, limit: i64) -> ListTenantsRequest {
+        let order = match self {
+            Self::Name => Order::Name,
+            Self::Largest => Order::Largest,
+            Self::Busiest => Order::Busiest,
+            Self::Lagging => Order::Lagging,
+            Self::Fullest => Order::Fullest,
+        };
+        ListTenantsRequest { order: order.into(), limit, all_members: true, ..Default::default() }
     }
 }
 
@@ -354,18 +378,23 @@ impl Cluster {
         self.find(name).await.ok()?.usage
     }
 
-    async fn update(&self, name: &str, removed: &[String], flags: &SettingsFlags) -> anyhow::Result<Tenant> {
+    /// What `daymark tenant update` does to the settings of the tenant `name`.
+    async fn change_of<'a>(
+        &self,
+        name: &str,
+        removed: &'a [String],
+        flags: &'a SettingsFlags,
+    ) -> anyhow::Result<impl Fn(&mut TenantSettings) + use<'a>> {
         ensure!(!flags.is_empty() || !removed.is_empty(), "no setting is given; see `daymark tenant update --help`");
         // After a typing error, the operator would believe that a certificate is locked out.
         let known = settings_of(&self.find(name).await?.tenant.unwrap_or_default()).client_names;
         if let Some(unknown) = removed.iter().find(|client| !known.contains(client)) {
             bail!("{unknown:?} is no client name of {name}, which has {known:?}");
         }
-        let change = |settings: &mut TenantSettings| {
+        Ok(|settings: &mut TenantSettings| {
             settings.client_names.retain(|client| !removed.contains(client));
             *settings = flags.applied_to(settings.clone());
-        };
-        Ok(self.root.tenants().update(name, change).await?)
+        })
     }
 
     async fn delete(&self, name: &str, is_unfinished: bool) -> anyhow::Result<Tenant> {
@@ -402,8 +431,17 @@ impl NewFlags {
 }
 
 impl RestoreArgs {
-    /// Returns the restored tenant and its revision.
-    async fn run(&self, cluster: &Cluster) -> anyhow::Result<(Tenant, i64)> {
+    fn numbering(&self) -> Numbering {
+        self.bump_revision.map_or(Numbering::Keep, Numbering::RaiseBy)
+    }
+
+    /// Restores into `destination`, and returns the tenant and its revision.
+    async fn run_into(
+        &self,
+        cluster: &Cluster,
+        destination: Destination,
+        numbering: Numbering,
+    ) -> anyhow::Result<(Tenant, i64)> {
         let name = &self.name;
         let existing = cluster.root.tenants().get(name).await?.and_then(|listed| listed.tenant);
         let replace = existing.is_some_and(|tenant| !tenant.filling);
@@ -415,11 +453,9 @@ impl RestoreArgs {
             !replace || self.new.settings.is_empty(),
             "the settings of {name} stay with --replace; change them with `daymark tenant update`"
         );
-        let (settings, allow_unprotected) = (self.new.settings(), self.new.allow_unprotected);
-        let destination =
-            Destination { name: name.clone(), settings, replace, allow_unprotected, ..Destination::default() };
+        let allow_unprotected = self.new.allow_unprotected || destination.allow_unprotected;
+        let destination = Destination { replace, allow_unprotected, ..destination };
         let checksum = if self.skip_hash_check { Checksum::Ignored } else { Checksum::Required };
-        let numbering = self.bump_revision.map_or(Numbering::Keep, Numbering::RaiseBy);
         let (runtime, root, path) = (cluster.runtime.clone(), cluster.root.clone(), self.file.clone());
         let restore = move || {
             let (file, _) = input::open(&path, &std::env::temp_dir(), checksum)?;
@@ -453,7 +489,13 @@ impl MoveArgs {
         let source = reach.with_tenant((!self.from_cluster).then_some(&self.name));
         let target = self.target.with_tenant(self.target.tenant().or(Some(&self.name)));
         let settings = |original| self.new.settings.applied_to(original);
-        let new = NewTenant { settings: &settings, allow_unprotected: self.new.allow_unprotected, exists: self.resume };
+        let new = NewTenant {
+            settings: &settings,
+            allow_unprotected: self.new.allow_unprotected,
+            exists: self.resume,
+            in_fleet: None,
+            part: None,
+        };
         MigrateArgs::of_tenant(source, target, self.switch.clone()).move_into(&new)
     }
 }

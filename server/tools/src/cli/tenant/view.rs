@@ -83,6 +83,13 @@ pub fn details(listed: &ListedTenant) -> String {
     ];
     rows.extend(listed.shared_names.iter().map(|shared| ("shared client name", shared_name(&tenant.name, shared))));
     rows.extend(tenant.origin.iter().map(|origin| ("came from", daymark_core::text::name(&origin.source))));
+    if let Some(layout) = &tenant.layout {
+        let prefix = daymark_core::text::name;
+        rows.extend(
+            (!layout.whole.is_empty()).then(|| ("part of", format!("{}: {}", layout.whole, prefix(&layout.prefix)))),
+        );
+        rows.extend(layout.departures.iter().map(|it| ("split off", format!("{}: {}", it.name, prefix(&it.prefix)))));
+    }
     let moved = tenant.fence.iter().filter(|fence| fence.state() == FenceState::Moved);
     rows.extend(
         moved.map(|it| {

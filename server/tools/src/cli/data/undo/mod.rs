@@ -51,6 +51,7 @@ impl UndoArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
         session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
         let range = self.keys.wire();
+        session.check_one_part(&range.0, &range.1)?;
         ensure!(self.namespace.is_none() || self.keys.is_prefix(), "--namespace needs a prefix: /registry/ --prefix");
         let namespace = self.namespace.as_ref().map(|name| Namespace::new(&self.keys.start, name));
         let mut sources = plan::Sources::new(&session, &range, &self.past).await?;

@@ -1,0 +1,126 @@
+//! Drains a cell, and balances pools. Both plan their moves from one survey, and run a few at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, ensure};
+use futures_util::{StreamExt, stream};
+
+use super::Fleet;
+use super::placement::{Load, Move};
+use super::survey::{Survey, load_of};
+
+/// Moves that were planned together, by the name of their whole tenant. Those of one tenant run one after the other.
+pub type Plan = BTreeMap<String, Vec<Move>>;
+
+/// How the moves of a plan run.
+#[derive(Copy, Clone)]
+pub struct Pace {
+    /// Tenants that move at once.
+    pub parallel: usize,
+    /// Whether tenants move whose clients reach them without a proxy.
+    pub force: bool,
+}
+
+impl Survey {
+    /// The moves that empty the cell `name` into the other cells of its pool, the largest tenants first.
+    pub fn plan_drain(&self, name: &str) -> anyhow::Result<Plan> {
+        let cell = self.contents.cells.get(name);
+        let pool_name =
+            &cell.with_context(|| format!("the fleet has no cell {name:?}; see `daymark fleet status`"))?.pool;
+        let (mut pool, mut plan, mut leaving) = (self.pool(pool_name), Plan::new(), Vec::new());
+        pool.0.remove(name);
+        for (whole, known) in &self.contents.tenants {
+            for (tenant, place) in known.record.places(whole).filter(|(_, place)| place.cell == name) {
+                leaving.push((whole, tenant, place, self.listed(name, tenant).map_or(Load::EMPTY_TENANT, load_of)));
+            }
+        }
+        leaving.sort_by(|one, other| other.3.bytes.total_cmp(&one.3.bytes));
+        for (whole, tenant, place, load) in leaving {
+            let to = place.next.clone().or_else(|| pool.place(load));
+            let to =
+                to.with_context(|| format!("the pool {pool_name} has no other open cell that answers: add one"))?;
+            plan.entry(whole.clone()).or_default().push(Move { tenant: tenant.to_owned(), from: name.to_owned(), to });
+        }
+        Ok(plan)
+    }
+
+    /// The moves that even out `pool`, or each pool. Split tenants stay, because their operator has chosen their cells.
+    pub fn plan_balance(&self, pool: Option<&str>) -> anyhow::Result<Plan> {
+        let pools: BTreeSet<_> = self.contents.cells.values().map(|cell| cell.pool.as_str()).collect();
+        ensure!(pool.is_none_or(|pool| pools.contains(pool)), "the fleet has only the pools {pools:?}");
+        let (mut movable, mut plan) = (BTreeMap::<_, Vec<_>>::new(), Plan::new());
+        for (name, known) in self.contents.tenants.iter().filter(|(_, known)| known.record.parts.is_empty()) {
+            let home = &known.record.home;
+            let listed = self.listed(&home.cell, name).filter(|listed| {
+                listed.tenant.as_ref().and_then(|tenant| tenant.settings.as_ref()).is_some_and(|it| !it.suspended)
+            });
+            match (&home.next, listed) {
+                // An earlier run was killed.
+                (Some(to), _) => {
+                    plan.insert(
+                        name.clone(),
+                        vec![Move { tenant: name.clone(), from: home.cell.clone(), to: to.clone() }],
+                    );
+                }
+                (None, Some(listed)) => {
+                    movable.entry(home.cell.clone()).or_default().push((name.clone(), load_of(listed)))
+                }
+                (None, None) => {}
+            }
+        }
+        for name in pools.into_iter().filter(|name| pool.is_none_or(|pool| pool == *name)) {
+            plan.extend(
+                self.pool(name).balance(movable.clone()).into_iter().map(|one| (one.tenant.clone(), vec![one])),
+            );
+        }
+        Ok(plan)
+    }
+}
+
+impl Fleet {
+    /// Runs the moves of `plan`. One that fails does not stop the others. Returns how many were made.
+    pub async fn run_plan(&self, plan: &Plan, Pace { parallel, force }: Pace) -> anyhow::Result<usize> {
+        let run = async |moves: &Vec<Move>| {
+            let mut failed = Vec::new();
+            for Move { tenant, from, to } in moves {
+                match self.move_to(tenant, to, force).await {
+                    Ok(_) => errln!("moved {tenant} from {from} to {to}"),
+                    Err(error) => {
+                        errln!("cannot move {tenant} from {from} to {to}: {error:#}");
+                        failed.push(tenant.clone());
+                    }
+                }
+            }
+            failed
+        };
+        let failed = stream::iter(plan.values()).map(run).buffer_unordered(parallel).concat().await;
+        let count = plan.values().map(Vec::len).sum();
+        ensure!(failed.is_empty(), "{} of {count} moves have failed, see above: {}", failed.len(), failed.join(", "));
+        Ok(count)
+    }
+
+    /// Closes the cell `name`, and moves everything out of it. Returns the number of moves.
+    pub async fn drain(&self, name: &str, pace: Pace) -> anyhow::Result<usize> {
+        // A drain that cannot work must not leave the cell closed.
+        self.survey().await?.plan_drain(name)?;
+        self.set_closed(name, true).await?;
+        let mut count = 0;
+        // A command that has chosen the cell before it was closed may still bring a tenant.
+        loop {
+            for (whole, known) in &self.directory.read(false).await?.tenants {
+                let is_elsewhere = |place: &daymark_proxy::records::Place| place.cell != name;
+                let record = &known.record;
+                let is_splitting = record.is_changing() && record.places(whole).all(|(_, place)| place.next.is_none());
+                let mut there = record.places(whole).filter(|(_, place)| place.cells().any(|cell| cell == name));
+                if there.any(|(_, place)| is_splitting || is_elsewhere(place)) {
+                    self.settle(whole).await.with_context(|| format!("the tenant {whole}"))?;
+                }
+            }
+            let plan = self.survey().await?.plan_drain(name)?;
+            if plan.is_empty() {
+                return Ok(count);
+            }
+            count += self.run_plan(&plan, pace).await?;
+        }
+    }
+}

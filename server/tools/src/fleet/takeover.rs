@@ -1,0 +1,143 @@
+//! Makes the directory say what a cell has. The two differ if the cell is new, if a tenant was changed in its cell, and
+//! if either was restored.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use daymark_client::tenant;
+use daymark_proxy::directory::Contents;
+use daymark_proxy::records::{Place, Tenant};
+use daymark_state::published::tenancy::{is_part, settings};
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::cells::WRITES_MAX;
+use super::{Cell, Fleet, describe, is_resident, now, whole_name};
+
+/// What has to change in the directory for one cell.
+#[derive(Default)]
+pub(super) struct Takeover<'a> {
+    outdated: Vec<Outdated>,
+    /// The tenants that the directory lacks, or has with other settings.
+    changed: Vec<&'a tenant::Tenant>,
+    /// For each tenant that cannot be taken over, the reason.
+    pub clashes: Vec<String>,
+}
+
+/// A place in the directory whose cell is known not to have the home or the part `name`.
+struct Outdated {
+    whole: String,
+    name: String,
+    place: Place,
+    /// The cell that has it; `None` if it was renamed.
+    found_in: Option<String>,
+}
+
+impl Outdated {
+    /// Does nothing if another command has changed the place since.
+    fn correct(&self, record: &mut Option<Tenant>) {
+        let Some(known) = record.as_mut().filter(|it| *it.place(&self.name) == self.place) else { return };
+        match &self.found_in {
+            Some(cell) => known.place_mut(&self.name).go_to(cell, now()),
+            None => *record = None,
+        }
+    }
+}
+
+impl Fleet {
+    /// Compares the `contents` of the directory with the `tenants` that `cell` serves.
+    pub(super) async fn plan_takeover<'a>(
+        &self,
+        contents: Contents,
+        cell: &Cell,
+        tenants: &'a [tenant::Tenant],
+    ) -> Takeover<'a> {
+        let mut records: BTreeMap<_, _> = contents.tenants.into_iter().map(|(name, it)| (name, it.record)).collect();
+        let mut takeover = Takeover { outdated: self.outdated(&records, cell, tenants).await, ..Takeover::default() };
+        for outdated in &takeover.outdated {
+            let mut record = records.remove(&outdated.whole);
+            outdated.correct(&mut record);
+            records.extend(record.map(|record| (outdated.whole.clone(), record)));
+        }
+        let mut holders = BTreeMap::new();
+        for (whole, record) in &records {
+            holders.extend(record.client_names.iter().map(|client| (client.clone(), whole.clone())));
+        }
+        for tenant in tenants {
+            match is_changed(records.get(whole_name(tenant)), &mut holders, cell, tenant) {
+                Ok(is_changed) => takeover.changed.extend(is_changed.then_some(tenant)),
+                Err(error) => takeover.clashes.push(format!("{error:#}")),
+            }
+        }
+        takeover
+    }
+
+    pub(super) async fn take_over(&self, cell: &Cell, takeover: &Takeover<'_>) -> anyhow::Result<()> {
+        for outdated in &takeover.outdated {
+            let correct = |record: &mut Option<Tenant>| {
+                outdated.correct(record);
+                anyhow::Ok(())
+            };
+            self.directory.update(&outdated.whole, correct).await?;
+        }
+        let registered = stream::iter(&takeover.changed).map(|tenant| self.register(cell, tenant));
+        registered.buffer_unordered(WRITES_MAX).try_collect().await
+    }
+
+    /// The places at which `records` have one of the `tenants` of `cell`, although it is not there.
+    async fn outdated(
+        &self,
+        records: &BTreeMap<String, Tenant>,
+        cell: &Cell,
+        tenants: &[tenant::Tenant],
+    ) -> Vec<Outdated> {
+        let mut found = Vec::new();
+        let homes = tenants.iter().filter(|tenant| !is_part(tenant));
+        let names: BTreeMap<_, _> = homes.map(|tenant| (cell.store_of(tenant), &tenant.name)).collect();
+        for (name, record) in records.iter().filter(|(_, it)| it.home.cell == cell.name && it.parts.is_empty()) {
+            if names.get(&record.home.store).is_some_and(|present| *present != name) {
+                let place = record.home.clone();
+                found.push(Outdated { whole: name.clone(), name: name.clone(), place, found_in: None });
+            }
+        }
+        for tenant in tenants {
+            let (whole, name) = (whole_name(tenant), &tenant.name);
+            let Some(record) = records.get(whole).filter(|it| whole == name || it.part(name).is_some()) else {
+                continue;
+            };
+            let place = record.place(name);
+            if place.cell.is_empty() || place.cell == cell.name || place.store == 0 {
+                continue;
+            }
+            let asked = async { self.cell(&place.cell).await?.find(name).await };
+            let Ok(there) = asked.await.map(|listed| listed.and_then(|listed| listed.tenant)) else { continue };
+            // What a move has left behind is that move's to clean up.
+            if there.is_none_or(|there| !is_resident(&there) && !record.is_changing()) {
+                let (place, found_in) = (place.clone(), Some(cell.name.clone()));
+                found.push(Outdated { whole: whole.to_owned(), name: name.clone(), place, found_in });
+            }
+        }
+        found
+    }
+}
+
+/// Whether `record` lacks something of `tenant`. Fails if one of its names is taken. `holders` has the tenant of each
+/// client name.
+fn is_changed(
+    record: Option<&Tenant>,
+    holders: &mut BTreeMap<String, String>,
+    cell: &Cell,
+    tenant: &tenant::Tenant,
+) -> anyhow::Result<bool> {
+    let mut described = record.cloned().unwrap_or_default();
+    describe(&mut described, cell, tenant).with_context(|| format!("rename or delete {} there", tenant.name))?;
+    for client in settings(tenant).client_names.iter().filter(|_| !is_part(tenant)) {
+        let holder = holders.entry(client.clone()).or_insert_with(|| tenant.name.clone());
+        ensure!(
+            *holder == tenant.name,
+            "the tenants {holder} and {} have the client name {client:?}, and in a fleet only one may: remove it with \
+             `daymark tenant update --remove-client-name`",
+            tenant.name
+        );
+    }
+    Ok(record != Some(&described))
+}

@@ -1,0 +1,149 @@
+//! Restored cells and directories, commands that meet, and the remedies of `daymark fleet status`. None of them may
+//! cost data that a healthy cell has.
+
+use std::path::Path;
+use std::process::Command;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_tests::caller::{Caller, get, put};
+use daymark_tests::process::{Program, Server};
+use rustix::process::Signal;
+
+use super::{Fleet, revision_of};
+use crate::restore::running::Running;
+
+const POD: &str = "/registry/pods/a";
+
+/// Stops `server`, lets the directory `to` be a copy of `from`, and starts it again.
+fn copy(server: &mut Server, from: &Path, to: &Path) {
+    server.kill();
+    std::fs::remove_dir_all(to).expect("removed");
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
+    server.restart();
+}
+
+/// Returns what takes `server` back to this moment.
+fn remember(server: &mut Server) -> impl FnOnce(&mut Server) + use<> {
+    let (kept, data) = (tempfile::tempdir().expect("a directory"), server.data_dir().to_owned());
+    copy(server, &data, kept.path());
+    move |server| copy(server, kept.path(), &data)
+}
+
+#[tokio::test]
+async fn a_restored_directory_follows_the_cells() {
+    let mut fleet = Fleet::start(2).await;
+    fleet.run("tenant create blue old --fleet --cell c0").await;
+    fleet.run("tenant update old --fleet --client-name client").await;
+    let restore = remember(&mut fleet.directory);
+    let proxy = fleet.proxy().await;
+    let blue = proxy.tenant("blue").await;
+    fleet.run("fleet move blue --to c1").await;
+    blue.put("a", "moved").await;
+    restore(&mut fleet.directory);
+    // The proxy has the old routes once it knows this tenant.
+    fleet.run("tenant create later --fleet").await;
+    while !daymark_tests::process::http_get(proxy.port, "/metrics").expect("metrics").1.contains("proxy_tenants 3") {}
+    assert_eq!(blue.value("a").await.as_deref(), Some("moved"));
+
+    let status = fleet.json("fleet status").await.to_string();
+    assert!(status.contains("add-cell c1") && !status.contains("delete") && !status.contains("restore"), "{status}");
+    fleet.run("fleet add-cell c1").await;
+    fleet.run("tenant rename old new --cell c0").await;
+    fleet.run("fleet add-cell c0").await;
+    fleet.run("fleet status").await;
+    assert_eq!(fleet.proxy().await.tenant("blue").await.value("a").await.as_deref(), Some("moved"));
+}
+
+#[tokio::test]
+async fn a_restored_cell_serves_nothing_that_has_left_it() {
+    let mut fleet = Fleet::start(2).await;
+    fleet.run("tenant create big gone --fleet --cell c0").await;
+    fleet.run(&format!("put {POD} old --fleet --tenant big")).await;
+    let restore = remember(&mut fleet.cells[0]);
+    fleet.run("fleet split big pods --to c1").await;
+    fleet.run("fleet move gone --to c1").await;
+    fleet.refuses("undo /registry/ --prefix --since-revision 2 --fleet --tenant big", "use --tenant big.pods").await;
+    restore(&mut fleet.cells[0]);
+    fleet.run("tenant create stays --cell c0 --allow-unprotected").await;
+    fleet.run("fleet add-cell c0").await;
+    fleet.run("tenant show stays --fleet").await;
+    fleet.refuses("fleet status", "from before the split of big.pods").await;
+    fleet.refuses("fleet status", "tenant delete gone --cell c0").await;
+    fleet.refuses("tenant delete gone --cell c0 --fleet", "leave out --fleet").await;
+}
+
+#[tokio::test]
+async fn a_restore_takes_the_newest_state_of_what_is_lost() {
+    let (mut fleet, place) = (Fleet::start(3).await, tempfile::tempdir().expect("a directory"));
+    let place = place.path().display();
+    fleet.run("tenant create big --fleet --cell c0").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    for (cell, value, next) in [("c0", "first", "c1"), ("c1", "second", "c0")] {
+        big.put("a", value).await;
+        fleet.run(&format!("backup run --cell {cell} --once --to {place}/{cell}")).await;
+        // The directory counts in seconds.
+        tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+        fleet.run(&format!("fleet move big --to {next}")).await;
+    }
+    big.put(POD, "in no backup").await;
+    fleet.run("fleet split big pods --to c2").await;
+    fleet.cells[0].kill();
+    fleet.run("fleet remove-cell c0 --lost").await;
+    let status = fleet.json("fleet status").await.to_string();
+    let remedy = status.split("`daymark ").find(|it| it.starts_with("backup")).and_then(|it| it.split('`').next());
+    fleet.run(&remedy.expect("a remedy").replace("PLACE", &format!("{place}/{{cell}}"))).await;
+    assert_eq!(big.value("a").await.as_deref(), Some("second"));
+    assert_eq!(big.value(POD).await.as_deref(), Some("in no backup"));
+}
+
+#[tokio::test]
+async fn a_move_that_was_taken_back_never_switches() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create blue --fleet --cell c0").await;
+    let (proxy, directory) = (fleet.proxy().await, Caller::connect(&fleet.directory.endpoint()).await);
+    let blue = proxy.tenant("blue").await;
+    // So the snapshot takes a while, and the copy does not exist yet.
+    for key in 0..30 {
+        blue.put(&key.to_string(), &"x".repeat(900_000)).await;
+    }
+    let mut mover = Running::start(&mut fleet.command("fleet move blue --to c1"));
+    while !directory.value("/daymark/fleet/tenants/blue").await.expect("a record").contains("next") {}
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    mover.signal(Signal::STOP);
+    let is_taken_back = fleet.run("fleet settle blue").await.contains("taken back");
+    mover.signal(Signal::CONT);
+    assert_eq!(mover.end().await.success(), !is_taken_back, "{}", mover.said());
+    assert_eq!(fleet.tenants_in("c0").await.len(), usize::from(is_taken_back));
+    assert_eq!(fleet.tenants_in("c1").await.len(), usize::from(!is_taken_back));
+    fleet.run("fleet status").await;
+}
+
+#[tokio::test]
+async fn a_move_keeps_revisions_where_its_name_was_before() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create blue --cell c1 --allow-unprotected").await;
+    fleet.run("put a 1 --cell c1 --tenant blue").await;
+    fleet.run("tenant delete blue --cell c1").await;
+    fleet.run("tenant create blue --fleet --cell c0").await;
+    let proxy = fleet.proxy().await;
+    let blue = proxy.tenant("blue").await;
+    let revision = blue.put("a", "2").await;
+    fleet.run("fleet move blue --to c1").await;
+    assert_eq!(revision_of(blue.ok(pb::RangeRequest { revision, ..get("a") }).await.header), revision);
+}
+
+#[tokio::test]
+async fn steps_that_would_cut_clients_off_are_refused() {
+    let (fleet, plain) = (Fleet::start(2).await, Server::start(&Program::daymark(), &[]));
+    let add = format!("fleet add-cell plain --at {} --allow-unprotected", plain.endpoint());
+    fleet.refuses(&add, "start it with --daymark-proxy-names").await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    big.ok(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await;
+    for key in [POD, "service"] {
+        big.ok(pb::PutRequest { lease: 1, ..put(key, "") }).await;
+    }
+    fleet.refuses("fleet split big pods --to c1", "\"service\" has a lease").await;
+}

@@ -1,0 +1,162 @@
+//! A split tenant as Kubernetes uses it, and what its home must never show again.
+
+use std::collections::BTreeMap;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::watch_request::RequestUnion;
+use daymark_client::{Client, Config, KeyRange};
+use daymark_tests::caller::{Caller, get, put};
+use daymark_tests::cluster::Cluster;
+use daymark_tests::process::Program;
+
+use super::{CELL_FLAGS, Fleet, assert_says, list, revision_of, watch};
+use crate::restore::running::client;
+
+const POD: &str = "/registry/pods/default/a";
+const SECRET: &str = "/registry/secrets/default/a";
+const ACROSS: &str = "these keys are in several parts";
+const MOVED: &str = "has moved";
+
+fn progress() -> pb::WatchRequest {
+    pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) }
+}
+
+#[tokio::test]
+async fn a_part_has_the_history_and_the_leases_of_its_keys() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    big.ok(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await;
+    for number in 0..600 {
+        big.ok(pb::PutRequest { lease: number % 2, ..put(&format!("/registry/pods/many/{number}"), "pod") }).await;
+    }
+    let compacted = big.put(SECRET, "1").await;
+    big.ok(pb::CompactionRequest { revision: compacted, physical: false }).await;
+    let first = big.put(POD, "1").await;
+    big.put("/registry/podsecuritypolicies/a", "stays").await;
+    big.put(POD, "2").await;
+    let (last, pods) = (big.put(SECRET, "2").await, big.ok(list("/registry/pods/")).await.kvs);
+
+    fleet.refuses("fleet split big pod --to c1", "has no keys below /registry/pod/").await;
+    fleet.refuses("fleet split big pods/default --to c1", "is no resource").await;
+    fleet.run("fleet split big pods --to c1").await;
+    let listed = big.ok(list("/registry/pods/")).await;
+    assert_eq!((revision_of(listed.header), listed.kvs), (last, pods));
+    let mut history = big.stream(watch("/registry/pods/", first)).await.expect("a stream");
+    assert_eq!(Vec::from_iter(history.events(2).await.into_iter().map(|pair| pair.value)), ["1", "2"]);
+    assert_eq!(big.put(POD, "3").await, last + 1);
+    assert_eq!(revision_of(big.ok(get("/registry/pods")).await.header), last + 1, "a consistent list reads this key");
+    assert_eq!(big.value("/registry/podsecuritypolicies/a").await.as_deref(), Some("stays"));
+    let left = client(&fleet.cells[0]).in_tenant("big").expect("a name").as_host().kv();
+    assert_eq!(left.get(KeyRange::prefix("/registry/pods/")).await.expect("the host reads").count, 0);
+    assert!(!fleet.run("get /registry/ --prefix --cell c1 --tenant big.pods").await.contains("secrets"));
+
+    big.ok(pb::LeaseGrantRequest { id: 2, ttl: 3 }).await;
+    big.ok(pb::PutRequest { lease: 2, ..put(POD, "expires") }).await;
+    assert_eq!(history.events(3).await[2].version, 0, "its lease ends");
+    assert_says(&big.refused(pb::PutRequest { lease: 3, ..put(POD, "") }).await, "lease not found");
+
+    assert_says(&big.refused(list("/registry/")).await, ACROSS);
+    let compare = [POD, SECRET].map(|key| pb::Compare { key: key.into(), ..Default::default() }).into();
+    assert_says(&big.refused(pb::TxnRequest { compare, ..Default::default() }).await, ACROSS);
+    assert_says(&big.refused(pb::LeaseRevokeRequest { id: 1 }).await, "is split");
+    fleet.refuses("fleet split big pods --to c0", "is a part already").await;
+    fleet.refuses("tenant delete big.pods --fleet", "cannot do without it").await;
+
+    // The home keeps its fence through a move, and the two may share a cell.
+    fleet.run("fleet move big --to c1").await;
+    let direct = Caller::connect(&fleet.cells[1].endpoint()).await.tenant("big");
+    assert_says(&direct.refused(get(POD)).await, MOVED);
+    fleet.run("tenant suspend big --fleet").await;
+    assert_says(&big.refused(get(POD)).await, "suspended");
+    fleet.run("tenant delete big --fleet").await;
+    assert_eq!(fleet.tenants_in("c1").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn one_watch_stream_spans_the_parts() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    fleet.run("fleet split big pods --to c1 --force").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    let mut stream = big.stream(watch("/registry/pods/", 0)).await.expect("a stream");
+    for prefix in ["/registry/", "/registry/secrets/", "/registry/pods/default/"] {
+        stream.send(&watch(prefix, 0));
+    }
+    let mut created = Vec::new();
+    for _ in 0..4 {
+        let response = stream.message().await;
+        created.push((response.watch_id, response.created, response.cancel_reason.contains(ACROSS)));
+    }
+    assert_eq!(created, [(0, true, false), (-1, true, true), (1, true, false), (2, true, false)]);
+
+    let mut of_secrets = 0;
+    for _ in 0..5 {
+        of_secrets = big.put(SECRET, "").await;
+        assert_eq!(stream.message().await.watch_id, 1);
+    }
+    let of_pods = big.put("/registry/pods/other/a", "").await;
+    assert_eq!(stream.message().await.watch_id, 0);
+    stream.send(&progress());
+    let mut revisions = BTreeMap::new();
+    for _ in 0..3 {
+        let response = stream.message().await;
+        revisions.insert(response.watch_id, revision_of(response.header));
+    }
+    assert_ne!(of_pods, of_secrets);
+    assert_eq!(revisions, [(0, of_pods), (1, of_secrets), (2, of_pods)].into());
+
+    stream.send(&pb::WatchRequest {
+        request_union: Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 })),
+    });
+    let canceled = stream.message().await;
+    assert_eq!((canceled.watch_id, canceled.canceled), (0, true));
+    big.put(POD, "").await;
+    assert_eq!(stream.message().await.watch_id, 2);
+}
+
+#[tokio::test]
+async fn a_tenant_with_users_or_bookmarks_is_not_split() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create a b --fleet --cell c0").await;
+    fleet.run("user add someone --no-password --fleet --tenant a").await;
+    fleet.run("bookmark create consumer /registry/ --prefix --fleet --tenant b").await;
+    fleet.refuses("fleet split a pods --to c1 --force", "has users").await;
+    fleet.refuses("fleet split b pods --to c1 --force", "has bookmarks").await;
+    fleet.run("fleet status").await;
+}
+
+/// The member sleeps through the split and the deletes, and applies both at once, with calls that have waited for it.
+#[tokio::test]
+async fn a_late_member_shows_nothing_of_the_keys_that_have_left() {
+    let fleet = Fleet::start(1).await;
+    let mut home = Cluster::start(&Program::daymark(), 3, &CELL_FLAGS).await;
+    let late = (home.wait_leader().await + 1) % 3;
+    let others: Vec<_> = (0..3).filter(|place| *place != late).map(|place| home.endpoint(place)).collect();
+    fleet.add_cell("home", &others.join(",")).await;
+    fleet.run("tenant create big --fleet --cell home").await;
+    let direct = Caller::connect(&home.endpoint(late)).await.tenant("big");
+    let last = direct.put(POD, "old").await;
+    let mut watcher = direct.stream(watch("/registry/pods/", 0)).await.expect("a stream");
+    assert!(watcher.message().await.created);
+
+    home.pause(late);
+    fleet.run("fleet split big pods --to c0 --force").await;
+    fleet.proxy().await.tenant("big").await.put(POD, "new").await;
+    let resume = async {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        home.resume(late);
+    };
+    let (read, written, ()) = tokio::join!(direct.call(get(POD)), direct.call(put(POD, "lost")), resume);
+    assert!(read.is_err() && written.is_err(), "{read:?} {written:?}");
+    while let Ok(Some(response)) = watcher.next().await {
+        assert!(response.events.is_empty() && revision_of(response.header) <= last, "{response:?}");
+    }
+    assert_says(&direct.stream(watch("/registry/pods/", last)).await.expect("a stream").end().await, MOVED);
+    // Nothing but apply stops the host.
+    let host = Client::new(Config::new(others)).and_then(|root| root.in_tenant("big")).expect("a client").as_host();
+    assert!(host.kv().put(POD, "lost").await.is_err_and(|error| error.to_string().contains(MOVED)));
+    direct.put(SECRET, "still served").await;
+}
