@@ -70,7 +70,8 @@ fn etcds_own_tests_pass() {
     assert_known(&all);
     let asked = std::env::var("DAYMARK_ETCD_TESTS").unwrap_or_default();
     let tests: Vec<_> = all.into_iter().filter(|test| is_wanted(&test.name, &asked)).collect();
-    let enough = if ["", "all"].contains(&asked.as_str()) { TESTS_MIN } else { 1 };
+    let excused: usize = NOT_THROUGH_A_PROXY.iter().filter(|_| is_through_proxy()).map(|(_, names)| names.len()).sum();
+    let enough = if ["", "all"].contains(&asked.as_str()) { TESTS_MIN - excused } else { 1 };
     assert!(tests.len() >= enough, "only {} tests are there to be run", tests.len());
 
     let mut failed = place.run_side_by_side(&tests);
