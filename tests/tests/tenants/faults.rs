@@ -1,11 +1,14 @@
 //! Tenants survive restarts, kills, a change of the leader and the installation of a snapshot.
 
+use std::time::{Duration, Instant};
+
 use daymark_api::{daymark::v1, etcdserverpb as pb};
 use daymark_tests::{
     caller::{Caller, put},
     cluster::{Cluster, WAIT_MAX},
     links::Cut,
     process::{Program, Server, http_get},
+    retry,
 };
 use tonic::Code;
 
@@ -169,6 +172,28 @@ async fn followers_renew_leases_and_a_new_leader_ends_them() {
     cluster.kill(leader);
     assert_eq!(watcher.events(1).await[0].key, "key");
     assert!(root.tenant("long").value("key").await.is_some());
+}
+
+/// The leader looks after a tenant's leases only while it has some. That must not be taken for a change of the leader.
+#[tokio::test]
+async fn the_first_lease_of_a_tenant_ends_in_time() {
+    let cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let root = Caller::connect(&cluster.endpoint((cluster.wait_leader().await + 1) % 3)).await;
+    let mut names = (0..).map(|number| format!("t{number}"));
+    let mut tenant = async || root.tenant(&root.create_tenant(&names.next().expect("a name"), closed()).await.name);
+    let asked = tenant().await;
+    put_leased(&asked, "key", 7, 60).await;
+    let left = asked.ok(pb::LeaseTimeToLiveRequest { id: 7, keys: false }).await;
+    assert!(left.ttl <= left.granted_ttl, "{left:?}");
+    retry::timing_async("the_first_lease_of_a_tenant_ends_in_time", async || {
+        let (left_alone, begun) = (tenant().await, Instant::now());
+        put_leased(&left_alone, "key", 7, 2).await;
+        left_alone.watch(3).await.events(1).await;
+        let took = begun.elapsed();
+        assert!(took >= Duration::from_secs(2), "it has ended after {took:?}");
+        if took < Duration::from_millis(2800) { Ok(()) } else { Err(format!("a lease of 2 s has lasted for {took:?}")) }
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -45,6 +45,12 @@ pub async fn run(
     propose: impl AsyncFn(Proposal) -> Proposed,
 ) -> StorageError {
     let mut deferred = DeferredEnds::default();
+    // A tenant's task is started for its first lease, whose time begins with this look.
+    if published.tenant.is_some()
+        && let Err(error) = look_now(lessor, raft)
+    {
+        return error;
+    }
     loop {
         let term = match look(lessor, raft).await {
             // The end of a lease adds to history, so it waits for disk space, and for the end of a switch.
@@ -80,6 +86,10 @@ pub async fn run(
 /// changes, too, so that a new leader can begin at once.
 async fn look(lessor: &Lessor, raft: &Handle) -> Result<Option<u64>> {
     tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
+    look_now(lessor, raft)
+}
+
+fn look_now(lessor: &Lessor, raft: &Handle) -> Result<Option<u64>> {
     let status = raft.status();
     let term = status.is_leader.then_some(status.term);
     if term.is_none() {

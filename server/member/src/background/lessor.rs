@@ -220,9 +220,15 @@ impl Lessor {
         }
         // This comes before `follow`: the leases that `follow` adds need no grace, because no other leader has
         // renewed them.
-        times.lead(term, self.now_ms(), self.grace);
+        times.lead(term, self.now_ms(), self.grace_in(term));
         let now = self.follow(&mut times)?;
         Ok((times, now))
+    }
+
+    /// A tenant's lessor leads only once there are leases, maybe days after the election. No earlier leader has known those.
+    fn grace_in(&self, term: u64) -> Duration {
+        let since = self.published.tenant.as_ref().map(|tenant| tenant.leases_since_term.load(Ordering::SeqCst));
+        if since == Some(term) { Duration::ZERO } else { self.grace }
     }
 
     /// Applies the published changes and returns the current time. It reads the clock after each wait for the lock or

@@ -60,6 +60,13 @@ impl Space {
             published.publish_auth(table);
         }
         self.writer.publish();
+        if let Some(tenant) = published.tenant.as_ref().filter(|_| !effects.leases.is_empty())
+            && tenant.leases.load(Ordering::Relaxed) == 0
+        {
+            // The applied term is still that of the entry before these. The leases of a copy are older than their grants.
+            let term = if published.fence.is_without_clients() { 0 } else { published.applied_term() };
+            tenant.leases_since_term.store(term, Ordering::SeqCst);
+        }
         self.publish_size();
         let counters = &published.counters;
         counters.put_bytes.add(effects.put_bytes);
@@ -97,6 +104,7 @@ impl Space {
     pub fn publish_tables(&self) {
         self.published.alarms.store(self.state.alarms().list());
         self.published.journals.store(self.state.journal_ranges());
+        self.published.tenant.iter().for_each(|tenant| tenant.leases_since_term.store(0, Ordering::SeqCst));
         self.publish_size();
         self.published.leases.request_reload();
         self.published.bookmark_ended.send_replace(());

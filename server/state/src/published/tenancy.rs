@@ -25,6 +25,8 @@ pub struct Tenancy {
     pub fence: Arc<PublishedFence>,
     /// The number of leases, once the tenant is open.
     pub leases: AtomicU64,
+    /// All of its leases were granted in this term of Raft or a later one. 0 if that is not known.
+    pub leases_since_term: AtomicU64,
     /// Whether it has bookmarks, or events that wait to be deleted.
     pub has_bookmarks: AtomicBool,
     /// The number of its bookmarks that are lost.
@@ -96,6 +98,7 @@ impl Tenancy {
             is_closed: AtomicBool::new(false),
             access: watch::Sender::new(()),
             leases: AtomicU64::new(0),
+            leases_since_term: AtomicU64::new(0),
             has_bookmarks: AtomicBool::new(false),
             wants_merge: AtomicBool::new(false),
             watchers: (0..threads).map(|_| Default::default()).collect(),
