@@ -132,9 +132,10 @@ class Side:
         self.ending = signal.SIGKILL
 
     @contextlib.contextmanager
-    def cluster(self, members: int = 1, quota_bytes: int = 8 << 30) -> Iterator[list[Server]]:
+    def cluster(self, members: int = 1, quota_bytes: int = 8 << 30, flags: Sequence[str] = ()) -> Iterator[list[Server]]:
         """A new cluster, removed at the end."""
-        cluster = [Server(self.name, self.binary, self.root, f"m{number}", quota_bytes, self.flags) for number in range(members)]
+        flags = [*self.flags, *flags]
+        cluster = [Server(self.name, self.binary, self.root, f"m{number}", quota_bytes, flags) for number in range(members)]
         try:
             for member in cluster:
                 member.spawn(cluster)
@@ -382,12 +383,16 @@ def overwrites(side: Side) -> None:
 
 
 def soak(side: Side) -> None:
-    """etcd runs first, with an ample quota. Daymark then gets the quota of which etcd has needed 80 %."""
+    """etcd runs first, with an ample quota. Daymark then gets the quota of which etcd has needed 80 %.
+
+    etcd gets only three passes, because twenty take it more than an hour. That can only make Daymark's quota smaller.
+    """
     load_bytes, is_etcd = side.size.soak_mib << 20, side.name == "etcd"
     quota_bytes = 4 * load_bytes if is_etcd else int(side.results.median("soak", "size_mb", "etcd") * 1e6 / 0.8)
-    passes = 20 if is_etcd else math.ceil(20 * quota_bytes / load_bytes)
+    passes = 3 if is_etcd else math.ceil(20 * quota_bytes / load_bytes)
     load = side.example("soak")
-    with side.cluster(3, quota_bytes) as cluster:
+    # etcd reads its file by page faults. Where the kernel takes idle pages away, its calls time out. Only root may lock so much.
+    with side.cluster(3, quota_bytes, ["--memory-mlock"] if is_etcd and os.geteuid() == 0 else []) as cluster:
         # An alarm would fail a call, and that ends the load.
         report = json.loads(run([load, ",".join(member.address() for member in cluster), str(load_bytes), str(passes)]))
         time.sleep(60)
