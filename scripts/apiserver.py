@@ -14,7 +14,7 @@ import ssl
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from members import TOOLS, Cluster, Server, free_port, run
@@ -32,6 +32,7 @@ WARM_UP_OBJECTS = 150
 DELAY_MAX = 0.1
 ANSWER_SECONDS_MAX = 30
 START_SECONDS_MAX = 120
+AWAITED_SECONDS_MAX = 120
 
 KUBE_APISERVER = f"{TOOLS}/kube-apiserver-1.34.3/kube-apiserver"
 KUBEADM_FLAGS = ("--snapshot-count=10000", "--watch-progress-notify-interval=5s")
@@ -210,6 +211,14 @@ def receive(stream: http.client.HTTPResponse, events: int) -> list[Change]:
                 sys.exit(f"a watch failed: {event['object']}")
             changes.append(change_of(event["type"], event["object"]))
     return changes
+
+
+def wait_until(what: str, holds: Callable[[], bool]) -> None:
+    ends = time.monotonic() + AWAITED_SECONDS_MAX
+    while not holds():
+        if time.monotonic() > ends:
+            sys.exit(f"waited {AWAITED_SECONDS_MAX} s in vain for {what}")
+        time.sleep(0.1)
 
 
 def metric(metrics: str, name: str, *labels: str) -> float:

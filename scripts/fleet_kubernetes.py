@@ -10,15 +10,13 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
-from apiserver import ApiServer, metric, request
+from apiserver import ApiServer, metric, request, wait_until
 from fleet_site import Fleet
 
 # Instead of five minutes. Members and proxies keep their defaults.
 COMPACTION_SECONDS = 15
-WAIT_SECONDS_MAX = 120
 WRITE_PAUSE_SECONDS = 0.05
 # The API server counts here each time that the cache of a resource is filled by a list.
 LISTS = "apiserver_watch_cache_initializations_total"
@@ -36,14 +34,6 @@ RESOURCES: dict[str, tuple[str, dict[str, Any]]] = {
     "pods": ("/api/v1/namespaces/default/pods", {"spec": {"containers": [{"name": "main", "image": "example.org/image"}]}}),
     "example.org/workflows": ("/apis/example.org/v1/namespaces/default/workflows", {"apiVersion": "example.org/v1", "kind": "Workflow"}),
 }
-
-
-def wait_until(what: str, holds: Callable[[], bool]) -> None:
-    ends = time.monotonic() + WAIT_SECONDS_MAX
-    while not holds():
-        if time.monotonic() > ends:
-            sys.exit(f"waited {WAIT_SECONDS_MAX} s in vain for {what}")
-        time.sleep(0.1)
 
 
 class Load:

@@ -15,7 +15,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from apiserver import (
@@ -29,6 +29,7 @@ from apiserver import (
     metric,
     request,
     start_host,
+    wait_until,
 )
 from members import Cluster, Server, clean_up_at_sigterm, default_daymark, machine
 
@@ -36,7 +37,6 @@ WRITERS = 5
 # Instead of five minutes. The members keep their defaults.
 COMPACTION_SECONDS = 15
 PAUSE_SECONDS_MAX = 5
-WAIT_SECONDS_MAX = 120
 # The API server counts here each time that the cache of a resource is filled by a list.
 LISTS = "apiserver_watch_cache_initializations_total"
 
@@ -132,14 +132,6 @@ class Load:
         wait_until("an event for each write", lambda: self.has_watch_ended or written <= set(self.seen))
         if self.has_watch_ended or self.seen != sorted(set(self.seen)):
             sys.exit("the watch has ended, or has repeated or reordered events")
-
-
-def wait_until(what: str, holds: Callable[[], bool]) -> None:
-    ends = time.monotonic() + WAIT_SECONDS_MAX
-    while not holds():
-        if time.monotonic() > ends:
-            sys.exit(f"waited {WAIT_SECONDS_MAX} s in vain for {what}")
-        time.sleep(0.1)
 
 
 def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster, relays: Sequence[Relay]) -> bool:
