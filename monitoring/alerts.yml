@@ -339,6 +339,46 @@ groups:
           remedy: >-
             Repeat the command that has stopped, or delete the unfinished tenant. `daymark tenant list` shows it.
 
+  - name: daymark-proxies
+    rules:
+      - alert: DaymarkProxyDown
+        expr: up == 0 and on (job, instance) last_over_time(daymark_proxy_directory_up[1d])
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: Prometheus cannot reach the proxy {{ $labels.instance }}.
+          remedy: Start it. It listens only once it has read the fleet directory; its log says what it waits for.
+
+      - alert: DaymarkProxyWithoutDirectory
+        expr: daymark_proxy_directory_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The proxy {{ $labels.instance }} serves by its last routes, and learns of no new tenant or move.
+          remedy: Run `daymark status` at the fleet directory. If that is healthy, the proxy's log says what fails.
+
+      - alert: DaymarkProxySwitchUnsettled
+        expr: min by (job) (daymark_proxy_unsettled_switches) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A move or split in {{ $labels.job }} has switched, and its command has not told the fleet directory.
+          remedy: '`daymark fleet status` names the tenant. Run `daymark fleet settle` for it.'
+
+      - alert: DaymarkProxyLinksDown
+        expr: daymark_proxy_links_down > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The proxy {{ $labels.instance }} cannot use some members of the cell {{ $labels.cell }}.
+          remedy: >-
+            Run `daymark status --cell CELL`. If that is healthy, the proxy's log names the member and the cause. After
+            a change of members, give the new addresses to `daymark fleet add-cell`.
+
   - name: daymark-records
     rules:
       - alert: DaymarkLogLinesDropped

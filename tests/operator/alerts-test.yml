@@ -353,3 +353,24 @@ tests:
       - expr: count by (job) (ALERTS{alertname="DaymarkBackupStale", alertstate="firing"})
         eval_time: 2h
         exp_samples: []
+
+  - name: a proxy loses the directory and a member after ten minutes, and ends after thirty
+    interval: 1m
+    input_series:
+      - { series: 'up{job="j", instance="p:1"}', values: 1x30 0x10 }
+      - { series: 'daymark_proxy_directory_up{job="j", instance="p:1"}', values: 1x10 0x19 stale }
+      - { series: 'daymark_proxy_links_down{job="j", instance="p:1", cell="c1"}', values: 0x10 2x19 stale }
+      - { series: 'daymark_proxy_unsettled_switches{job="j", instance="p:1"}', values: 1x30 stale }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="DaymarkProxyWithoutDirectory"}', value: 1 }
+          - { labels: '{alertname="DaymarkProxyLinksDown"}', value: 1 }
+          - { labels: '{alertname="DaymarkProxySwitchUnsettled"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{alertname="DaymarkProxyDown"}', value: 1 }]

@@ -2,6 +2,7 @@
 
 mod failures;
 mod identity;
+mod interrupted;
 mod lives;
 mod operation;
 mod recovery;

@@ -1380,6 +1380,9 @@ pub struct Departure {
     /// The epoch that the part had then.
     #[prost(uint64, tag = "4")]
     pub destination_epoch: u64,
+    /// The time of the hand-over, in seconds since 1970.
+    #[prost(int64, tag = "5")]
+    pub unix_seconds: i64,
 }
 /// Which keys a tenant has, if a fleet has split it.
 #[derive(Clone, PartialEq, ::prost::Message)]

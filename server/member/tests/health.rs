@@ -93,7 +93,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         let alert = alerts.remove(&format!("Daymark{name}")).expect(name);
         assert_eq!((alert["finding"].as_str(), &alert["remedy"]), (kind, &remedy), "{name}");
     }
-    alerts.retain(|name, _| !WITHOUT_FINDING.contains(&name.as_str()));
+    alerts.retain(|name, _| !WITHOUT_FINDING.contains(&name.as_str()) && !name.starts_with("DaymarkProxy"));
     assert!(alerts.is_empty(), "alerts without a health rule: {alerts:?}");
 }
 

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use daymark_client::config::Tls;
 use daymark_client::dial::Dialer;
 use daymark_core::error::Error;
@@ -139,7 +140,7 @@ impl Member {
                     self.link.replace(Some(link.clone()));
                     tokio::select! {
                         () = link.closed.notified() => {}
-                        () = self.probe_regularly(&link) => {}
+                        () = self.probe_regularly(&link, &cell, &endpoint) => {}
                     }
                     self.link.replace(None);
                     continue;
@@ -157,7 +158,8 @@ impl Member {
     }
 
     /// Returns when the connection has been silent for too long, or the cell has left the fleet.
-    async fn probe_regularly(&self, link: &Rc<Link>) {
+    async fn probe_regularly(&self, link: &Rc<Link>, cell: &str, endpoint: &str) {
+        let mut has_failed = false;
         while self.cell.strong_count() > 0 {
             let interval = if self.is_doubted() { DOUBTED_PROBE_INTERVAL } else { PROBE_INTERVAL };
             let _ = timeout(interval, self.doubt.notified()).await;
@@ -173,6 +175,12 @@ impl Member {
                     answer
                 }
             };
+            // A call may have caused the doubt, so this goes by the answers.
+            match (&answer, std::mem::replace(&mut has_failed, answer.is_err())) {
+                (Err(failure), false) => tracing::warn!(cell, endpoint, ?failure, "a member does not reach its leader"),
+                (Ok(()), true) => tracing::info!(cell, endpoint, "a member answers again"),
+                _ => {}
+            }
             self.set_doubted(answer.is_err());
         }
     }
@@ -191,11 +199,17 @@ async fn connect(endpoint: &str, tls: Option<&Tls>) -> Result<(Rc<Link>, Result<
 
 /// Asks a member whether it reaches its leader. That needs no rights.
 async fn probe(link: &Rc<Link>) -> Result<(), Failure> {
+    let answer = call_for_itself(link, Rpc::MemberList, frame(0, |_| {})).await;
+    link.take_used();
+    answer.map(drop)
+}
+
+/// Makes a unary call that is of no client.
+pub async fn call_for_itself(link: &Rc<Link>, rpc: Rpc, request: Bytes) -> Result<Bytes, Failure> {
     let mut headers = headers(&Forwarded { tenant: PROBE, ..Forwarded::default() }).map_err(Failure::Status)?;
     headers.insert("hasleader", HeaderValue::from_static("true"));
     headers.insert("grpc-timeout", HeaderValue::from_static("2S"));
-    let (_upload, mut download) = link.clone().call(Rpc::MemberList, headers, Some(frame(0, |_| {}))).await?;
-    link.take_used();
-    while download.next(&Arc::default()).await?.is_some() {}
-    Ok(())
+    let (_upload, mut download) = link.clone().call(rpc, headers, Some(request)).await?;
+    let response = download.next(&Arc::default()).await?.ok_or(Failure::Broken)?;
+    download.next(&Arc::default()).await.map(|_| response)
 }

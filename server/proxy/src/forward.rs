@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::cell::{self, Cell};
 use crate::link::{Failure, Link, frame};
-use crate::session;
 use crate::table::{Entry, Table};
 use crate::targets::{Reach, Target};
+use crate::{session, switches};
 
 /// How long a call waits for a move, a split or an unreachable cell, unless its deadline comes first. A freeze lasts for
 /// 3 s at its first attempt, and longer with many leases.
@@ -86,7 +86,7 @@ impl Forwarder {
             Some(entry) => entry,
             None => Box::pin(self.table.look_up(route)).await?,
         };
-        session::admit(route, &entry).map(|()| entry)
+        session::check(route, &entry).map(|()| entry)
     }
 
     /// Forwards a unary call to the part that has `reach`.
@@ -118,7 +118,10 @@ impl Forwarder {
                 Err(failure) => Err(failure),
             }
         };
-        self.deliver(Call { context, reach, is_repeatable: only_reads }, attempt).await.map(|(reply, _)| reply)
+        let (reply, entry) = self.deliver(Call { context, reach, is_repeatable: only_reads }, attempt).await?;
+        // One connection too many is closed, but it gets this answer: a write has been applied.
+        let _ = session::count(context, &entry);
+        Ok(reply)
     }
 
     /// Makes attempts until a store serves `call`. Returns the result, and the record by which it was routed.
@@ -128,7 +131,7 @@ impl Forwarder {
         attempt: impl AsyncFn(Attempt) -> Result<T, Failure>,
     ) -> Result<(T, Arc<Entry>), Error> {
         let ([mut pause, pause_max], mut held_since) = (PAUSES, None);
-        loop {
+        'routes: loop {
             let (entry, begun) = (self.select(call.context).await?, Instant::now());
             let (mut refusal, mut is_outdated) = (Error::CellUnreachable, true);
             for target in call.reach.targets(&entry)? {
@@ -142,6 +145,12 @@ impl Forwarder {
                     _ => return Err(refusal),
                 }
                 self.table.cell(target.cell).map(|cell| cell.repeats.fetch_add(1, Ordering::Relaxed));
+                if *cause(&refusal) == Error::Moved && entry.record.is_changing() {
+                    Box::pin(switches::follow(self, &entry)).await;
+                    if !self.table.is_current(&entry) {
+                        continue 'routes;
+                    }
+                }
                 if !is_outdated {
                     break;
                 }
@@ -167,10 +176,7 @@ impl Forwarder {
         target: Target<'_>,
         attempt: &impl AsyncFn(Attempt) -> Result<T, Failure>,
     ) -> Result<T, Error> {
-        let cell = self.cell(target.cell).ok_or(Error::CellUnreachable)?;
-        while cell.is_starting() {
-            Box::pin(sleep(Duration::from_millis(1))).await;
-        }
+        let cell = self.cell(target.cell).await.ok_or(Error::CellUnreachable)?;
         let mut last = Error::CellUnreachable;
         for (member, link) in cell.members_for(context.peer) {
             let failure = match attempt(Attempt { link, headers: headers(context, target)? }).await {
@@ -196,7 +202,15 @@ impl Forwarder {
     }
 
     /// This thread's connections to the cell `name`. Counts a call.
-    fn cell(&self, name: &str) -> Option<Rc<Cell>> {
+    pub async fn cell(&self, name: &str) -> Option<Rc<Cell>> {
+        let cell = self.open_cell(name)?;
+        while cell.is_starting() {
+            Box::pin(sleep(Duration::from_millis(1))).await;
+        }
+        Some(cell)
+    }
+
+    fn open_cell(&self, name: &str) -> Option<Rc<Cell>> {
         let (entry, mut cells) = (self.table.cell(name)?, self.cells.borrow_mut());
         entry.calls.fetch_add(1, Ordering::Relaxed);
         if let Some(known) = cells.get(name).filter(|known| known.entry.as_ptr() == Arc::as_ptr(&entry)) {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::error::Error;
 use daymark_core::messages;
@@ -15,6 +16,7 @@ use daymark_core::subject::{Client, TENANT_PREFIX};
 use daymark_net::handler::{Condition, Handler, Served};
 
 use crate::forward::Forwarder;
+use crate::records::Stage;
 use crate::targets::Reach;
 use crate::{split_watch, streams};
 
@@ -34,9 +36,34 @@ impl Proxy {
                 list.members.iter_mut().for_each(|member| member.client_ur_ls.clone_from(&urls));
                 Ok(Reply::MemberList(list))
             }
+            Ok(Reply::Alarm(mut of_home)) => {
+                Box::pin(self.ask_parts_for_alarms(context, &request, &mut of_home.alarms)).await?;
+                Ok(Reply::Alarm(of_home))
+            }
             Err(Error::LeaseNotFound) if Box::pin(self.copy_leases(context, &request)).await? => Box::pin(send()).await,
             answer => answer,
         }
+    }
+
+    /// Each part has a quota and alarms of its own. So it gets a `request` that lists or ends alarms, too.
+    async fn ask_parts_for_alarms(
+        &self,
+        context: &Context,
+        request: &Request,
+        alarms: &mut Vec<pb::AlarmMember>,
+    ) -> Result<(), Error> {
+        if matches!(request, Request::Alarm(it) if it.action() == AlarmAction::Activate) {
+            return Ok(());
+        }
+        let entry = self.forwarder.select(context).await?;
+        for part in entry.record.parts.iter().filter(|part| part.stage != Stage::Splitting) {
+            let reach = Reach::Range((part.prefix.as_bytes(), &[]));
+            if let Reply::Alarm(mut of_part) = self.forwarder.unary(context, request, reach).await? {
+                of_part.alarms.retain(|alarm| !alarms.contains(alarm));
+                alarms.append(&mut of_part.alarms);
+            }
+        }
+        Ok(())
     }
 
     /// A client that takes its endpoints from the member list must stay at the proxy, and in its tenant.

@@ -11,7 +11,7 @@
 //! so the proxy reads the route again and repeats the call.
 //!
 //! Reading order: [`records`] and [`directory`] (also used by the commands), `table`, `follower`, `targets`, `link`,
-//! `cell`, `forward`, `handler`, `streams`, `split_watch`.
+//! `cell`, `forward`, `switches`, `handler`, `streams`, `split_watch`.
 
 #![deny(clippy::unwrap_used)]
 #![allow(clippy::disallowed_methods, reason = "calls wait, and connections have time-outs")]
@@ -26,6 +26,7 @@ pub mod records;
 mod session;
 mod split_watch;
 mod streams;
+mod switches;
 mod table;
 mod targets;
 
@@ -63,8 +64,12 @@ pub fn start(table: Arc<Table>, options: Options, net: NetOptions) -> std::io::R
     let exposed = table.clone();
     let metrics = Metrics::new(net.threads, false, Arc::new(move |_, out| exposed.expose(out)));
     let answers = net.answers.clone();
-    NetThreads::start(net, metrics, move |_| {
+    NetThreads::start(net, metrics, move |thread| {
         let forwarder = Forwarder::new(table.clone(), options.tls.clone(), answers.clone());
-        Rc::new(Proxy { forwarder, advertised: options.advertised.clone() })
+        let proxy = Rc::new(Proxy { forwarder, advertised: options.advertised.clone() });
+        if thread == 0 {
+            tokio::task::spawn_local(switches::follow_all(proxy.clone()));
+        }
+        proxy
     })
 }

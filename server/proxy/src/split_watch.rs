@@ -19,6 +19,7 @@ use prost::Message;
 
 use crate::forward::Forwarder;
 use crate::link::{Download, Failure, Upload};
+use crate::session;
 use crate::streams::{self, has_reader, push};
 use crate::table::Entry;
 use crate::targets::Reach;
@@ -105,6 +106,9 @@ pub async fn serve(
             }
             Step::Response(branch, Ok(Some(message))) => match pb::WatchResponse::decode(message) {
                 Ok(response) => {
+                    if response.created {
+                        session::count(context, entry)?;
+                    }
                     watch.handle_response(branch, response);
                     continue;
                 }

@@ -15,6 +15,7 @@ use prost::Message;
 
 use crate::forward::{Attempt, Call, Forwarder, cause, error_of};
 use crate::link::{Download, Failure, Upload, frame_of};
+use crate::session;
 use crate::table::Entry;
 use crate::targets::Reach;
 
@@ -66,7 +67,7 @@ pub async fn relay<M: Message>(
     };
     tokio::select! {
         biased;
-        ended = pass_on(forwarder, &entry, &mut download, sink) => ended,
+        ended = pass_on(forwarder, context, &entry, &mut download, sink) => ended,
         failed = uploading => failed,
     }
 }
@@ -89,19 +90,32 @@ pub async fn download(
     };
     let ((first, mut download), entry) =
         forwarder.deliver(Call { context, reach, is_repeatable: true }, attempt).await?;
+    session::count(context, &entry)?;
     sink.join_backlog(&entry.usage.backlog);
     first.into_iter().for_each(|message| push(&entry, message.into(), sink));
-    pass_on(forwarder, &entry, &mut download, sink).await
+    pass_on(forwarder, context, &entry, &mut download, sink).await
 }
 
 /// Reads responses only as fast as the client does, so the member's own rules for slow readers hold.
-async fn pass_on(forwarder: &Forwarder, entry: &Entry, download: &mut Download, sink: &Sink) -> Result<(), Error> {
+async fn pass_on(
+    forwarder: &Forwarder,
+    context: &Context,
+    entry: &Entry,
+    download: &mut Download,
+    sink: &Sink,
+) -> Result<(), Error> {
+    let mut is_first = true;
     loop {
         if !has_reader(sink).await {
             return Ok(());
         }
         match download.next(&forwarder.answers).await {
-            Ok(Some(message)) => push(entry, message.into(), sink),
+            Ok(Some(message)) => {
+                if std::mem::take(&mut is_first) {
+                    session::count(context, entry)?;
+                }
+                push(entry, message.into(), sink);
+            }
             Ok(None) => return Ok(()),
             Err(failure) => return Err(Box::pin(end_with(forwarder, entry, failure)).await),
         }

@@ -32,6 +32,8 @@ const BACKLOG_BYTES_MAX: usize = 512 << 20;
 pub(crate) struct Entry {
     pub name: String,
     pub record: Tenant,
+    /// Whether `record` has a switch that the directory lacks.
+    pub has_switched: bool,
     /// 0 if it is from an earlier history of the directory.
     revision: AtomicI64,
     pub usage: Arc<Usage>,
@@ -44,6 +46,8 @@ pub(crate) struct Usage {
     pub backlog: Arc<Backlog>,
     /// Held while its record is read again. Has the time at which the last such read began.
     refreshed: Mutex<Option<Instant>>,
+    /// Likewise, while its cells are asked whether a move or a split has switched.
+    pub looked_for_switch: Mutex<Option<Instant>>,
 }
 
 /// The addresses of a cell, and what this proxy has counted there.
@@ -95,10 +99,16 @@ impl Entries {
         if let Some(known) = self.tenants.get(name) {
             record.keep_routes_of(&known.record, known.revision.load(Ordering::Relaxed) == 0);
         }
-        let new = || Usage { connections: AtomicI64::new(0), backlog: backlog.quarter(), refreshed: Mutex::new(None) };
+        let new = || Usage {
+            connections: AtomicI64::new(0),
+            backlog: backlog.quarter(),
+            refreshed: Mutex::new(None),
+            looked_for_switch: Mutex::new(None),
+        };
         let usage = self.remove(name).map_or_else(|| Arc::new(new()), |old| old.usage.clone());
         self.clients.extend(record.client_names.iter().map(|client| (client.clone(), name.to_owned())));
-        let entry = Entry { name: name.to_owned(), record, revision: AtomicI64::new(revision), usage };
+        let entry =
+            Entry { name: name.to_owned(), record, has_switched: false, revision: AtomicI64::new(revision), usage };
         self.tenants.insert(name.to_owned(), Arc::new(entry));
     }
 
@@ -157,6 +167,21 @@ impl Table {
             None if entries.tenants.get(name).is_some_and(|it| it.revision.load(Ordering::Relaxed) > revision) => {}
             None => drop(entries.remove(name)),
         }
+    }
+
+    /// Takes over `record`, in which the move or split of `entry` has switched, until the directory has a later one.
+    pub(crate) fn set_switched(&self, entry: &Entry, record: Tenant) {
+        if let Some(known) = self.entries.write().tenants.get_mut(&entry.name).filter(|it| std::ptr::eq(&***it, entry))
+        {
+            let (name, usage, revision) =
+                (entry.name.clone(), entry.usage.clone(), entry.revision.load(Ordering::Relaxed));
+            *known = Arc::new(Entry { name, record, has_switched: true, revision: revision.into(), usage });
+        }
+    }
+
+    /// The tenants whose move or split may switch at any moment.
+    pub(crate) fn changing(&self) -> Vec<Arc<Entry>> {
+        self.entries.read().tenants.values().filter(|it| it.record.is_changing() && !it.has_switched).cloned().collect()
     }
 
     /// As [`Table::set_tenant`], for a cell.
@@ -240,6 +265,8 @@ impl Table {
         let is_following = u8::from(self.is_following.load(Ordering::Relaxed));
         out.gauge("daymark_proxy_directory_up", "1 while the fleet directory answers this proxy", is_following);
         out.gauge("daymark_proxy_tenants", "tenants that this proxy has routes for", entries.tenants.len());
+        let unsettled = entries.tenants.values().filter(|entry| entry.has_switched).count();
+        out.gauge("daymark_proxy_unsettled_switches", "moves and splits that the fleet directory lacks", unsettled);
         out.gauge("daymark_proxy_backlog_bytes", "responses that wait for slow clients", self.backlog.bytes());
         let mut cells: Vec<_> = entries.cells.values().collect();
         cells.sort_by_key(|cell| &cell.name);

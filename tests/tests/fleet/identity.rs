@@ -8,7 +8,7 @@ use daymark_tests::process::{Program, Server};
 use daymark_tests::setting;
 use futures_util::future::join_all;
 
-use super::{Fleet, Operator, Proxy, assert_says};
+use super::{Fleet, Operator, Proxy, assert_says, watch};
 use crate::tenant_host::tls_flags;
 
 const NOT_A_PROXY: &str = "only a proxy may call for others";
@@ -162,6 +162,20 @@ async fn errors_and_limits_pass_through() {
     fleet.refuses("fleet move blue --to c1", "without a proxy").await;
     enable_users(&blue).await;
     fleet.refuses("fleet move blue --to c1 --force", "enable authentication in the cells").await;
+}
+
+#[tokio::test]
+async fn strangers_do_not_use_up_the_connections_of_a_tenant() {
+    let fleet = SecureFleet::start().await;
+    fleet.root.run("tenant update blue --fleet --max-connections 1").await;
+    let stranger = fleet.through_proxy("stranger").await.tenant("blue");
+    assert_says(&stranger.refused(get("a")).await, NO_TENANT);
+    assert_says(&stranger.stream(watch("a/", 0)).await.expect("a stream").end().await, NO_TENANT);
+    let blue = fleet.through_proxy("blue-client").await;
+    let mut watcher = blue.stream(watch("a/", 0)).await.expect("a stream");
+    assert!(watcher.message().await.created);
+    let second = fleet.through_proxy("blue-client").await.refused(get("a")).await;
+    assert_eq!(second.limit.as_deref(), Some("tenant=blue limit=max_connections"));
 }
 
 async fn enable_users(caller: &Caller) {

@@ -197,6 +197,11 @@ impl World {
                 .borrow_mut()
                 .entry(format!("{}: {state}", if is_split { "split" } else { "move" }))
                 .or_default() += 1;
+            // Neither copy serves, so a proxy has to complete the switch.
+            if ["arriving moved", "arriving split"].contains(&&*state) {
+                let resource = if is_split { resource } else { RESOURCES[at] };
+                self.proxies[1].tenant(name).ok(get(&format!("/registry/{resource}/{name}"))).await;
+            }
             // A request of the killed command may still be under way, which both commands have to bear.
             if random.random_bool(0.4) {
                 self.fleet.run(&format!("fleet settle {name}")).await;

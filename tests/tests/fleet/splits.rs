@@ -10,7 +10,7 @@ use daymark_tests::cluster::Cluster;
 use daymark_tests::process::Program;
 
 use super::{CELL_FLAGS, Fleet, assert_says, list, revision_of, watch};
-use crate::restore::running::client;
+use crate::restore::running::{client, run};
 
 const POD: &str = "/registry/pods/default/a";
 const SECRET: &str = "/registry/secrets/default/a";
@@ -126,6 +126,42 @@ async fn a_tenant_with_users_or_bookmarks_is_not_split() {
     fleet.refuses("fleet split a pods --to c1 --force", "has users").await;
     fleet.refuses("fleet split b pods --to c1 --force", "has bookmarks").await;
     fleet.run("fleet status").await;
+}
+
+#[tokio::test]
+async fn foreign_leases_beside_a_long_prefix_stop_a_split() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    let proxy = fleet.proxy().await;
+    let (big, split) = (proxy.tenant("big").await, "fleet split big pods --to c1 --etcd-prefix /site/kubernetes");
+    big.ok(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await;
+    for key in ["/site/kubernetes/pods/a", "/site/cilium/node"] {
+        big.ok(pb::PutRequest { lease: 1, ..put(key, "") }).await;
+    }
+    fleet.refuses(split, "/site/cilium/node").await;
+    big.put("/site/cilium/node", "without a lease").await;
+    fleet.run(split).await;
+    let said =
+        run(&mut fleet.command("put /site/kubernetes/pods/a 1 --fleet --tenant big")).await.expect_err("refused");
+    assert!(said.contains("a part of this tenant has these keys") && !said.contains("may have taken effect"), "{said}");
+}
+
+#[tokio::test]
+async fn the_alarms_of_a_part_are_listed_and_ended() {
+    let fleet = Fleet::start(2).await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    fleet.run("fleet split big pods --to c1 --force").await;
+    fleet.run("tenant update big.pods --fleet --quota-bytes 100000").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    while big.call(put(POD, &"x".repeat(30_000))).await.is_ok() {}
+    let alarms = async || big.ok(pb::AlarmRequest::default()).await.alarms;
+    let [full] = alarms().await[..] else { panic!("not one alarm") };
+    assert_eq!(full.alarm(), pb::AlarmType::Nospace);
+    fleet.run("del /registry/pods/ --prefix --fleet --tenant big.pods").await;
+    let action = pb::alarm_request::AlarmAction::Deactivate.into();
+    assert_eq!(big.ok(pb::AlarmRequest { action, member_id: full.member_id, alarm: full.alarm }).await.alarms, [full]);
+    assert_eq!(alarms().await, []);
 }
 
 /// The member sleeps through the split and the deletes, and applies both at once, with calls that have waited for it.

@@ -16,6 +16,7 @@ pub mod gate;
 mod guest;
 mod kamaji;
 mod listing;
+mod receipts;
 pub mod router;
 mod select;
 mod shares;

@@ -24,13 +24,13 @@ use hashbrown::HashMap;
 use prost::Message;
 use tokio::sync::{Notify, mpsc};
 
-use super::Tenants;
 use super::admin::Admin;
 use super::gate::{self, Bill, Lane, Seat};
 use super::guest::{self, Guest, Writers};
 use super::kamaji::Kamaji;
 use super::select::Selected;
 use super::store::Store;
+use super::{Tenants, receipts};
 use crate::access;
 use crate::frontend::{Frontend, meter};
 use crate::peers::serve::{self, Question};
@@ -151,11 +151,8 @@ impl Router {
         if let Request::Authenticate(login) = request {
             return Box::pin(self.log_in(context, login)).await;
         }
-        if let Request::MemberList(_) = request
-            && context.route.as_ref().is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE))
-        {
-            self.zero.check_stream_context(context)?;
-            return self.zero.reader.read_barrier().await.map(|_| Reply::MemberList(Default::default()));
+        if context.route.as_ref().is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE)) {
+            return Box::pin(self.answer_proxy(context, request)).await;
         }
         match self.select(context).await? {
             Some(selected) => selected.call(request).await,
@@ -164,6 +161,18 @@ impl Router {
                 Box::pin(Kamaji(self).call(context, request)).await
             }
             None => Frontend::call(&self.zero, context, request).await,
+        }
+    }
+
+    /// Answers a call that a proxy makes for itself.
+    async fn answer_proxy(&self, context: &Context, request: Request) -> Result<Reply, Error> {
+        self.zero.check_stream_context(context)?;
+        match request {
+            Request::MemberList(_) => {
+                self.zero.reader.read_barrier().await.map(|_| Reply::MemberList(Default::default()))
+            }
+            Request::TenantFence(it) => Ok(Reply::TenantFence(Box::new(receipts::answer(&self.admin, *it).await?))),
+            _ => Err(Error::NoSuchTenant),
         }
     }
 

@@ -151,7 +151,11 @@ impl FleetArgs {
             Command::Move { name, to, force } => transferred(name, to, fleet.move_to(name, to, *force).await?),
             Command::Split { name, resource, to, etcd_prefix, force } => {
                 let (prefix, part) = (resource::prefix(etcd_prefix, resource)?, resource::part_name(name, resource));
-                transferred(&part, to, fleet.split(name, (&part, &prefix), to, *force).await?)
+                transferred(
+                    &part,
+                    to,
+                    fleet.split(name, (&part, &prefix), &resource::root(etcd_prefix), to, *force).await?,
+                )
             }
             Command::Drain { name, moves } if moves.dry_run => planned(&fleet.survey().await?.plan_drain(name)?),
             Command::Drain { name, moves } => {

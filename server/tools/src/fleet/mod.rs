@@ -156,16 +156,17 @@ fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> anyhow
     if let Some(part) = unfenced_part(record, tenant) {
         bail!("{} is from before the split of {}, and would serve its old keys", tenant.name, part.name);
     }
-    let mut add_part = |name: &String, prefix: &[u8]| {
+    let mut add_part = |name: &String, prefix: &[u8], since: i64| {
         if record.part(name).is_none() {
             let prefix = String::from_utf8_lossy(prefix).into_owned();
             record.parts.push(Part { name: name.clone(), prefix, ..Part::default() });
         }
+        record.parts.iter_mut().filter(|it| it.name == *name && it.since == 0).for_each(|it| it.since = since);
     };
     match tenant.layout.as_ref().filter(|_| tenancy::is_part(tenant)) {
-        Some(layout) => add_part(&tenant.name, &layout.prefix),
+        Some(layout) => add_part(&tenant.name, &layout.prefix, 0),
         None => {
-            departures(tenant).iter().for_each(|departure| add_part(&departure.name, &departure.prefix));
+            departures(tenant).iter().for_each(|it| add_part(&it.name, &it.prefix, it.unix_seconds));
             let settings = tenancy::settings(tenant);
             (record.client_names, record.max_connections) = (settings.client_names.clone(), settings.max_connections);
         }

@@ -11,8 +11,8 @@ const STORED_AS: [(&str, &str); 5] = [
     ("replicationcontrollers", "controllers"),
 ];
 
-/// The prefix of `resource`, which is `NAME` or `GROUP/NAME`. `root` is the `--etcd-prefix` of the API servers.
-pub fn prefix(root: &str, resource: &str) -> anyhow::Result<String> {
+/// The prefix of `resource`, which is `NAME` or `GROUP/NAME`, for API servers with this `--etcd-prefix`.
+pub fn prefix(etcd_prefix: &str, resource: &str) -> anyhow::Result<String> {
     let is_word =
         |word: &str| !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     let is_valid = match resource.split_once('/') {
@@ -28,9 +28,12 @@ pub fn prefix(root: &str, resource: &str) -> anyhow::Result<String> {
     );
     ensure!(resource != "health", "API servers read this key to check their store, so it stays in the home");
     let stored = STORED_AS.iter().find(|(name, _)| *name == resource).map_or(resource, |(_, stored)| stored);
-    // kube-apiserver joins the parts of a key as a path.
-    let steps: Vec<_> = root.split('/').filter(|step| !step.is_empty()).chain([stored]).collect();
-    Ok(format!("/{}", steps.join("/")))
+    Ok(root(etcd_prefix) + stored)
+}
+
+/// What all keys of API servers with this `--etcd-prefix` begin with. They join the parts of a key as a path.
+pub fn root(etcd_prefix: &str) -> String {
+    etcd_prefix.split('/').filter(|step| !step.is_empty()).fold("/".into(), |root, step| root + step + "/")
 }
 
 /// The name of the part of the tenant `whole` that has `resource`.

@@ -275,6 +275,7 @@ impl Fleet {
         let departure = |part: &daymark_proxy::records::Part| Departure {
             prefix: part.prefix.clone().into(),
             name: part.name.clone(),
+            unix_seconds: part.since,
             ..Departure::default()
         };
         destination.only = record.part(name).map(|part| part.prefix.clone().into());

@@ -24,7 +24,7 @@ use daymark_proxy::records::{Part, Place, Stage, Tenant};
 use daymark_state::published::tenancy::{departures, fence_state};
 use futures_util::FutureExt;
 
-use super::{Cell, Fleet, now};
+use super::{Cell, Fleet};
 use crate::client_flags::{TargetFlags, server_error};
 use crate::migrate::{self, Consent, MigrateArgs, NewPart, NewTenant};
 
@@ -84,9 +84,14 @@ impl Transfer {
 
     /// Whether the record of the source says that it has handed over.
     fn has_switched(&self, source: &tenant::Tenant) -> bool {
+        self.switched_at(source).is_some()
+    }
+
+    /// The time of that hand-over. Restores go by it, and the command may learn of it days later.
+    fn switched_at(&self, source: &tenant::Tenant) -> Option<i64> {
         match self.prefix {
-            Some(_) => departures(source).iter().any(|departure| departure.name == self.target.0),
-            None => fence_state(source) == FenceState::Moved,
+            Some(_) => departures(source).iter().find(|it| it.name == self.target.0).map(|it| it.unix_seconds),
+            None => source.fence.as_ref().filter(|it| it.state() == FenceState::Moved).map(|it| it.unix_seconds),
         }
     }
 
@@ -121,7 +126,7 @@ pub(super) fn part_settings(whole: TenantSettings) -> TenantSettings {
 }
 
 /// Fails if a transfer of the tenant `whole` is under way.
-pub(super) fn check_settled(whole: &str, record: &Tenant) -> anyhow::Result<()> {
+pub fn check_settled(whole: &str, record: &Tenant) -> anyhow::Result<()> {
     let Some(Transfer { target: (name, cell), prefix, .. }) = Transfer::pending(whole, record) else { return Ok(()) };
     let what = if prefix.is_some() { "split" } else { "move" };
     bail!(
@@ -146,12 +151,14 @@ impl Fleet {
         self.transfer(&whole, (name, to), force, &intend).await
     }
 
-    /// Gives the keys of `prefix` to a new part `name` of the tenant `whole`, in the cell `to`. With `force`, also if
-    /// there are no such keys, if leases would expire, or if clients reach the tenant without a proxy.
+    /// Gives the keys of `prefix` to a new part `name` of the tenant `whole`, in the cell `to`. All keys of Kubernetes
+    /// begin with `root`. With `force`, also if there are no such keys, if leases would expire, or if clients reach the
+    /// tenant without a proxy.
     pub async fn split(
         &self,
         whole: &str,
         (name, prefix): (&str, &str),
+        root: &str,
         to: &str,
         force: bool,
     ) -> anyhow::Result<Outcome> {
@@ -177,7 +184,7 @@ impl Fleet {
             None => {
                 let home = self.cell(&record.home.cell).await?.root.in_tenant(whole)?.as_host();
                 migrate::check_splittable(&home).await?;
-                if let Some(key) = foreign_leased_key(&home, prefix).await?.filter(|_| !force) {
+                if let Some(key) = foreign_leased_key(&home, root).await?.filter(|_| !force) {
                     bail!(
                         "the key {key:?} has a lease and is none of Kubernetes. A split tenant renews no leases, so the \
                          key would expire: move its client to another tenant, or give --force"
@@ -348,9 +355,10 @@ impl Fleet {
             MigrateArgs::switch_in_fleet(from, to, new)
         });
         let outcome = pause.await??.map_or(Outcome::Completed, Outcome::Switched);
-        ensure!(transfer.has_switched(&old.expect(source, place).await?), "the source has not handed over");
+        let unix_secs =
+            transfer.switched_at(&old.expect(source, place).await?).context("the source has not handed over")?;
         let switch = |record: &mut Tenant| {
-            transfer.record_switch(record, now());
+            transfer.record_switch(record, unix_secs);
             record.canceled &= record.is_changing();
             Ok(())
         };
@@ -375,10 +383,11 @@ impl Fleet {
             Some(cell) => cell.copies(target, place.store).await,
             None => Ok(Vec::new()),
         };
-        let mut switched_at = None;
+        let switched_at;
         if lost == Some(&place.cell) {
-            // The source cannot say any more. A copy that was opened can.
-            switched_at = copies().await?.iter().any(super::is_resident).then(now);
+            // The source cannot say any more. A copy that was opened can, and the switch was soon after its creation.
+            switched_at =
+                copies().await?.iter().find(|copy| super::is_resident(copy)).map(|it| it.created_unix_seconds);
         } else {
             let old = self.cell(&place.cell).await?;
             let mut source = old.expect(name, place).await?;
@@ -394,13 +403,9 @@ impl Fleet {
                 old.root.tenants().update(name, |_| {}).await?;
                 source = old.expect(name, place).await?;
             }
-            match source.fence.clone() {
-                fence if transfer.has_switched(&source) => {
-                    switched_at =
-                        Some(fence.filter(|_| transfer.prefix.is_none()).map_or_else(now, |it| it.unix_seconds));
-                }
-                Some(freeze) => old.step(&source, FenceAction::Thaw, freeze).await?,
-                None => {}
+            switched_at = transfer.switched_at(&source);
+            if let Some(freeze) = source.fence.clone().filter(|_| switched_at.is_none()) {
+                old.step(&source, FenceAction::Thaw, freeze).await?;
             }
         }
         for (cell, copy) in new.iter().cycle().zip(copies().await?) {
@@ -481,9 +486,8 @@ impl Fleet {
     }
 }
 
-/// A key with a lease outside the first step of `prefix`. kube-apiserver renews no lease, but others do.
-async fn foreign_leased_key(home: &Client, prefix: &str) -> Result<Option<String>, ClientError> {
-    let root = format!("/{}/", prefix.split('/').nth(1).unwrap_or_default());
+/// A key with a lease that does not begin with `root`. kube-apiserver renews no lease, but others do.
+async fn foreign_leased_key(home: &Client, root: &str) -> Result<Option<String>, ClientError> {
     for lease in home.lease().list().await?.leases {
         let keys = home.lease().time_to_live(lease.id, true).await?.keys;
         if let Some(key) = keys.iter().find(|key| !key.starts_with(root.as_bytes())) {

@@ -167,7 +167,7 @@ impl Switch<'_> {
         tenants::check_splittable(old).await?;
         let (name, destination_epoch) =
             (self.new.name.unwrap_or_default().to_owned(), self.new.as_destination().await?.epoch);
-        let departure = Departure { prefix: part.prefix.clone(), name, revision, destination_epoch };
+        let departure = Departure { prefix: part.prefix.clone(), name, revision, destination_epoch, unix_seconds: 0 };
         self.old.fence.hand_over(revision, version, Some(departure)).await
     }
 

@@ -381,7 +381,7 @@ impl Directory {
         }
         let revision = if old.id == 0 { around.writer.latest_revision() } else { (around.revision_of)(old.id)? };
         if request.action() == Action::Split {
-            let Some(record) = fence::split(&old, request, revision)? else { return Ok(old.into()) };
+            let Some(record) = fence::split(&old, request, revision, unix_secs)? else { return Ok(old.into()) };
             self.changed.split.insert(record.id);
             return Ok(self.put(record).into());
         }

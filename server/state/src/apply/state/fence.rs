@@ -48,7 +48,12 @@ pub(super) fn step(
 }
 
 /// The tenant `old`, which has `revision`, after the split that `request` asks for. `None` if it was made before.
-pub(super) fn split(old: &Tenant, request: &FenceRequest, revision: i64) -> Result<Option<Tenant>, Error> {
+pub(super) fn split(
+    old: &Tenant,
+    request: &FenceRequest,
+    revision: i64,
+    unix_seconds: i64,
+) -> Result<Option<Tenant>, Error> {
     let (frozen, given) = (old.fence.clone().unwrap_or_default(), request.fence.clone().unwrap_or_default());
     let (prefix, destination_epoch) = (request.key.clone(), given.destination_epoch);
     if departures(old).iter().any(|it| it.prefix == prefix && it.destination_epoch == destination_epoch) {
@@ -67,7 +72,7 @@ pub(super) fn split(old: &Tenant, request: &FenceRequest, revision: i64) -> Resu
         return Err(Error::FenceChanged);
     }
     let mut layout = old.layout.clone().unwrap_or_default();
-    layout.departures.push(Departure { prefix, name: given.destination, revision, destination_epoch });
+    layout.departures.push(Departure { prefix, name: given.destination, revision, destination_epoch, unix_seconds });
     // A move that has begun before must not hand over to a copy that lacks this departure.
     Ok(Some(Tenant { fence: None, layout: Some(layout), version: old.version + 1, ..old.clone() }))
 }

@@ -11,6 +11,7 @@ use crate::backup::catalog::Catalog;
 use crate::blocking::Background;
 use crate::fleet::Fleet;
 use crate::fleet::tenants::Wish;
+use crate::fleet::transfer::check_settled;
 use crate::tenant_fill::{self, Destination};
 
 /// In `--from`.
@@ -26,6 +27,8 @@ pub(super) fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Resul
         "the fleet has no tenant {name:?} now, so its cells are unknown: write the name of its last cell for {CELL}"
     );
     let (whole, record) = known.unwrap_or_else(|| (name.to_owned(), Tenant::default()));
+    // Until then, the directory does not know which cell had the keys when.
+    check_settled(&whole, &record)?;
     let is_split_whole = name == whole && !record.parts.is_empty();
     ensure!(
         !is_split_whole || args.choice.revision.is_none(),
@@ -35,6 +38,9 @@ pub(super) fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Resul
         let was_split = |part: &daymark_proxy::records::Part| part.since <= unix_secs(args);
         for part in record.parts.iter().filter(|part| name == whole && was_split(part)) {
             errln!("warning: this leaves out {}, which is the tenant {}", part.prefix, part.name);
+        }
+        if record.part(name).is_some_and(|part| !was_split(part)) {
+            errln!("note: {name} was not split off at that time, so this has all keys of {whole}");
         }
     }
     let source = |name: &str| source(args, runtime, (&whole, &record), name);

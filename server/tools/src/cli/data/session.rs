@@ -215,7 +215,9 @@ impl Session {
             return self.in_time(Box::pin(raw.read(&path, request))).await;
         }
         let response = self.in_time(Box::pin(raw.write(&path, request))).await;
-        if matches!(response, Err(ClientError::TimedOut(_) | ClientError::Unavailable(_))) {
+        let refusal = response.as_ref().err().and_then(server_error);
+        let is_fenced = matches!(refusal, Some(ServerError::Frozen | ServerError::Moved | ServerError::Arriving));
+        if matches!(response, Err(ClientError::TimedOut(_) | ClientError::Unavailable(_))) && !is_fenced {
             errln!("Warning: the request may have taken effect, or may still do so.");
         }
         response
