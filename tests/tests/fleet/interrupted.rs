@@ -90,6 +90,23 @@ async fn a_move_that_dies_after_the_hand_over_stops_nobody() {
     fleet.run("fleet status").await;
 }
 
+/// The delete of a killed command may arrive between the look of its repeat and that one's own delete.
+#[tokio::test]
+async fn commands_that_meet_delete_an_old_copy_together() {
+    let (fleet, _proxy) = dies_after_the_hand_over("fleet move big --to c1", "big", Action::HandOver).await;
+    let mut record = in_directory(&fleet, "big").await;
+    record["home"] = serde_json::json!({ "cell": "c1", "left": "c0", "store": record["home"]["store"] });
+    Caller::connect(&fleet.directory.endpoint()).await.put("/daymark/fleet/tenants/big", &record.to_string()).await;
+    fleet.cells[0].signal(Signal::STOP);
+    let commands = [(); 4].map(|()| Running::start(&mut fleet.command("fleet settle big")));
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    fleet.cells[0].signal(Signal::CONT);
+    for mut command in commands {
+        assert!(command.end().await.success(), "{}", command.said());
+    }
+    assert_eq!(fleet.tenants_in("c0").await, [""; 0]);
+}
+
 #[tokio::test]
 async fn a_split_that_dies_after_the_hand_over_stops_nobody() {
     let (fleet, proxy) = dies_after_the_hand_over("fleet split big pods --to c1", "big.pods", Action::Split).await;

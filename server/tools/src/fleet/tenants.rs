@@ -19,6 +19,7 @@ use super::transfer::{check_settled, part_settings};
 use super::{Cell, Fleet, is_resident};
 use crate::client_flags::server_error;
 use crate::etcd_snapshot::import::Numbering;
+use crate::migrate::delete_if_there;
 use crate::tenant_fill::Destination;
 
 /// How far a tenant may get between the look at its revision and its end.
@@ -236,8 +237,8 @@ impl Fleet {
             let cell = self.cell(&place.cell).await?;
             let Some(tenant) = cell.find_at(own, place).await? else { continue };
             ensure!(is_resident(&tenant) || !self.find(name).await?.1.is_changing(), "{own} has just begun to move");
-            let deleted = cell.root.tenants().delete_exactly(own, tenant.id).await?;
-            home = home.or((own == name).then_some(deleted));
+            let deleted = delete_if_there(&cell.root, &tenant).await?;
+            home = home.or(deleted.filter(|_| own == name));
         }
         let is_same =
             |now: &Tenant| now.places(name).map(|(_, at)| &at.cell).eq(record.places(name).map(|(_, at)| &at.cell));
@@ -292,7 +293,7 @@ impl Fleet {
         let mut found = cell.find(name).await?.and_then(|listed| listed.tenant);
         // A restore in its place would not serve. The directory has no transfer, so this is from a restored cell.
         if let Some(remains) = found.take_if(|tenant| !is_resident(tenant)) {
-            cell.root.tenants().delete_exactly(name, remains.id).await?;
+            delete_if_there(&cell.root, &remains).await?;
         }
         Ok(Restore { cell, destination, exists: found.is_some(), used: 0, whole, is_new: false })
     }

@@ -26,7 +26,7 @@ use futures_util::FutureExt;
 
 use super::{Cell, Fleet};
 use crate::client_flags::{TargetFlags, server_error};
-use crate::migrate::{self, Consent, MigrateArgs, NewPart, NewTenant};
+use crate::migrate::{self, Consent, MigrateArgs, NewPart, NewTenant, delete_if_there};
 
 /// Nobody compacts a part by revision, because Kubernetes knows only those of the home. This is its own interval.
 const PART_HISTORY_SECS: i64 = 300;
@@ -431,11 +431,7 @@ impl Fleet {
                     );
                     return Box::pin(self.abandon(whole, lost)).await;
                 }
-                (None, _) => match cell.root.tenants().delete_exactly(target, copy.id).await {
-                    // Its command has been faster.
-                    Err(error) if server_error(&error) == Some(ServerError::TenantNotFound) => {}
-                    deleted => drop(deleted?),
-                },
+                (None, _) => drop(delete_if_there(&cell.root, &copy).await?),
             }
         }
         let record = self.edit(whole, |record| {
@@ -460,7 +456,7 @@ impl Fleet {
             let remains = old.find(name).await?.and_then(|listed| listed.tenant);
             if let Some(remains) = remains.filter(|remains| fence_state(remains) == FenceState::Moved) {
                 new.expect(name, place).await.context("the old copy is kept")?;
-                old.root.tenants().delete_exactly(name, remains.id).await?;
+                delete_if_there(&old.root, &remains).await?;
             }
             let forget = |record: &mut Tenant| {
                 record.place_mut(name).left.take_if(|cell| cell == left);
@@ -516,7 +512,11 @@ impl Cell {
         let request = FenceRequest { id: tenant.id, action: action.into(), fence: Some(fence), ..Default::default() };
         match self.root.tenants().fence(request).await {
             Err(error)
-                if action == FenceAction::HandOver && server_error(&error) == Some(ServerError::FenceChanged) =>
+                if action == FenceAction::HandOver
+                    && matches!(
+                        server_error(&error),
+                        Some(ServerError::FenceChanged | ServerError::TenantNotFound)
+                    ) =>
             {
                 Ok(())
             }

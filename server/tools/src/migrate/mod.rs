@@ -43,7 +43,7 @@ use self::replay::Replay;
 use self::standing::Side;
 use self::switch::Switch;
 use self::tenants::Arrival;
-pub use self::tenants::{Consent, NewPart, NewTenant, check_splittable};
+pub use self::tenants::{Consent, NewPart, NewTenant, check_splittable, delete_if_there};
 use self::users::Users;
 use crate::blocking::Background;
 use crate::client_flags::{Caller, ClientFlags, TargetFlags, server_error};

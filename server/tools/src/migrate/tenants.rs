@@ -67,6 +67,14 @@ pub(super) fn is_copy_of(tenant: &Tenant, origin: &MoveOrigin) -> bool {
     tenant.origin.as_ref().is_some_and(|its| (its.cluster_id, its.epoch) == (origin.cluster_id, origin.epoch))
 }
 
+/// Deletes exactly `tenant`, and returns its last record. `None` if another command was faster, maybe a killed one.
+pub async fn delete_if_there(root: &Client, tenant: &Tenant) -> Result<Option<Tenant>, daymark_client::ClientError> {
+    match root.tenants().delete_exactly(&tenant.name, tenant.id).await {
+        Err(error) if server_error(&error) == Some(ServerError::TenantNotFound) => Ok(None),
+        deleted => deleted.map(Some),
+    }
+}
+
 impl Arrival<'_> {
     /// Checks that the move may use the tenant `found` in the new cluster, and returns it unless a new one has to be
     /// filled. The old store must not have been handed over.
@@ -90,7 +98,7 @@ impl Arrival<'_> {
             ),
             FenceState::Moved if has_gone_there => {
                 errln!("deleting what {name} has left in the new cluster when it moved away");
-                self.root.tenants().delete_exactly(name, tenant.id).await.context("the new cluster")?;
+                delete_if_there(&self.root, &tenant).await.context("the new cluster")?;
                 return Ok(None);
             }
             FenceState::Moved => bail!(
