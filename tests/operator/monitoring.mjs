@@ -16,7 +16,7 @@ const [JOB, OTHER_JOB, REPLICA_JOB] = ['any-name', 'other', 'replicas'];
 /** `daymark backup run` has this metric, and no member. */
 const OF_BACKUPS = 'daymark_backup_last_success_timestamp_seconds';
 
-let a, b, c, single, replica, prometheus;
+let a, b, c, single, replica, proxy, prometheus;
 
 async function ask(path, parameters = {}) {
   const answer = await (await fetch(`http://${prometheus}/api/v1/${path}?${new URLSearchParams(parameters)}`)).json();
@@ -51,6 +51,10 @@ describe('monitoring', () => {
     [single] = await prepare('single');
     await startAll([a, b, c, single]);
     [replica] = await prepare('replica');
+    await eventually(() => a.put('/daymark/fleet/cells/cell', JSON.stringify({ endpoints: [single.client] })));
+    proxy = `http://127.0.0.1:${await freePort()}`;
+    const flags = [`--endpoints=${a.client}`, `--listen-client-urls=${proxy}`];
+    run([process.env.DAYMARK_BIN, 'proxy', ...flags], join(scratch, 'proxy.log'));
     const configuration = join(scratch, 'prometheus.yml');
     writeFileSync(
       configuration,
@@ -170,8 +174,9 @@ describe('monitoring', () => {
     await voter.start().ready();
   });
 
-  it('names only metrics that members have', async () => {
+  it('names only metrics that members or proxies have', async () => {
     const known = await ask('label/__name__/values');
+    known.push(...(await (await fetch(`${proxy}/metrics`)).text()).match(/^daymark_proxy_\w+/gm));
     for (const query of [...dashboardQueries(), ...(await rules()).map((rule) => rule.query)]) {
       await series(query);
       const names = query.match(/\b(etcd|daymark|process|grpc_server)_\w+/g);
