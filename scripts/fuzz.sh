@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fuzzes Daymark's parsers, one after the other, and prints a line for each. See docs/development/fuzzing.md.
+# Fuzzes Daymark's parsers, one on each core, and prints a line for each. See docs/development/fuzzing.md.
 #   scripts/fuzz.sh                      every target for 600 s of CPU
 #   scripts/fuzz.sh SECONDS [TARGET...]  these targets, or all; 0 only builds them and runs their corpus
 set -euo pipefail
@@ -57,11 +57,12 @@ fuzz() {
         # The program writes its seeds into the corpus. The longest input is INPUT_BYTES_MAX of tests/fuzz/src/lib.rs.
         { time DAYMARK_FUZZ_SEEDS=$corpus TMPDIR=$scratch "$work/target/$triple/release/$1" "$corpus" "$limit" \
             -max_len=16384 -timeout=10 -rss_limit_mb=1024 -print_final_stats=1 -artifact_prefix="$faults/"; } &>>"$log" ||
-            result="FAULT, see $log" status=1
+            result="FAULT, see $log"
         read -r cpu runs edges < <(sum_up "$1")
         if [ "$result" != ok ] || [ "$cpu" -ge "$seconds" ]; then break; fi
     done
     printf '%-10s %5d s of CPU %11d runs %6d edges  %s\n' "$1" "$cpu" "$runs" "$edges" "$result"
+    [ "$result" = ok ]
 }
 
 install_toolchain
@@ -71,8 +72,8 @@ stage build build
 # Some harnesses write a file for each input.
 scratch=$(mktemp -d -p /dev/shm 2>/dev/null || mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-status=0
-for target in "${targets[@]}"; do
-    fuzz "$target"
-done
-[ "$status" -eq 0 ]
+export work seconds triple scratch
+export -f fuzz sum_up
+# Not as jobs of this shell, which would outlive Ctrl-C. Each target once, because it has one log.
+# shellcheck disable=SC2016  # The inner shell expands it.
+printf '%s\n' "${targets[@]}" | sort -u | xargs --max-procs="$(nproc)" --max-args=1 bash -euc 'fuzz "$1"' fuzz || exit 1
