@@ -184,15 +184,14 @@ pub const NOT_THROUGH_A_PROXY: &[(&str, &[&str])] = &[
 ];
 
 /// Keep the machine busy for long and add little to the others.
-pub const SLOW: &[&str] = &[
-    "TestCtlV3AuthCertCNWithWithConcurrentOperation",
-    "TestCurlV3_MaxStreamsNoTLS_BelowLimit_Large",
-    "TestEtcdHealthyWithTinySnapshotCatchupEntries",
-    "TestVerifyHashKVAfterCompact",
-];
+pub const SLOW: &[&str] = &["TestCurlV3_MaxStreamsNoTLS_BelowLimit_Large", "TestVerifyHashKVAfterCompact"];
 
-/// Load the machine on purpose, and allow 150 ms for an event meanwhile. Each runs with no other test beside it.
+/// Need all cores to keep a limit of time. Each runs with no other test beside it, and only in the long level.
 pub const ALONE: &[&str] = &[
+    // They start etcdctl 400 times within 40 s, and 1,000 times within 30 s.
+    "TestCtlV3AuthCertCNWithWithConcurrentOperation",
+    "TestEtcdHealthyWithTinySnapshotCatchupEntries",
+    // They load the machine on purpose, and allow 150 ms for an event meanwhile.
     "TestWatchDelayForEvent",
     "TestWatchDelayForManualProgressNotification",
     "TestWatchDelayForPeriodicProgressNotification",
