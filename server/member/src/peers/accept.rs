@@ -29,7 +29,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connect::{Addresses, KEEPALIVE_INTERVAL, KEEPALIVE_TIME, limit_unsent};
+use super::connect::{Addresses, KEEPALIVE_INTERVAL, KEEPALIVE_TIME};
 use super::dial::PeerDialer;
 use super::offers::{self, FIRST_BYTES_TIMEOUT, Offers};
 use super::tls::PeerTls;
@@ -62,7 +62,7 @@ impl TryFrom<AcceptedSocket> for PeerSocket {
 
     fn try_from(socket: AcceptedSocket) -> io::Result<Self> {
         match socket {
-            AcceptedSocket::Tcp(stream) => TcpStream::from_std(stream).inspect(limit_unsent).map(Self::Tcp),
+            AcceptedSocket::Tcp(stream) => TcpStream::from_std(stream).map(Self::Tcp),
             AcceptedSocket::Unix(stream) => UnixStream::from_std(stream).map(Self::Unix),
         }
     }

@@ -14,7 +14,7 @@ use daymark_net::listen::tls::errors::explain_peer;
 use daymark_raft::{BoxFuture, PeerStream};
 use daymark_tls::Secure;
 use rustls::pki_types::ServerName;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -22,9 +22,6 @@ use super::tls::PeerTls;
 
 /// The limit for connecting to one address where no election timeout is known.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that the system holds for a connection beyond those in flight. With its default of megabytes, a narrow link
-/// would take nothing for many seconds, which looks like a member that has stopped reading.
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// How long a connection between members may be idle before the system sends TCP keepalive probes. A connection that
 /// carries Raft's heartbeats is normally not idle for that long.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
@@ -82,11 +79,5 @@ pub(super) async fn connect(url: &Url, patience: Duration, turn: usize) -> io::R
     let tcp = Tcp { patience: Some(patience), turn, addresses_age_max: Duration::MAX };
     let stream = tcp.connect(host, port).await?;
     set_options(&stream, KEEPALIVE_TIME, KEEPALIVE_INTERVAL)?;
-    limit_unsent(&stream);
     Ok(Box::new(stream))
-}
-
-/// Sets [`UNSENT_BYTES_MAX`]. Sandboxes such as gVisor may refuse, and the connection works without it.
-pub(super) fn limit_unsent(stream: &TcpStream) {
-    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }

@@ -22,6 +22,10 @@ use crate::options::SocketOptions;
 /// The first byte of every TLS connection: the record type "handshake". Neither HTTP nor the protocol between members
 /// begins with this byte.
 pub const TLS_HANDSHAKE: u8 = 0x16;
+/// Bytes that the system holds for a connection beyond those in flight. Nothing can overtake them. With its default of
+/// megabytes, events would wait behind the lists on their connection. And a narrow link would take nothing for many
+/// seconds, which looks like a member that has stopped reading.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// What a listener serves. "Plain HTTP" means all HTTP other than gRPC: the JSON gateway, health checks, metrics and
 /// `/version`. Plain HTTP may be encrypted; the term is unrelated to `Security::Plain`.
@@ -326,10 +330,12 @@ impl Listener {
     }
 }
 
-/// Disables Nagle's algorithm and enables TCP keepalive. The probes begin after the connection has been idle for
-/// `silence`, and repeat at `interval`.
+/// Disables Nagle's algorithm, limits the bytes that wait in the socket, and enables TCP keepalive. The probes begin
+/// after the connection has been idle for `silence`, and repeat at `interval`.
 pub fn set_options(stream: &TcpStream, silence: Duration, interval: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    // Sandboxes such as gVisor may refuse, and the connection works without it.
+    let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(silence).with_interval(interval))
 }
 
@@ -383,6 +389,22 @@ mod tests {
             let stream = SockRef::from(&stream);
             assert!(stream.keepalive().expect("an option") && stream.tcp_nodelay().expect("an option"));
             assert_eq!(stream.tcp_keepalive_time().expect("an option"), silence);
+        });
+    }
+
+    #[test]
+    fn little_waits_in_the_socket_of_a_slow_client() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
+        runtime.block_on(async {
+            let listener = bind_tcp("127.0.0.1", 0, SocketOptions::default()).expect("port");
+            let address = listener.local_addr().expect("address");
+            let listener = Listener::Tcp(TcpListener::from_std(listener).expect("listener"));
+            let client = TcpStream::connect(address).await.expect("connected");
+            SockRef::from(&client).set_recv_buffer_size(64 << 10).expect("an option");
+            let minute = Duration::from_secs(60);
+            let (AcceptedSocket::Tcp(stream), _) = listener.next(minute, minute).await else { panic!("no TCP") };
+            let taken: usize = std::iter::from_fn(|| SockRef::from(&stream).send(&[0; 16 << 10]).ok()).sum();
+            assert!((128 << 10..512 << 10).contains(&taken), "the system has taken {taken} bytes");
         });
     }
 
