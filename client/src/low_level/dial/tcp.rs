@@ -214,7 +214,8 @@ mod tests {
         };
         let failed = |kind: io::ErrorKind, text| attempt(Some(Err(io::Error::new(kind, text))));
         let refused = |text| failed(io::ErrorKind::ConnectionRefused, text);
-        assert_eq!(first_of(vec![attempt(None), refused("b"), attempt(Some(Ok(3)))]).await.unwrap(), 3);
+        let first = timeout(Duration::from_secs(10), first_of(vec![attempt(None), refused("b"), attempt(Some(Ok(3)))]));
+        assert_eq!(first.await.expect("the third attempt has its turn").unwrap(), 3);
         let all = first_of(vec![refused("a"), refused("b")]).await.unwrap_err();
         assert_eq!((all.kind(), all.to_string()), (io::ErrorKind::ConnectionRefused, "a; b".into()));
         let mixed = first_of(vec![refused("a"), failed(io::ErrorKind::TimedOut, "b")]).await.unwrap_err();
