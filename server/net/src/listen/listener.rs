@@ -376,36 +376,32 @@ mod tests {
         drop(live);
     }
 
-    #[test]
-    fn the_system_probes_silent_clients() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
-        runtime.block_on(async {
-            let listener = bind_tcp("127.0.0.1", 0, SocketOptions::default()).expect("port");
-            let address = listener.local_addr().expect("address");
-            let listener = Listener::Tcp(TcpListener::from_std(listener).expect("listener"));
-            let _client = TcpStream::connect(address).await.expect("connected");
-            let (silence, interval) = (Duration::from_secs(77), Duration::from_secs(7));
-            let (AcceptedSocket::Tcp(stream), _) = listener.next(silence, interval).await else { panic!("no TCP") };
-            let stream = SockRef::from(&stream);
-            assert!(stream.keepalive().expect("an option") && stream.tcp_nodelay().expect("an option"));
-            assert_eq!(stream.tcp_keepalive_time().expect("an option"), silence);
-        });
+    /// The client's end of a new connection, and the one that a listener has accepted.
+    async fn connect(silence: Duration) -> (TcpStream, TcpStream) {
+        let listener = bind_tcp("127.0.0.1", 0, SocketOptions::default()).expect("port");
+        let address = listener.local_addr().expect("address");
+        let listener = Listener::Tcp(TcpListener::from_std(listener).expect("listener"));
+        let client = TcpStream::connect(address).await.expect("connected");
+        let (accepted, _) = listener.next(silence, Duration::from_secs(7)).await;
+        let AcceptedSocket::Tcp(stream) = accepted else { panic!("no TCP") };
+        (client, stream)
     }
 
-    #[test]
-    fn little_waits_in_the_socket_of_a_slow_client() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
-        runtime.block_on(async {
-            let listener = bind_tcp("127.0.0.1", 0, SocketOptions::default()).expect("port");
-            let address = listener.local_addr().expect("address");
-            let listener = Listener::Tcp(TcpListener::from_std(listener).expect("listener"));
-            let client = TcpStream::connect(address).await.expect("connected");
-            SockRef::from(&client).set_recv_buffer_size(64 << 10).expect("an option");
-            let minute = Duration::from_secs(60);
-            let (AcceptedSocket::Tcp(stream), _) = listener.next(minute, minute).await else { panic!("no TCP") };
-            let taken: usize = std::iter::from_fn(|| SockRef::from(&stream).send(&[0; 16 << 10]).ok()).sum();
-            assert!((128 << 10..512 << 10).contains(&taken), "the system has taken {taken} bytes");
-        });
+    #[tokio::test]
+    async fn the_system_probes_silent_clients() {
+        let silence = Duration::from_secs(77);
+        let (_client, stream) = connect(silence).await;
+        let stream = SockRef::from(&stream);
+        assert!(stream.keepalive().expect("an option") && stream.tcp_nodelay().expect("an option"));
+        assert_eq!(stream.tcp_keepalive_time().expect("an option"), silence);
+    }
+
+    #[tokio::test]
+    async fn little_waits_in_the_socket_of_a_slow_client() {
+        let (client, stream) = connect(Duration::from_secs(60)).await;
+        SockRef::from(&client).set_recv_buffer_size(64 << 10).expect("an option");
+        let taken: usize = std::iter::from_fn(|| SockRef::from(&stream).send(&[0; 16 << 10]).ok()).sum();
+        assert!((128 << 10..512 << 10).contains(&taken), "the system has taken {taken} bytes");
     }
 
     #[test]
