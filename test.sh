@@ -141,8 +141,6 @@ clean_up() {
 declare -A beside=()
 work=$(mktemp -d)
 trap clean_up EXIT
-# Else only the stage that is running would end.
-trap 'exit 130' INT
 # The runner repeats no test.
 unset NEXTEST_RETRIES
 # For what several tests need and only the first one has to make.

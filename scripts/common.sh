@@ -5,6 +5,13 @@ CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}
 export CARGO_TARGET_DIR
 export PATH="$HOME/.cargo/bin:$PATH"
 tools_dir=$(realpath -m "${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}")
+# Tests run in the directories of their crates, where a relative path would name another place.
+export DAYMARK_TOOLS_DIR=$tools_dir
+for path_variable in DAYMARK_ETCD_DIR DAYMARK_FUZZ_DIR DAYMARK_PICTURES; do
+    [ -z "${!path_variable:-}" ] || export "$path_variable=$(realpath -m "${!path_variable}")"
+done
+# Bash goes on after Ctrl-C if the running program turns it into an ordinary failure, as pip does.
+[[ $- == *i* ]] || trap 'exit 130' INT
 scripts_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=scripts/conda.sh
 . "$scripts_dir/conda.sh"
@@ -53,6 +60,14 @@ install_packages() {
     "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=1200 \
         install -q -y --no-install-recommends "${missing[@]}" </dev/null >&2 ||
         fail "apt-get install ${missing[*]} failed"
+}
+
+# run_pip COMMAND ARGUMENT...: only the named packages. They go into directories of our own, so settings that protect the
+# system's Python do not apply.
+run_pip() {
+    python3 -m pip --version >/dev/null 2>&1 || install_packages ca-certificates python3-pip
+    PIP_REQUIRE_VIRTUALENV=false PIP_USER=false PIP_ROOT_USER_ACTION=ignore \
+        python3 -m pip "$1" -q --no-deps --disable-pip-version-check "${@:2}" </dev/null >&2
 }
 
 # libclang in any version serves RocksDB's bindings. libclang-cpp, which other packages bring, is another library.
@@ -113,8 +128,9 @@ is_recent_go() {
 # install_go: sets $go to the go command. That is the one on PATH if it is recent enough, else one of our own.
 install_go() {
     go=$(command -v go) && is_recent_go "$go" && return 0
-    install_conda "$tools_dir/go-1.26.3" 'take go' \
-        go=1.26.3=h1a1113d_0@79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da
+    (install_conda "$tools_dir/go-1.26.3" 'take go' \
+        go=1.26.3=h1a1113d_0@79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da) ||
+        fail "put Go 1.26 or later on PATH"
     go=$tools_dir/go-1.26.3/go/bin/go
     # It would name the library of another Go.
     unset GOROOT
@@ -124,8 +140,9 @@ install_go() {
 install_nextest() {
     local version=0.9.132
     nextest=$(command -v cargo-nextest) && [[ $("$nextest" --version) == "cargo-nextest $version"* ]] && return 0
-    install_conda "$tools_dir/nextest-$version" 'take bin/cargo-nextest' \
-        "cargo-nextest=$version=hb17b654_0@a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1"
+    (install_conda "$tools_dir/nextest-$version" 'take bin/cargo-nextest' \
+        "cargo-nextest=$version=hb17b654_0@a77214b86490ccf69d3f3fe90cdd25fb537d9b55a717b9ba86cc1b7ade0e45a1") ||
+        fail "put cargo-nextest $version on PATH: cargo install --locked cargo-nextest@$version"
     nextest=$tools_dir/nextest-$version/bin/cargo-nextest
 }
 

@@ -23,7 +23,11 @@ def channel_alias() -> str | None:
     if alias := os.environ.get("CONDA_CHANNEL_ALIAS"):
         return alias
     home = Path.home()
-    for path in (os.environ.get("CONDARC"), home / ".mambarc", home / ".condarc", "/etc/conda/.condarc"):
+    settings = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config")
+    # As in conda, the user's files come before those of the system.
+    folders = (home / ".conda", settings / "conda", Path("/var/lib/conda"), Path("/etc/conda"))
+    in_folders = (folder / name for folder in folders for name in ("condarc", ".condarc"))
+    for path in (os.environ.get("CONDARC"), home / ".mambarc", home / ".condarc", *in_folders):
         if path and Path(path).is_file():
             text = Path(path).read_text(encoding="utf-8-sig")
             if found := re.search(r"""^channel_alias:\s*["']?([^\s"']+)""", text, re.MULTILINE):

@@ -34,10 +34,8 @@ check_shell() {
 
 check_python() {
     command -v python3 >/dev/null || install_packages python3
-    python3 -m pip --version >/dev/null 2>&1 || install_packages python3-pip
     once "$lint_dir/python" "$(python3 --version; cat "$python_tools")" \
-        python3 -m pip install -q --no-deps --disable-pip-version-check --root-user-action=ignore \
-        --target "$lint_dir/python" -r "$python_tools"
+        run_pip install --target "$lint_dir/python" -r "$python_tools"
     "$lint_dir/python/bin/ruff" check --no-cache .
     # The clients' libraries have no types.
     PYTHONPATH="$lint_dir/python" python3 -m mypy --cache-dir "$lint_dir/mypy-cache" \

@@ -4,7 +4,7 @@
     ./test.sh --long                        every suite
     ./test.sh --long SUITE...               these suites
     ./test.sh --long --due                  those whose files have changed since they last passed
-    ./test.sh --long --list                 lists the suites, and runs nothing
+    ./test.sh --long --list [SUITE...]      lists the suites, and runs nothing
     ./test.sh --long SUITE -- ARGUMENT...   with arguments for `cargo nextest run`; nothing is recorded
 
 A suite that passes is recorded in tests/long/passed.txt. Commit that file.
@@ -67,8 +67,7 @@ class Suite:
         return Hashes(hash_of(self.files, repr(replace(self, about="", files=[]))), hash_of(read_table()["common"]))
 
     def steps(self, arguments: list[str]) -> list[list[str]]:
-        steps = [["scripts/install-test-tools.sh", *self.tools]] if self.tools else []
-        steps += [["bash", "-euc", line] for line in (self.before, self.command) if line]
+        steps = [["bash", "-euc", line] for line in (self.before, self.command) if line]
         if tests := " | ".join(f"({tests})" for tests in (self.only, self.again) if tests):
             steps.append(["./test.sh", "-p", self.crate, "--suite", tests, *arguments])
         return steps
@@ -107,9 +106,25 @@ def listed_files(*pathspecs: str) -> list[str]:
     return sorted({path for path in os.fsdecode(listed).split("\0") if (ROOT / path).is_file()})
 
 
+def imported_by(path: str) -> list[str]:
+    """The Python files beside this one that it imports."""
+    text = (ROOT / path).read_text(encoding="utf-8") if path.endswith(".py") else ""
+    modules = re.findall(r"^ *(?:from|import) (\w+)", text, re.MULTILINE)
+    return [str(file) for module in modules if (ROOT / (file := Path(path).with_name(f"{module}.py"))).is_file()]
+
+
+def with_imports(paths: list[str]) -> list[str]:
+    found, waiting = set(), list(paths)
+    while waiting:
+        if (path := waiting.pop()) not in found:
+            found.add(path)
+            waiting += imported_by(path)
+    return sorted(found)
+
+
 def hash_of(pathspecs: list[str], beside: str = "") -> str:
     digest = hashlib.sha256(beside.encode())
-    for path in listed_files(*pathspecs):
+    for path in with_imports(listed_files(*pathspecs)):
         digest.update(os.fsencode(path) + b"\0" + hashlib.sha256((ROOT / path).read_bytes()).digest())
     return digest.hexdigest()[:12]
 
@@ -176,6 +191,9 @@ def run_suite(suite: Suite, arguments: list[str]) -> tuple[bool, str]:
     """Returns whether the suite has passed, and that in words."""
     print(f"==> long suite {suite.name}: {suite.about}", file=sys.stderr, flush=True)
     hashes, began = None if arguments else suite.hashes(), time.monotonic()
+    # No test has failed, so an earlier pass stays.
+    if suite.tools and not succeeds(["scripts/install-test-tools.sh", *suite.tools], suite.environment()):
+        return False, "FAILED: its tools could not be installed"
     for step in suite.steps(arguments):
         if not succeeds(step, suite.environment()):
             # With another seed, the same files may fail.
@@ -192,9 +210,10 @@ def run_suite(suite: Suite, arguments: list[str]) -> tuple[bool, str]:
     return True, took
 
 
-def list_suites() -> None:
+def list_suites(chosen: list[Suite]) -> None:
     passed, due = read_passed(), due_suites()
-    for name, suite in read_suites().items():
+    for suite in chosen:
+        name = suite.name
         minutes = f"{passed[name].minutes} min" if name in passed else ""
         print(f"{name:16} {'due' if name in due else 'passed':6} {minutes:>9}  {suite.about}")
 
@@ -221,9 +240,10 @@ def main(words: list[str]) -> int:
     options, suites = parser.parse_args(own), read_suites()
     if unknown := [name for name in options.names if name not in suites]:
         parser.error(f"there is no suite {unknown[0]}: choose from {', '.join(suites)}")
+    chosen = [suites[name] for name in dict.fromkeys(options.names or suites)]
     match options.mode:
         case "list":
-            list_suites()
+            list_suites(chosen)
             return 0
         case "gate-filter":
             print(gate_filter())
@@ -232,7 +252,6 @@ def main(words: list[str]) -> int:
             sys.exit(describe(due) if (due := due_suites()) else 0)
         case "check":
             sys.exit("\n".join(f"{SUITES.name}: {mistake}" for mistake in check_table()) or 0)
-    chosen = [suites[name] for name in dict.fromkeys(options.names or suites)]
     if options.mode == "due":
         due_now = due_suites()
         chosen = [suite for suite in chosen if suite.name in due_now]
@@ -248,7 +267,7 @@ def main(words: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+    for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
         signal.signal(each, stop)
     try:
         sys.exit(main(sys.argv[1:]))

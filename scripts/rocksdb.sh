@@ -38,6 +38,7 @@ use_prebuilt_rocksdb() {
         export ROCKSDB_LIB_DIR=$dir ROCKSDB_STATIC=1
     else
         say "there is no prebuilt RocksDB, for the reason above: compiling it from source, which takes much longer"
+        say "CONDA_CHANNEL_ALIAS names a mirror of conda-forge; with DAYMARK_ROCKSDB=source no download is tried"
         # Scripts that this one starts need not try again.
         export DAYMARK_ROCKSDB=source
     fi

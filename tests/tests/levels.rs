@@ -86,6 +86,7 @@ files = ["src"]
 [suite.pages]
 about = "is edited while it runs, on request"
 command = 'test ! -e pages/edit || date +%N >pages/edit'
+tools = ["some"]
 files = ["pages"]
 "#;
 
@@ -97,6 +98,7 @@ impl Checkout {
         let checkout = Self(tempfile::tempdir().expect("a directory"));
         let script = r#"git init -q && cp -r "$OURS/scripts" "$OURS/test.sh" . && mkdir -p tests/long src pages && touch common
             echo 'install_packages() { :; }' >>scripts/common.sh
+            printf '#!/bin/sh\ntest ! -e offline' >scripts/install-test-tools.sh
             touch src/a pages/a && git add src/a"#;
         assert!(checkout.run(script).0);
         fs::write(checkout.0.path().join("tests/long/suites.toml"), SUITES).expect("written");
@@ -143,6 +145,25 @@ fn a_suite_is_due_until_it_passes_with_todays_files() {
 }
 
 #[test]
+fn a_script_is_due_with_what_it_imports() {
+    let checkout = Checkout::new();
+    let scripts = "echo 'import near' >src/main.py; echo 'from far import x' >src/near.py; touch src/{far,other}.py";
+    let only_main = r#"sed -i 's|"src"|"src/main.py"|' tests/long/suites.toml"#;
+    let none = [""; 0];
+    assert_eq!(checkout.due_after(&format!("{scripts}; {only_main}; ./test.sh --long; echo >src/other.py")), none);
+    assert_eq!(checkout.due_after("echo 'import main' >src/far.py"), ["code"]);
+}
+
+#[test]
+fn a_pass_outlasts_a_failed_download() {
+    let checkout = Checkout::new();
+    let (has_passed, printed) = checkout.run("./test.sh --long; touch offline; ./test.sh --long");
+    assert!(!has_passed && printed.contains("its tools could not be installed"), "{printed}");
+    let (_, listed) = checkout.run("./test.sh --long --list pages");
+    assert!(listed.starts_with("pages ") && listed.contains(" passed ") && listed.lines().count() == 1, "{listed}");
+}
+
+#[test]
 fn no_release_is_made_while_a_suite_is_due() {
     let checkout = Checkout::new();
     // What would follow the checks only says that it was reached.
@@ -154,6 +175,7 @@ fn no_release_is_made_while_a_suite_is_due() {
         let (is_made, printed) = release(arguments);
         assert!(!is_made && printed.contains("recorded: code pages\n"), "{printed}");
     }
+    assert!(!release("--program /bin/true --train").0);
     assert!(release("--program /bin/true --untested").1.ends_with("packaged\n"));
     assert!(checkout.run("./test.sh --long").0);
     assert!(release("--program /bin/true").1.ends_with("packaged\n"));

@@ -165,6 +165,59 @@ fn without_a_prebuilt_rocksdb_the_scripts_say_so_and_go_on() {
     assert!(!succeeds("DAYMARK_ROCKSDB=sauce use_prebuilt_rocksdb", &[]));
 }
 
+#[test]
+fn a_failed_fetch_leaves_nothing_that_spoils_the_next() {
+    let tools = tempfile::tempdir().expect("a directory");
+    let install = |sum| succeeds(&format!("{CONDA} install_conda $1/tool 'take bin' tool=1=b@{sum}"), &[tools.path()]);
+    let (index, tool) = (tools.path().join("conda/index"), tools.path().join("tool/bin/tool"));
+    place(&index);
+    assert!(!install("abd") && !index.exists());
+    // As a cleaner of caches leaves it.
+    fs::create_dir_all(tools.path().join("tool/bin")).expect("made");
+    place(&index);
+    assert!(install("abc") && tool.exists() && index.exists());
+}
+
+/// The client is played by one that takes the signal for a failure, as pip does.
+#[test]
+fn ctrl_c_during_a_download_starts_no_compiler() {
+    let tools = tempfile::tempdir().expect("a directory");
+    let script = format!("{CONDA} conda_create() {{ kill -INT $$; return 1; }}; use_prebuilt_rocksdb; echo compiling");
+    let done = run(&script, &[tools.path()]);
+    assert_eq!((done.status.code(), done.stdout.as_slice()), (Some(130), &b""[..]));
+}
+
+#[test]
+fn tests_get_absolute_directories() {
+    let script = r#"cd /usr; export DAYMARK_TOOLS_DIR=tools DAYMARK_ETCD_DIR=../old; . "$scripts_dir/common.sh"
+        printenv DAYMARK_TOOLS_DIR DAYMARK_ETCD_DIR"#;
+    assert_eq!(String::from_utf8_lossy(&run(script, &[]).stdout), "/usr/tools\n/old\n");
+}
+
+/// No package is needed: pip judges these settings before it looks for one.
+#[test]
+fn settings_for_the_systems_python_do_not_stop_pip() {
+    let work = tempfile::tempdir().expect("a directory");
+    let script = r#"export PIP_REQUIRE_VIRTUALENV=true PIP_USER=true; cd "$1"; touch nothing
+        run_pip install --no-index --target here -r nothing"#;
+    let done = run(script, &[work.path()]);
+    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+}
+
+#[test]
+fn without_micromamba_a_mirror_is_found_in_condas_places() {
+    for file in [".condarc", ".conda/.condarc", ".conda/condarc", ".config/conda/.condarc"] {
+        let home = tempfile::tempdir().expect("a directory");
+        let settings = home.path().join(file);
+        place(&settings);
+        fs::write(&settings, "channel_alias: 'https://mirror.test'\n").expect("written");
+        let script = r#"cd "$1"; echo 'Channel = ChannelConfig = Gateway = install = None' >rattler.py
+            unset CONDA_CHANNEL_ALIAS CONDARC XDG_CONFIG_HOME
+            HOME=$1 PYTHONPATH=$scripts_dir python3 -Bc 'import conda_install; print(conda_install.channel_alias())'"#;
+        assert_eq!(String::from_utf8_lossy(&run(script, &[home.path()]).stdout), "https://mirror.test\n", "{file}");
+    }
+}
+
 /// Else the tests of a crate, or the first tests after `./run.sh`, compile a library and all above it once more.
 #[test]
 fn every_selection_of_crates_has_the_same_features() {
