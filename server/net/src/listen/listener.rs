@@ -377,7 +377,7 @@ mod tests {
     }
 
     /// The client's end of a new connection, and the one that a listener has accepted.
-    async fn connect(silence: Duration) -> (TcpStream, TcpStream) {
+    async fn connect(silence: Duration) -> (TcpStream, std::net::TcpStream) {
         let listener = bind_tcp("127.0.0.1", 0, SocketOptions::default()).expect("port");
         let address = listener.local_addr().expect("address");
         let listener = Listener::Tcp(TcpListener::from_std(listener).expect("listener"));
