@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Compares programs or settings of Daymark with each other, under the loads of compare.py in its size short. Prints the
-medians of CPU and latency.
+medians of CPU, latency and memory.
 
     scripts/versus.py --side daymark --side "daymark --daymark-share-core=false" updates official-puts
 """
@@ -11,7 +11,7 @@ import tempfile
 from compare import BENCHMARK, LOADS, SIZES, Side, take_turns
 from members import Results, clean_up_at_sigterm, default_daymark, machine
 
-FIGURES = ("cpu_us", "p50_us", "p99_us", "seconds")
+FIGURES = ("cpu_us", "p50_us", "p99_us", "seconds", "resident_mb")
 
 
 def main() -> None:
