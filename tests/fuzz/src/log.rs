@@ -32,6 +32,8 @@ const SEGMENTS_MAX: usize = 16;
 const SECTOR_BYTES: usize = 512;
 const SECOND_COPY: usize = 16 << 10;
 const FRAME_HEADER_BYTES: usize = 48;
+const SUPERBLOCK_EPOCH_AT: usize = 72;
+const FRAME_EPOCH_AT: usize = 44;
 
 fn open(disk: &SimDisk) -> Result<(Wal, WalWorker, Recovered)> {
     let options = WalOptions::new(DIR, Identity { cluster_id: 1, member_id: 2 });
@@ -103,6 +105,15 @@ fn files(input: &[u8]) -> BTreeMap<String, Vec<u8>> {
     files
 }
 
+/// Whether `input` has a frame of the epoch that the opening of the log on `disk` has drawn. A member draws it at
+/// random, so nobody can write such a frame in advance. Here it is always the next number.
+fn foresees_epoch(input: &[u8], disk: &SimDisk) -> bool {
+    let superblock = disk.contents().into_iter().find(|(path, _)| path.ends_with("superblock")).expect("it is open").1;
+    let epoch = &superblock[SUPERBLOCK_EPOCH_AT..][..4];
+    let mut records = parts(input).into_iter().filter_map(<[u8]>::split_first);
+    records.any(|(kind, bytes)| kind & 3 == FRAME && padded(bytes, FRAME_HEADER_BYTES)[FRAME_EPOCH_AT..] == *epoch)
+}
+
 fn harness(input: &[u8]) -> bool {
     let disk = SimDisk::new(0);
     for (name, bytes) in files(input) {
@@ -129,6 +140,9 @@ fn harness(input: &[u8]) -> bool {
         Ok(opened) => opened,
         // The numbers of this log were just below their limit.
         Err(error) if error.to_string().contains("impossible number") => return false,
+        Err(error) if error.to_string().contains("shows that this place") && foresees_epoch(input, &disk) => {
+            return false;
+        }
         Err(error) => panic!("the log cannot be opened again: {error}"),
     };
     assert_eq!((again.last, again.vote), (Some(id), recovered.vote));
