@@ -110,8 +110,9 @@ fn files(input: &[u8]) -> BTreeMap<String, Vec<u8>> {
 fn foresees_epoch(input: &[u8], disk: &SimDisk) -> bool {
     let superblock = disk.contents().into_iter().find(|(path, _)| path.ends_with("superblock")).expect("it is open").1;
     let epoch = &superblock[SUPERBLOCK_EPOCH_AT..][..4];
-    let mut records = parts(input).into_iter().filter_map(<[u8]>::split_first);
-    records.any(|(kind, bytes)| kind & 3 == FRAME && padded(bytes, FRAME_HEADER_BYTES)[FRAME_EPOCH_AT..] == *epoch)
+    // Also within the payload of another frame.
+    let has_it = |file: &[u8]| file.windows(FRAME_HEADER_BYTES).step_by(8).any(|at| at[FRAME_EPOCH_AT..] == *epoch);
+    files(input).iter().any(|(name, file)| name.ends_with(".wal") && has_it(&file[SECTOR_BYTES..]))
 }
 
 fn harness(input: &[u8]) -> bool {
