@@ -162,7 +162,7 @@ report_build() {
     local began=$SECONDS what spent
     until read -r -t "${DAYMARK_REPORT_SECONDS:-30}" || [ $? -le 128 ]; do
         what=$(compiling) spent=$((SECONDS - began))
-        [[ $what != RocksDB* ]] || what+=" (RocksDB needs up to half an hour of one core, the first time only)"
+        [[ $what != RocksDB* ]] || what+=" (RocksDB needs up to an hour of one core, the first time only)"
         say "$((spent / 60)) min $((spent % 60)) s so far: compiling ${what:-Rust}"
     done
 }
