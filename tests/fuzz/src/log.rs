@@ -11,7 +11,7 @@ use std::sync::Arc;
 use daymark_storage::codec::{crc32c, crc32c_append, put_u32_at, u32_at, u64_at};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{EntryKind, Identity, LogEntry, Recovered, StepOutcome, Vote, Wal, WalOptions, WalWorker};
-use daymark_storage::{LogId, Result};
+use daymark_storage::{LogId, Result, StorageError};
 
 use crate::Target;
 use crate::input::{join, padded, parts, tagged, trimmed};
@@ -55,6 +55,13 @@ fn sector(bytes: &[u8], is_sealed: bool) -> Vec<u8> {
     sector
 }
 
+/// The checksum that `frame` needs at `offset` of `segment`.
+fn frame_checksum(segment: &[u8], offset: usize, frame: &[u8]) -> u32 {
+    let seed = u64_at(segment, 16) ^ u64_at(segment, 96);
+    let position = u64_at(segment, 40).wrapping_add(offset as u64);
+    crc32c_append(crc32c(&[seed.to_le_bytes(), position.to_le_bytes()].concat()), &frame[4..])
+}
+
 fn files(input: &[u8]) -> BTreeMap<String, Vec<u8>> {
     let (mut files, mut segments) = (BTreeMap::new(), Vec::<Vec<u8>>::new());
     // The checksum of the last frame or header.
@@ -81,9 +88,7 @@ fn files(input: &[u8]) -> BTreeMap<String, Vec<u8>> {
                 if is_sealed {
                     put_u32_at(&mut frame, 4, bytes.len().saturating_sub(FRAME_HEADER_BYTES) as u32);
                     put_u32_at(&mut frame, 12, chain);
-                    let seed = u64_at(segment, 16) ^ u64_at(segment, 96);
-                    let position = u64_at(segment, 40).wrapping_add(segment.len() as u64);
-                    chain = crc32c_append(crc32c(&[seed.to_le_bytes(), position.to_le_bytes()].concat()), &frame[4..]);
+                    chain = frame_checksum(segment, segment.len(), &frame);
                     put_u32_at(&mut frame, 0, chain);
                 }
                 segment.extend(frame);
@@ -105,14 +110,19 @@ fn files(input: &[u8]) -> BTreeMap<String, Vec<u8>> {
     files
 }
 
-/// Whether `input` has a frame of the epoch that the opening of the log on `disk` has drawn. A member draws it at
-/// random, so nobody can write such a frame in advance. Here it is always the next number.
-fn foresees_epoch(input: &[u8], disk: &SimDisk) -> bool {
-    let superblock = disk.contents().into_iter().find(|(path, _)| path.ends_with("superblock")).expect("it is open").1;
-    let epoch = &superblock[SUPERBLOCK_EPOCH_AT..][..4];
-    // Also within the payload of another frame.
-    let has_it = |file: &[u8]| file.windows(FRAME_HEADER_BYTES).step_by(8).any(|at| at[FRAME_EPOCH_AT..] == *epoch);
-    files(input).iter().any(|(name, file)| name.ends_with(".wal") && has_it(&file[SECTOR_BYTES..]))
+/// Whether `error` rests on a valid frame that `input` has brought, of the epoch that the opening of the log on `disk`
+/// has drawn. A member draws it at random, so nobody can write such a frame in advance. Here it is the next number.
+fn rests_on_foreseen_epoch(error: &StorageError, input: &[u8], disk: &SimDisk) -> Option<bool> {
+    let StorageError::Corrupt { path, what, .. } = error else { return None };
+    let offset: usize = what.split_once("the frame at offset ")?.1.split_once(' ')?.0.parse().ok()?;
+    let on_disk = |name: &Path| disk.contents().into_iter().find(|(path, _)| path.ends_with(name)).map(|file| file.1);
+    let (segment, superblock) = (on_disk(path)?, on_disk("superblock".as_ref())?);
+    let given = files(input).remove(path.file_name()?.to_str()?)?;
+    // Only the header: the opening may have cleared a part of the payload.
+    let header = given.get(offset..offset + FRAME_HEADER_BYTES)?;
+    let frame = segment.get(offset..offset + (FRAME_HEADER_BYTES + u32_at(header, 4) as usize).next_multiple_of(8))?;
+    let is_valid = frame.starts_with(header) && u32_at(header, 0) == frame_checksum(&segment, offset, frame);
+    Some(is_valid && u32_at(header, FRAME_EPOCH_AT) == u32_at(&superblock, SUPERBLOCK_EPOCH_AT))
 }
 
 fn harness(input: &[u8]) -> bool {
@@ -141,9 +151,7 @@ fn harness(input: &[u8]) -> bool {
         Ok(opened) => opened,
         // The numbers of this log were just below their limit.
         Err(error) if error.to_string().contains("impossible number") => return false,
-        Err(error) if error.to_string().contains("shows that this place") && foresees_epoch(input, &disk) => {
-            return false;
-        }
+        Err(error) if rests_on_foreseen_epoch(&error, input, &disk) == Some(true) => return false,
         Err(error) => panic!("the log cannot be opened again: {error}"),
     };
     assert_eq!((again.last, again.vote), (Some(id), recovered.vote));
