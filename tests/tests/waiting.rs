@@ -49,6 +49,19 @@ int fdatasync(int file) {
     return syscall(SYS_fdatasync, file);
 }"#;
 
+/// Makes each `fdatasync` of a segment of the log take a second, which is longer than a promotion waits.
+const SLOW_LOG: &str = r#"
+#include <stdio.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    char link[64], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    if (readlink(link, path, sizeof path - 1) > 4 && strcmp(path + strlen(path) - 4, ".wal") == 0) sleep(1);
+    return syscall(SYS_fdatasync, file);
+}"#;
+
 /// Daymark with the functions of this C code in place of those of the C library. Its files are put into `directory`.
 pub fn daymark_with(code: &str, directory: &Path) -> Program {
     let [source, library, wrapper] = ["preload.c", "preload.so", "daymark"].map(|name| directory.join(name));
@@ -217,4 +230,20 @@ fn a_voter_is_not_removed_while_the_rest_cannot_commit() {
     assert_eq!(cluster.ctl(&ctl, &[0], "put k v").code, Some(0));
     fs::remove_file(marker).expect("it is there");
     cluster.change(&ctl, &[0], &remove);
+}
+
+/// As etcd's own tests do it, without a second try.
+#[test]
+fn a_learner_can_be_promoted_as_soon_as_it_serves() {
+    let Some(ctl) = etcd::etcdctls("a_learner_can_be_promoted_as_soon_as_it_serves").pop() else { return };
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let learner = cluster.prepare_joiner(&[0]);
+    let add = format!("member add m1 --learner --peer-urls={}", cluster.peer_url(learner));
+    let id = cluster.ctl_json(&ctl, &[0], &add)["member"]["ID"].as_u64().expect("an id");
+    cluster.set_program(&daymark_with(SLOW_LOG, directory.path()));
+    cluster.spawn(learner);
+    cluster.wait_logged(learner, &["ready to serve client requests"]);
+    let answer = cluster.ctl(&ctl, &[0], &format!("member promote {id:x} --command-timeout=30s"));
+    assert_eq!(answer.code, Some(0), "{}", answer.stderr);
 }

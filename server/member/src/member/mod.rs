@@ -41,8 +41,8 @@ use daymark_net::listen::tls::Tls;
 use daymark_raft::{AppliedProgress, Bootstrap, End, Handle, PeerOptions, RaftOptions};
 use daymark_state::apply::{self, Applier};
 use daymark_state::auth::token::Tokens;
-use daymark_state::published::Published;
 use daymark_state::published::mailbox::Mailbox;
+use daymark_state::published::{Published, members};
 use daymark_storage::disk::DirLock;
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::wal::{self, Wal};
@@ -95,6 +95,9 @@ pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 pub const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How often a stopping member checks whether the log is released.
 pub const RELEASE_WAIT_INTERVAL: Duration = Duration::from_millis(2);
+/// How long a member without a vote waits for its log to be on disk before it serves. It serves with a disk that hangs,
+/// too, as other members do.
+const JOIN_SYNC_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The longest [`Member::linger`], whatever the election timeout is.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 /// The interval at which the free disk space is checked. The reserve (`DISK_RESERVE_SHARE`) must be enough for all
@@ -290,6 +293,12 @@ impl Member {
         start_log.follow(catching_up(raft.clone(), published.clone()));
         let serve_clients = for_clients.open_early(&net);
         net::wait_published(config, &published, &publication)?;
+        // Scripts promote a new member as soon as it serves. It has applied its entries, but the leader counts only
+        // those that are on its disk.
+        if published.role() != members::Role::Voter {
+            start_log.wait_for("the disk, to take the log of the leader");
+            storage::wait_durable(&storage.wal, JOIN_SYNC_WAIT_MAX);
+        }
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
             start_log.wait_for("the hashes of the other members, for the initial corruption check");

@@ -134,8 +134,7 @@ impl Rules<'_> {
     /// `None` if the leader does not know the learner. `last` is the leader's last log index.
     pub fn promote(&self, id: u64, matched: Option<u64>, last: u64) -> Result<(), Error> {
         let Some(matched) = matched else { return Err(Error::MemberNotFound) };
-        // etcd considers a learner in sync if it has nine tenths of the log.
-        if matched.saturating_mul(10) < last.saturating_mul(9) {
+        if !is_in_sync(matched, last) {
             return Err(Error::LearnerNotReady);
         }
         let started = self.voters().filter(|member| is_started(member)).count();
@@ -171,6 +170,11 @@ fn is_started(member: &pb::Member) -> bool {
     !member.name.is_empty()
 }
 
+/// Whether a learner that has the log up to `matched` is in sync. As in etcd, it is if it has nine tenths of the log.
+fn is_in_sync(matched: u64, last: u64) -> bool {
+    matched.saturating_mul(10) >= last.saturating_mul(9)
+}
+
 fn quorum(members: usize) -> usize {
     members / 2 + 1
 }
@@ -202,11 +206,14 @@ impl Cluster {
                 error => error,
             })?;
             authorize::change_of_members(&published.auth.load(), caller)?;
-            // The leader needs a moment to notice that a learner has just started. The rules judge the outcome.
+            // The leader needs a moment to notice that a learner has just started, and what it has. In a new cluster,
+            // one entry is more than a tenth of the log. The rules judge the outcome.
             if let Change::Promote { id } = *change
                 && raft.status().learners.contains(&id)
             {
-                wait_until(LEARNER_WAIT, || raft.answering_for(id).is_some()).await;
+                let last = raft.status().last_index.unwrap_or(0);
+                let has_log = || raft.matched_index(id).is_some_and(|matched| is_in_sync(matched, last));
+                wait_until(LEARNER_WAIT, || raft.answering_for(id).is_some() && has_log()).await;
             }
             // A new leader may not have heard from a member yet. That does not mean that the member is unavailable.
             while !raft.knows_who_answers() {
