@@ -6,6 +6,6 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/scripts/common.sh"
 
 prepare_build
-(cd "$here" && build_workspace --bin daymark)
+(cd "$here" && build_program)
 say "starting a member; stop it with Ctrl-C"
 exec "$CARGO_TARGET_DIR/release/daymark" "$@"

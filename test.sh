@@ -17,7 +17,7 @@ END
 }
 
 command -v python3 >/dev/null || install_packages python3
-[ "${1:-}" != --long ] || exec python3 -B scripts/long.py "${@:2}"
+[ "${1:-}" != --long ] || exec python3 -B tests/long/long.py "${@:2}"
 
 crates=() selection=() targets=() arguments=() profile=gate lints='' suite='' is_captured=yes
 while [ $# -gt 0 ]; do
@@ -36,7 +36,7 @@ while [ $# -gt 0 ]; do
         ;;
     # So it is anyway.
     --workspace | --release | --locked) ;;
-    # From scripts/long.py: the filter of a suite, in the place of the gate's.
+    # From tests/long/long.py: the filter of a suite, in the place of the gate's.
     --suite) suite=$2 profile=suite && shift ;;
     --lints) lints=yes ;;
     --long) fail "--long has to be the first argument: ./test.sh --long [SUITE...]" ;;
@@ -60,9 +60,9 @@ has_library() { ! [[ ${crates[*]} =~ ^(daymark-(simulation|server) ?)+$ ]]; }
 
 install_tools() {
     if is_tested daymark-tests; then
-        scripts/install-test-tools.sh
+        tests/tools/install.sh
     elif is_tested daymark-client; then
-        scripts/install-test-tools.sh etcd
+        tests/tools/install.sh etcd
     fi
 }
 
@@ -99,7 +99,7 @@ program_checksum() { ! runs_the_program || cksum <"$CARGO_TARGET_DIR/release/day
 
 run_doctests() { cargo test "${selection[@]}" --doc --no-fail-fast 2>&1 | tee "$work/doctests.log"; }
 
-run_guard() { scripts/guard.py 2>&1 | tee "$work/guard.log"; }
+run_guard() { benches/scripts/guard.py 2>&1 | tee "$work/guard.log"; }
 
 # check NAME COMMAND...: a stage whose failure does not end the run. The summary learns how it ended.
 check() {
@@ -145,7 +145,7 @@ trap clean_up EXIT
 unset NEXTEST_RETRIES
 # For what several tests need and only the first one has to make.
 export DAYMARK_SHARED_DIR=$work
-level=${suite:-$(python3 -B scripts/long.py --gate-filter)}
+level=${suite:-$(python3 -B tests/long/long.py --gate-filter)}
 # Without a store, nextest writes its report into the checkout. It ignores a filter that is given here to its default profile.
 printf "[store]\ndir = '%s'\n[profile.%s]\ndefault-filter = '''%s'''\n" "$work" "$profile" "$level" >"$work/level.toml"
 
@@ -166,11 +166,11 @@ check tests run_tests
 [ -z "$lints" ] || finish lints
 if [ -z "${targets[*]}${arguments[*]}$suite" ]; then
     ! has_library || check doctests run_doctests
-    [ ${#crates[@]} -gt 0 ] || check memcheck scripts/memcheck.sh
+    [ ${#crates[@]} -gt 0 ] || check memcheck tests/runner/memcheck.sh
     [ ${#crates[@]} -gt 0 ] || check guard run_guard
 fi
 echo "0 $SECONDS all" >>"$work/stages.txt"
-[ ${#crates[@]} -gt 0 ] || python3 -B scripts/long.py --refuse-if-due 2>"$work/due.txt" || true
+[ ${#crates[@]} -gt 0 ] || python3 -B tests/long/long.py --refuse-if-due 2>"$work/due.txt" || true
 # For whoever wants the time or the output of each test.
 cp "$work/$profile/junit.xml" "$CARGO_TARGET_DIR/" 2>/dev/null || true
-python3 -B scripts/test-summary.py "$work/$profile/junit.xml" "$work"
+python3 -B tests/runner/summary.py "$work/$profile/junit.xml" "$work"

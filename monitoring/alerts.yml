@@ -1,4 +1,4 @@
-# Prometheus alert rules for Daymark. docs/monitoring.md explains them. An alert with the annotation "finding" has the
+# Prometheus alert rules for Daymark. docs/guides/monitoring.md explains them. An alert with the annotation "finding" has the
 # threshold and the remedy of that finding of "daymark status" and the console; server/member/tests/health.rs checks it.
 #
 # No rule depends on the name of a job. Every member has the metric daymark_disk_writes_refused, so

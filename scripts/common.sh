@@ -1,6 +1,12 @@
 # What run.sh and test.sh share: installing what is missing, and where the build goes. Sourced, not run.
 # shellcheck shell=bash
 
+# Before anything else, because the lines below need GNU's tools and a recent bash.
+if [ "$(uname -s)" != Linux ]; then
+    echo "error: Daymark builds and runs on Linux only, and this is $(uname -s). Use a Linux container or virtual machine." >&2
+    exit 1
+fi
+
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}")
 export CARGO_TARGET_DIR
 export PATH="$HOME/.cargo/bin:$PATH"
@@ -15,8 +21,8 @@ done
 scripts_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=scripts/conda.sh
 . "$scripts_dir/conda.sh"
-# shellcheck source=scripts/rocksdb.sh
-. "$scripts_dir/rocksdb.sh"
+# shellcheck source=scripts/prebuilt.sh
+. "$scripts_dir/prebuilt.sh"
 
 say() { printf '==> %s\n' "$*" >&2; }
 
@@ -40,14 +46,39 @@ stage() {
     return "$status"
 }
 
-# install_packages PACKAGE...: the missing ones, from Debian.
+# has_package PACKAGE: whether the machine has what we use of that Debian package, however it was installed.
+has_package() {
+    local programs program
+    [[ $(dpkg-query -W -f '${Status}' "$1" 2>/dev/null) != *'ok installed' ]] || return 0
+    case $1 in
+    ca-certificates) [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] || [ -s /etc/ssl/ca-bundle.pem ]; return ;;
+    libclang-dev) has_libclang ''; return ;;
+    libprotobuf-dev) [ -f /usr/include/google/protobuf/descriptor.proto ]; return ;;
+    python3-pip | python3-yaml) python3 -c "import ${1#python3-}" 2>/dev/null; return ;;
+    binutils) programs='ar readelf strip' ;;
+    dpkg-dev) programs=dpkg-shlibdeps ;;
+    e2fsprogs) programs=mkfs.ext4 ;;
+    etcd-client) programs=/usr/bin/etcdctl ;;
+    g++) programs=c++ ;;
+    iproute2) programs=ip ;;
+    nodejs) programs=node ;;
+    protobuf-compiler) programs=protoc ;;
+    util-linux) programs='flock unshare' ;;
+    xz-utils) programs=xz ;;
+    *) programs=$1 ;;
+    esac
+    for program in $programs; do command -v "$program" >/dev/null || return 1; done
+}
+
+# install_packages PACKAGE...: installs the missing ones with apt. On a system without apt, names them instead.
 install_packages() {
     local missing=() package
     for package in "$@"; do
-        dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed' || missing+=("$package")
+        has_package "$package" || missing+=("$package")
     done
     [ ${#missing[@]} -eq 0 ] && return 0
-    command -v apt-get >/dev/null || fail "missing: ${missing[*]}. Install them; this script knows only apt-get."
+    command -v apt-get >/dev/null ||
+        fail "missing: ${missing[*]}. These are Debian's package names: install your system's equivalents, and start again."
     local sudo=()
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null && sudo -n true 2>/dev/null && sudo=(sudo -n) ||
@@ -62,6 +93,18 @@ install_packages() {
         fail "apt-get install ${missing[*]} failed"
 }
 
+# unpack_debian_package NAME=VERSION DIR [SHA256]: puts the files of a package into DIR without installing it. Needs no root.
+unpack_debian_package() (
+    work=$(mktemp -d) && cd "$work" && mkdir -p lists/partial cache || exit 1
+    trap 'rm -rf "$work"' EXIT
+    exec </dev/null >&2
+    # Container images come without package lists, and only root may update those of the system.
+    own=(-qq -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work/cache" -o APT::Sandbox::User=root)
+    apt-get -qq download "$1" 2>/dev/null || { apt-get "${own[@]}" update; apt-get "${own[@]}" download "$1"; } || exit 1
+    [ -z "${3:-}" ] || [[ $(sha256sum ./*.deb) == "$3 "* ]] || fail "$1 has a wrong checksum"
+    dpkg-deb -x ./*.deb "$2"
+)
+
 # run_pip COMMAND ARGUMENT...: only the named packages. They go into directories of our own, so settings that protect the
 # system's Python do not apply.
 run_pip() {
@@ -72,7 +115,6 @@ run_pip() {
 
 # libclang in any version serves RocksDB's bindings. libclang-cpp, which other packages bring, is another library.
 # Looked for where the build of the bindings looks, below ROOT, which is empty but in tests.
-# shellcheck disable=SC2120
 has_libclang() {
     local root=${1:-} named directory found
     # Whoever has set that knows better where it is.
@@ -92,17 +134,11 @@ is_version() {
     [ "${answer%%$'\n'*}" = "etcd Version: $2" ] || fail "$1 is not $2"
 }
 
-# install_toolchain: Rust as pinned in rust-toolchain.toml, a C++ compiler, libclang.
+# install_toolchain: Rust as pinned in rust-toolchain.toml, a C++ compiler, libclang, and Python for the scripts.
 install_toolchain() {
-    local packages=()
-    command -v c++ >/dev/null || packages+=(g++)
-    command -v make >/dev/null || packages+=(make)
-    # shellcheck disable=SC2119
-    has_libclang || packages+=(libclang-dev)
-    if ! command -v rustup >/dev/null && ! command -v cargo >/dev/null; then
-        command -v curl >/dev/null || packages+=(curl ca-certificates)
-    fi
-    [ ${#packages[@]} -eq 0 ] || install_packages "${packages[@]}"
+    local packages=(g++ make libclang-dev python3)
+    command -v rustup >/dev/null || command -v cargo >/dev/null || packages+=(curl ca-certificates)
+    install_packages "${packages[@]}"
     if ! command -v rustup >/dev/null && ! command -v cargo >/dev/null; then
         # Debian 12's own Rust is too old, and it has no rustup package.
         say "installing rustup into ~/.cargo"
@@ -114,10 +150,31 @@ install_toolchain() {
     cargo --version >&2 </dev/null || fail "the toolchain of rust-toolchain.toml is not there: run 'rustup toolchain install'"
 }
 
-# prepare_build: the toolchain, and the prebuilt RocksDB if there is one for this machine.
+# prepare_build: the toolchain, and the prebuilt libraries if there are any for this machine.
 prepare_build() {
     (cd "$scripts_dir" && install_toolchain)
     use_prebuilt_rocksdb
+    use_prebuilt_jemalloc
+    configure_cargo
+}
+
+# toml_string TEXT
+toml_string() { printf '"%s"' "$(sed 's/["\]/\\&/g' <<<"$1")"; }
+
+# configure_cargo: gives plain Cargo in this checkout the same target directory and libraries as the scripts have.
+configure_cargo() {
+    local file=$scripts_dir/../.cargo/local.toml settings name
+    settings=$(
+        echo "# Written by scripts/setup, ./run.sh and ./test.sh. Without this file, Cargo compiles RocksDB into ./target."
+        echo "build.target-dir = $(toml_string "$CARGO_TARGET_DIR")"
+        for name in ROCKSDB_LIB_DIR ROCKSDB_STATIC JEMALLOC_OVERRIDE; do
+            [ -z "${!name:-}" ] || echo "env.$name = $(toml_string "${!name}")"
+        done
+    )
+    # The scripts also work in a read-only checkout, because they export the same settings.
+    if [ "$settings" != "$(cat "$file" 2>/dev/null)" ] && [ -w "${file%/*}" ]; then
+        echo "$settings" >"$file.$$" && mv -f "$file.$$" "$file"
+    fi
 }
 
 # is_recent_go GO: whether that is Go 1.26 or later.
@@ -149,7 +206,7 @@ install_nextest() {
 # compiling: the libraries whose C or C++ is being compiled into the target directory now. Cargo is silent about them.
 compiling() {
     local scripts entry names=()
-    scripts=$(cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' '\n' | grep -aF "$CARGO_TARGET_DIR/release/build/") || true
+    scripts=$(cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' '\n' | grep -aF "$CARGO_TARGET_DIR/") || true
     for entry in librocksdb-sys=RocksDB aws-lc-sys=AWS-LC tikv-jemalloc-sys=jemalloc; do
         grep -q "/${entry%=*}-[0-9a-f]*/build-script-" <<<"$scripts" && names+=("${entry#*=}")
     done
@@ -167,14 +224,17 @@ report_build() {
     done
 }
 
-# build_workspace [ARGUMENT...]: always the whole workspace and always this profile, so that each crate is compiled once.
-build_workspace() {
+# build ARGUMENT...: `cargo build`, with a progress line every half minute.
+build() {
     local began=$SECONDS reports status=0
     say "building into $CARGO_TARGET_DIR on $(nproc) cores"
     exec {reports}> >(report_build)
     # Without its bar, which our lines would break.
-    CARGO_TERM_PROGRESS_WHEN=never cargo build --release --locked --workspace "$@" </dev/null {reports}>&- || status=$?
+    CARGO_TERM_PROGRESS_WHEN=never cargo build --locked "$@" </dev/null {reports}>&- || status=$?
     exec {reports}>&-
     [ "$status" -eq 0 ] || return "$status"
     say "built in $(((SECONDS - began) / 60)) min $(((SECONDS - began) % 60)) s"
 }
+
+# build_program [ARGUMENT...]: the optimised program, as $CARGO_TARGET_DIR/release/daymark.
+build_program() { build --release -p daymark-server --bin daymark "$@"; }

@@ -78,7 +78,7 @@ check_manifests() {
     done
 }
 
-check_suites() { python3 -B scripts/long.py --check; }
+check_suites() { python3 -B tests/long/long.py --check; }
 
 check_rust() {
     prepare_build

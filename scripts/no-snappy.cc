@@ -1,4 +1,4 @@
-// Takes the place of Snappy beside the prebuilt RocksDB, see scripts/rocksdb.sh. That library calls Snappy, of which
+// Takes the place of Snappy beside the prebuilt RocksDB, see scripts/prebuilt.sh. That library calls Snappy, of which
 // conda-forge has only a shared library. Daymark compresses with LZ4, and a RocksDB from source has no Snappy either.
 // So a block that claims to be Snappy's cannot be read, and a program that tries to write one stops.
 

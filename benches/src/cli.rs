@@ -202,7 +202,7 @@ pub fn run(args: &BenchArgs, target: Target) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Report(_) => {
-            eprintln!("warning: this command has no effect; scripts/compare.py compares Daymark with etcd");
+            eprintln!("warning: this command has no effect; benches/scripts/compare.py compares Daymark with etcd");
             Ok(())
         }
     }

@@ -1,4 +1,4 @@
-//! Generates the reference in `docs/settings.md` from the table of settings, and checks that the page is current.
+//! Generates the reference in `docs/reference/settings.md` from the table of settings, and checks that the page is current.
 //! With `DAYMARK_GENERATED=write` it writes the page instead.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use daymark_member::config::table::{self, Flag, GROUPS, Handling};
 use daymark_member::config::{env, file, gates};
 use daymark_tests::process::Program;
 
-const PAGE: &str = "../docs/settings.md";
+const PAGE: &str = "../docs/reference/settings.md";
 /// The line after which the page is generated.
 const MARKER: &str =
     "<!-- The rest is generated: DAYMARK_GENERATED=write ./test.sh -p daymark-server reference:: -->\n";

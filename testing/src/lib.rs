@@ -38,6 +38,6 @@ pub use server::Server;
 
 /// Runs the examples of the guide and of the README.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/client.md")]
+#[doc = include_str!("../../docs/guides/client.md")]
 #[doc = include_str!("../README.md")]
 struct Documents;

@@ -1,4 +1,4 @@
-"""One check for each job of docs/operations.md. The checks run in the order of the page, on one cluster. A check brings
+"""One check for each job of docs/guides/operations.md. The checks run in the order of the page, on one cluster. A check brings
 about the situation that its job is for, runs the job's blocks by their number, and looks at the result with other tools
 than the job uses. Variants are the other ways that the page and the package describe. Each has machines of its own."""
 import json

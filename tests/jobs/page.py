@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs/operations.md"
+PAGE = ROOT / "docs/guides/operations.md"
 # The first line of a block that is for each machine in turn.
 FOR_EACH_MACHINE = "name=a address=10.0.0.1\n"
 

@@ -1,4 +1,4 @@
-"""Runs the jobs of docs/operations.md as they are written, from top to bottom on one cluster, and checks their results.
+"""Runs the jobs of docs/guides/operations.md as they are written, from top to bottom on one cluster, and checks their results.
 
 Fails if the page has a job without a check, or a block that its check does not run. Needs root."""
 import argparse

@@ -1,4 +1,4 @@
-// The console names the cause of real faults of a cluster. `tests/tests/console.rs` runs this file.
+// The console names the cause of real faults of a cluster. `tests/system/tests/console.rs` runs this file.
 
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';

@@ -1,4 +1,4 @@
-// The console in Chromium, against a real member. `tests/tests/console.rs` runs this file. By hand:
+// The console in Chromium, against a real member. `tests/system/tests/console.rs` runs this file. By hand:
 //   DAYMARK_BIN=~/.cache/daymark-target/release/daymark node tests/operator/console.mjs
 
 import assert from 'node:assert/strict';

@@ -1,5 +1,5 @@
 // The console with the objects of a real kube-apiserver, and each of its pages on a desktop and on a phone.
-// `tests/tests/console.rs` runs this file. With DAYMARK_PICTURES=DIRECTORY it leaves a picture of each page there.
+// `tests/system/tests/console.rs` runs this file. With DAYMARK_PICTURES=DIRECTORY it leaves a picture of each page there.
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
@@ -175,7 +175,7 @@ group('a store of Kubernetes', () => {
     await api('/api/v1/namespaces/default/configmaps', 'POST', { metadata: { name: 'later' } });
     await eventually(() => assert.rejects(api('/api/v1/namespaces/shop'), /NotFound/));
     await eventually(async () => assert.deepEqual(await objects(), []));
-    const manual = readFileSync(new URL('../../docs/undo.md', import.meta.url), 'utf8');
+    const manual = readFileSync(new URL('../../docs/guides/undo.md', import.meta.url), 'utf8');
     const [, words] = /^daymark (undo \/registry\/.* --apply)$/m.exec(manual);
     const since = words.replace('10m', new Date(deleted).toISOString());
     execFileSync(process.env.DAYMARK_BIN, [...since.split(' '), '--endpoints', m.client]);

@@ -1,4 +1,4 @@
-// The alert rules and the dashboard in a real Prometheus that scrapes real members. `tests/tests/console.rs` runs this
+// The alert rules and the dashboard in a real Prometheus that scrapes real members. `tests/system/tests/console.rs` runs this
 // file. Alerts that need minutes or hours are in `alerts-test.yml`.
 
 import assert from 'node:assert/strict';
@@ -86,7 +86,7 @@ describe('monitoring', () => {
       encoding: 'utf8',
     });
     assert.equal(done.status, 0, done.stdout + done.stderr);
-    const [tests, manual] = ['alerts-test.yml', '../../docs/monitoring.md'].map((path) =>
+    const [tests, manual] = ['alerts-test.yml', '../../docs/guides/monitoring.md'].map((path) =>
       readFileSync(file(path), 'utf8'),
     );
     for (const { name, labels, annotations } of await eventually(rules)) {

@@ -1,4 +1,4 @@
-"""What the chart renders, without running it. tests/tests/packaging.rs starts this as `CHECK HELM CHART`."""
+"""What the chart renders, without running it. tests/system/tests/packaging.rs starts this as `CHECK HELM CHART`."""
 import json
 import os
 import subprocess
@@ -212,7 +212,7 @@ def an_upgrade_keeps_the_quorum() -> None:
         ("rrd", restart, None),
         ("ddd", restart, None),
         ("r", restart, None),
-        # The repairs of docs/install.md.
+        # The repairs of docs/guides/install.md.
         ("drr", "clusterState=existing", None),
         ("drr", "replicas=4,clusterState=existing", None),
         ("drr", RESTORE, None),

@@ -1,4 +1,4 @@
-"""What the checks of a release share. tests/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
+"""What the checks of a release share. tests/system/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
 namespaces of its own: mounts, addresses and processes end with it."""
 import contextlib
 import json

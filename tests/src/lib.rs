@@ -35,10 +35,12 @@ pub mod wire;
 
 use std::path::PathBuf;
 
-/// The package `tests` in the checkout that is tested. Cargo runs tests there; what a build knows of itself may be
-/// another checkout that has the same target directory, or had.
+/// The folder `tests` of the checkout that is tested. Cargo runs each test in its package's directory; a path that was
+/// compiled in could name another checkout with the same target directory.
 pub fn package() -> PathBuf {
-    std::env::current_dir().expect("the package's directory")
+    let current = std::env::current_dir().expect("the package's directory");
+    let checkout = current.ancestors().find(|folder| folder.join("test.sh").is_file());
+    checkout.expect("tests run inside the checkout").join("tests")
 }
 
 /// A number out of the environment, or its default. Panics on nonsense: a mistyped setting must not weaken a test.

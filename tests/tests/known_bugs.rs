@@ -1,4 +1,4 @@
-//! Keeps the patches of `tests/known-bugs` usable. `scripts/known-bugs.py` runs them, which takes too long for the
+//! Keeps the patches of `tests/known-bugs` usable. `tests/known-bugs/known-bugs.py` runs them, which takes too long for the
 //! gate.
 
 use std::fs;

@@ -17,7 +17,7 @@ fn summary(is_gate: bool, inside: &str, notes: &[(&str, &str)]) -> (bool, String
     for (name, text) in [("junit.xml", junit.as_str())].iter().chain(notes) {
         fs::write(dir.path().join(name), text).expect("written");
     }
-    let mut script = Command::new(daymark_tests::package().join("../scripts/test-summary.py"));
+    let mut script = Command::new(daymark_tests::package().join("../tests/runner/summary.py"));
     script.arg(dir.path().join("junit.xml")).arg(dir.path()).env("CI", is_gate.to_string());
     let done = script.output().expect("it runs");
     (done.status.success(), String::from_utf8_lossy(&done.stdout).into_owned())
@@ -98,7 +98,7 @@ impl Checkout {
         let checkout = Self(tempfile::tempdir().expect("a directory"));
         let script = r#"git init -q && cp -r "$OURS/scripts" "$OURS/test.sh" . && mkdir -p tests/long src pages && touch common
             echo 'install_packages() { :; }' >>scripts/common.sh
-            printf '#!/bin/sh\ntest ! -e offline' >scripts/install-test-tools.sh
+            printf '#!/bin/sh\ntest ! -e offline' >tests/tools/install.sh
             touch src/a pages/a && git add src/a"#;
         assert!(checkout.run(script).0);
         fs::write(checkout.0.path().join("tests/long/suites.toml"), SUITES).expect("written");
@@ -218,7 +218,7 @@ fn no_failure_beside_the_tests_is_lost() {
         let (is_good, printed) = test(variables);
         assert!(!is_good && printed.contains(complaint), "{variables}: {printed}");
     }
-    let (is_good, printed) = test("bash -c 'echo exit 1 >scripts/install-test-tools.sh; exec $0 $1'");
+    let (is_good, printed) = test("bash -c 'echo exit 1 >tests/tools/install.sh; exec $0 $1'");
     assert!(!is_good && printed.contains("could not be installed"), "{printed}");
 }
 

@@ -415,13 +415,13 @@ fn links_to_headings_resolve() {
 
 #[test]
 fn metrics_of_our_own_are_documented() {
-    let page = fs::read_to_string(root().join("docs/monitoring.md")).expect("a document");
+    let page = fs::read_to_string(root().join("docs/guides/monitoring.md")).expect("a document");
     let sources = files(".rs").into_iter().filter(|(path, _)| path.starts_with("server/") && path.contains("metrics"));
     let metrics: String = sources.map(|(_, text)| text).collect();
     let names: Vec<_> = metrics.split('"').filter(|text| text.starts_with("daymark_")).collect();
     assert!(!names.is_empty(), "no names found: the rule would check nothing");
     let missing = names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).map(str::to_owned);
-    assert_none("metrics that docs/monitoring.md does not name", &missing.collect::<Vec<_>>());
+    assert_none("metrics that docs/guides/monitoring.md does not name", &missing.collect::<Vec<_>>());
 }
 
 #[test]

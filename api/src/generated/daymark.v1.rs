@@ -1365,7 +1365,7 @@ pub struct MoveOrigin {
     #[prost(bool, tag = "5")]
     pub in_fleet: bool,
 }
-/// Keys that a split has handed from a tenant to one of its parts, see docs/fleet.md.
+/// Keys that a split has handed from a tenant to one of its parts, see docs/guides/fleet.md.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Departure {
     /// The part has the keys below this prefix and a slash, and the key that is this prefix.

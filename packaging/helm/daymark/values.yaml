@@ -1,4 +1,4 @@
-# docs/install.md explains how to install, scale and restore, and how to replace a member.
+# docs/guides/install.md explains how to install, scale and restore, and how to replace a member.
 # null removes a value. The chart refuses that for values without which it cannot work.
 
 image:
@@ -20,7 +20,7 @@ clusterDomain: cluster.local
 # number that the error names. It counts for that one revision of the release.
 acceptOutageInRevision: 0
 
-# Members without a vote that serve all calls, behind the service NAME-read. See docs/replicas.md.
+# Members without a vote that serve all calls, behind the service NAME-read. See docs/guides/replicas.md.
 readReplicas:
   # 0 to 32. They are added to the cluster and removed from it as this changes. null: the chart has nothing of theirs,
   # so set 0 first to remove the last ones.
@@ -31,7 +31,7 @@ readReplicas:
   resources: {}
   nodeSelector: {}
 
-# The proxies of a fleet, behind the service NAME-proxy. This release is then the fleet directory. See docs/fleet.md.
+# The proxies of a fleet, behind the service NAME-proxy. This release is then the fleet directory. See docs/guides/fleet.md.
 # A release that is a cell leaves this off, and sets settings.ETCD_DAYMARK_PROXY_NAMES.
 proxy:
   enabled: false

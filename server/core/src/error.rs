@@ -398,7 +398,7 @@ mod tests {
 
     use super::*;
 
-    const PAGE: &str = include_str!("../../../docs/errors.md");
+    const PAGE: &str = include_str!("../../../docs/reference/errors.md");
 
     fn all() -> Vec<Error> {
         let (text, bytes) = (String::new, 7);

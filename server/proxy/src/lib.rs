@@ -1,4 +1,4 @@
-//! The proxy of a fleet, see `docs/fleet.md`. A fleet is several ordinary clusters, its *cells*, behind one address. The
+//! The proxy of a fleet, see `docs/guides/fleet.md`. A fleet is several ordinary clusters, its *cells*, behind one address. The
 //! proxy sends each call to the cell of its tenant. It has no state of its own, and no rights in a cell.
 //!
 //! ```text

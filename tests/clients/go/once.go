@@ -73,7 +73,7 @@ func openAll(options ...grpc.DialOption) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), DialOptions: options})
 }
 
-// putOnce says what docs/errors.md promises for the way in which the put has ended.
+// putOnce says what docs/reference/errors.md promises for the way in which the put has ended.
 func putOnce(client *clientv3.Client, key string) outcome {
 	ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond+rand.N(4*time.Second))
 	defer cancel()

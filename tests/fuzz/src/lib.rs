@@ -1,5 +1,5 @@
 //! The harnesses and seeds of the fuzzers, see `docs/development/fuzzing.md`. Each [`Target`] passes an input to
-//! a parser, and panics if the parser breaks a rule. `tests/replay.rs` runs them in the gate, and `scripts/fuzz.sh`
+//! a parser, and panics if the parser breaks a rule. `tests/replay.rs` runs them in the gate, and `tests/fuzz/fuzz.sh`
 //! under libFuzzer.
 
 pub mod backup;

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 pub struct Release {
     /// Also the name of its folder.
     pub version: &'static str,
-    /// As short as `scripts/install-test-tools.sh` has it in the name of the program's directory.
+    /// As short as `tests/tools/install.sh` has it in the name of the program's directory.
     commit: &'static str,
     /// Client and peer port of each member of the recorded cluster, whose log names them: three voters, and then its
     /// replica if it has one. [`daymark_tests::ports`] leaves them free.
@@ -38,7 +38,7 @@ pub const V0_3_0: Release = Release {
 pub const RELEASES: [Release; 3] = [V0_1_0, V0_2_0, V0_3_0];
 
 impl Release {
-    /// Where `scripts/install-test-tools.sh` puts the program.
+    /// Where `tests/tools/install.sh` puts the program.
     pub fn binary(&self) -> PathBuf {
         etcd::tools_directory().join(format!("daymark-{}/daymark", self.commit))
     }

@@ -1,4 +1,4 @@
-// The OTLP receiver of the OpenTelemetry Collector, for the tests of traces. Built by scripts/install-test-tools.sh;
+// The OTLP receiver of the OpenTelemetry Collector, for the tests of traces. Built by tests/tools/install.sh;
 // go.sum pins every byte. gRPC has the version of ../etcd, so that it is compiled once.
 module daymark/tests/tools/collector
 

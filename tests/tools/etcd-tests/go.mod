@@ -1,5 +1,5 @@
 // etcd's own end-to-end tests, which run against Daymark as they are: nothing here but their version. Built by
-// scripts/install-test-tools.sh; go.sum pins every byte.
+// tests/tools/install.sh; go.sum pins every byte.
 module daymark/tests/tools/etcd-tests
 
 go 1.26

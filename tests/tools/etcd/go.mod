@@ -1,5 +1,5 @@
 // etcd, etcdctl and etcdutl 3.7.1 as their authors released them: what Daymark is compared with. Built by
-// scripts/install-test-tools.sh; go.sum pins every byte.
+// tests/tools/install.sh; go.sum pins every byte.
 module daymark/tests/tools/etcd
 
 go 1.26

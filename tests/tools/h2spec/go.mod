@@ -1,4 +1,4 @@
-// h2spec: checks of a server against the rules of HTTP/2, by others than us. Built by scripts/install-test-tools.sh; go.sum
+// h2spec: checks of a server against the rules of HTTP/2, by others than us. Built by tests/tools/install.sh; go.sum
 // pins every byte.
 module daymark/tests/tools/h2spec
 

@@ -1,4 +1,4 @@
-// The library of Kubernetes' API server, with its tests of the storage layer. scripts/install-test-tools.sh builds them in a copy of it,
+// The library of Kubernetes' API server, with its tests of the storage layer. tests/tools/install.sh builds them in a copy of it,
 // together with the files here; go.sum pins the library, whose own go.sum pins the rest.
 module daymark/tests/tools/kubernetes
 

@@ -1,5 +1,5 @@
 //! `daymark bench kubernetes` plays the API servers of a cluster with a given number of nodes, by the model of
-//! `docs/scaling.md`. Its operations are their writes: of Leases, Nodes, Pods and Events. Meanwhile each API server watches
+//! `docs/guides/scaling.md`. Its operations are their writes: of Leases, Nodes, Pods and Events. Meanwhile each API server watches
 //! the first three with previous values, and the module `chores` lists and compacts.
 
 mod chores;

@@ -57,7 +57,7 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The parsed and checked configuration of one member. Most fields hold the value of the etcd flag with a similar name;
-/// `docs/settings.md` describes the flags.
+/// `docs/reference/settings.md` describes the flags.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,

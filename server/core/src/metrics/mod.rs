@@ -6,7 +6,7 @@
 //! values to each scrape.
 //!
 //! Some of etcd's metrics have no meaning in Daymark. They are omitted, because a value of zero would be misleading.
-//! `docs/compatibility.md` lists them.
+//! `docs/reference/compatibility.md` lists them.
 
 pub mod applied;
 pub mod exposition;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 /// Something that is wrong with the cluster, or soon will be.
 pub struct Finding {
     pub severity: Severity,
-    /// A stable identifier for programs, such as `disk-full`. `docs/commands.md` lists all these identifiers.
+    /// A stable identifier for programs, such as `disk-full`. `docs/reference/commands.md` lists all these identifiers.
     pub kind: &'static str,
     /// What is wrong, in a sentence or two.
     pub summary: String,

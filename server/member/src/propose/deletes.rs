@@ -7,7 +7,7 @@
 //! command crashed a member, the member would find the same command in its log after each restart.
 //!
 //! Bookmarks add to the cost. A bookmark is a named position of a watch on a key range. The cluster stores the bookmark
-//! so that a client can resume the watch even after a compaction (see `docs/bookmarks.md`). For this, the events in the
+//! so that a client can resume the watch even after a compaction (see `docs/guides/bookmarks.md`). For this, the events in the
 //! range are copied to a journal, which compaction does not remove. So for each key, the write batch gets one more row
 //! per journal whose range contains the key. A reservation includes these rows.
 //!

@@ -1,4 +1,4 @@
-//! `--daymark-kamaji`: gives each control plane of an unchanged Kamaji a tenant, see `docs/tenants.md`. Kamaji keeps a
+//! `--daymark-kamaji`: gives each control plane of an unchanged Kamaji a tenant, see `docs/guides/tenants.md`. Kamaji keeps a
 //! control plane below a prefix `/X/` of one shared etcd, and sends these requests as root:
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Serves tenants: stores of their own inside one cluster, see `docs/tenants.md`. A tenant gets the same front end and
+//! Serves tenants: stores of their own inside one cluster, see `docs/guides/tenants.md`. A tenant gets the same front end and
 //! the same services as the store outside the tenants, *tenant zero*, but built on its own state. This module selects
 //! the tenant of each call, and holds it to its limits. [`crate::jobs`] does the periodic work of all stores.
 //!

@@ -3,7 +3,7 @@
 //! A bookmark is Daymark's addition to etcd's API: a named position in the events of a key range. A consumer is a
 //! program that watches these events. It advances the bookmark by acknowledging them. The cluster keeps the
 //! unacknowledged events, even across compactions. So a consumer can resume its watch by the bookmark's name and miss
-//! no event. See `docs/bookmarks.md`.
+//! no event. See `docs/guides/bookmarks.md`.
 
 use std::ffi::OsString;
 use std::io::{self, Write};

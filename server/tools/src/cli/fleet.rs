@@ -1,5 +1,5 @@
 //! `daymark fleet`: adds and drains cells, moves and splits tenants, and shows the state of a fleet. `--endpoints` is the
-//! fleet directory. See `docs/fleet.md`.
+//! fleet directory. See `docs/guides/fleet.md`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! What the commands do to a fleet: several ordinary clusters, the *cells*, behind proxies. See `docs/fleet.md`.
+//! What the commands do to a fleet: several ordinary clusters, the *cells*, behind proxies. See `docs/guides/fleet.md`.
 //!
 //! There is no controller. Each command first writes its intent into the fleet directory, then acts in the cells, and
 //! then writes the result. So it can be killed at any moment and repeated. The cells alone decide who owns a key, by the

@@ -2,7 +2,7 @@
 //! `docs/decisions/0024-keep-unflushed-rows-in-a-b-tree.md`.
 //!
 //! Reading order: `key`, `node`, `tree`, `cursor`. `bridge.cc` is the class that RocksDB needs, and `bridge.rs` has the
-//! functions that it calls. `scripts/memcheck.sh` runs the tests under valgrind.
+//! functions that it calls. `tests/runner/memcheck.sh` runs the tests under valgrind.
 
 mod bridge;
 mod cursor;

@@ -2,7 +2,7 @@
 //! that a script can use either program. `daymark history` and `daymark undo` are additions.
 //!
 //! A command builds a request from its arguments, sends it through a `Session`, and gives the response to the session's
-//! `Printer`. `tests/tests/commands/data.rs` runs both programs beside each other.
+//! `Printer`. `tests/system/tests/commands/data.rs` runs both programs beside each other.
 
 pub mod arguments;
 mod auth;

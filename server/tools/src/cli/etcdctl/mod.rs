@@ -3,7 +3,7 @@
 //!
 //! The commands for keys, leases, users and roles are those of [`data`], and the snapshots those of `daymark snapshot`.
 //! The other commands are here, because Daymark's own commands of the same names have another output.
-//! `docs/etcdctl.md` lists the differences, and `tests/tests/commands/etcdctl.rs` runs both programs beside each other.
+//! `docs/reference/etcdctl.md` lists the differences, and `tests/system/tests/commands/etcdctl.rs` runs both programs beside each other.
 
 mod arguments;
 mod concurrency;

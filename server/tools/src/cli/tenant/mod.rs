@@ -1,5 +1,5 @@
 //! `daymark tenant`: creates, changes, copies, saves, restores, moves and deletes tenants, as root of a cluster.
-//! A tenant is an etcd of its own inside the cluster. See `docs/tenants.md`.
+//! A tenant is an etcd of its own inside the cluster. See `docs/guides/tenants.md`.
 
 mod apply;
 mod file;

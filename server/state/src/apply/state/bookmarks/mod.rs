@@ -1,6 +1,6 @@
 //! The replicated table of bookmarks, and what each bookmark command does to it.
 //!
-//! Bookmarks are Daymark's addition to etcd's API, see `docs/bookmarks.md`. A bookmark is a named position in the
+//! Bookmarks are Daymark's addition to etcd's API, see `docs/guides/bookmarks.md`. A bookmark is a named position in the
 //! events of a key range. The client that uses a bookmark is its consumer. The consumer acknowledges the events that it
 //! has handled, which moves the bookmark forward. A watch can resume from the bookmark even after a compaction, because
 //! a journal stores a copy of the range's events. The lag of a bookmark measures its unacknowledged events, in

@@ -1,0 +1,247 @@
+#!/usr/bin/env python3
+"""Puts the bugs of tests/known-bugs into a copy of the source, one at a time, and reports which test finds each.
+
+    tests/known-bugs/known-bugs.py                   all bugs
+    tests/known-bugs/known-bugs.py vote-not-synced   one bug
+
+Tests run until the first fails: those that the patch names, then those of the quick crates, then the rest if --tests
+asks for it. A test counts only if it passes without the patch. The copy takes the libraries that are compiled in the
+usual target directory, and changes neither that nor the checkout. See docs/development/known-bugs.md.
+"""
+import argparse
+import fcntl
+import json
+import os
+import pathlib
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from typing import NamedTuple
+
+from long import gate_filter
+from members import clean_up_at_sigterm, default_daymark, run
+
+ROOT = pathlib.Path(__file__).resolve().parent.parent
+# The crates whose tests need no other program, in the order in which they run, and the folders whose code they test.
+QUICK = {
+    "daymark-storage": ("storage/",),
+    "daymark-raft": ("storage/", "raft/"),
+    "daymark-state": ("storage/", "server/core/", "server/state/"),
+    "daymark-net": ("tls/", "server/core/", "server/net/"),
+    "daymark-diagnostics": ("tls/", "server/core/", "server/diagnostics/"),
+    "daymark-member": ("storage/", "raft/", "tls/", "server/"),
+    "daymark-simulation": ("storage/", "raft/", "server/"),
+}
+# These tests read the source, so a patch can fail them whatever its effect is.
+READ_THE_SOURCE = "package(daymark-tests) & test(/^(known_bugs|tidy)::/)"
+# A line in which nextest reports a failure, with the test program and the test.
+FAILURE = re.compile(r"^ *(?:FAIL|FAIL \+ LEAK|TIMEOUT|ABORT|SIG[A-Z]+) \[[^\]]*\] (?:\([^)]*\) )?(\S+) (\S+)$", re.MULTILINE)
+# Exit statuses of nextest.
+TESTS_FAILED, BUILD_FAILED, NO_TESTS = 100, 101, 4
+
+# Arguments that select tests, as for ./test.sh.
+Selection = tuple[str, ...]
+
+
+class BrokenRun(Exception):
+    """The run says nothing about the tests, for example because the patch does not compile."""
+
+
+class Bug(NamedTuple):
+    patch: pathlib.Path
+    # From the lines `Try: ARGUMENTS` above the diff.
+    named: list[Selection]
+    files: list[str]
+
+    @classmethod
+    def read(cls, patch: pathlib.Path) -> "Bug":
+        text = patch.read_text()
+        named = [tuple(shlex.split(line)) for line in re.findall(r"^Try: (.+)$", text, re.MULTILINE)]
+        return cls(patch, named, re.findall(r"^\+\+\+ b/(\S+)", text, re.MULTILINE))
+
+    def selections(self, extent: str) -> list[Selection]:
+        quick = [("-p", crate) for crate, folders in QUICK.items() if any(file.startswith(folders) for file in self.files)]
+        rest = ("--workspace", "-E", " & ".join(["all()", *(f"not package({crate})" for _, crate in quick)]))
+        return list(dict.fromkeys([*self.named, *(quick if extent != "named" else []), *([rest] if extent == "all" else [])]))
+
+
+class Test(NamedTuple):
+    program: str
+    name: str
+
+    def filter(self) -> str:
+        return f"(binary_id(={self.program}) & test(={self.name}))"
+
+
+class Copy:
+    """The copy of the source and its target directory. Both stay, so that the next run compiles little."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.work: pathlib.Path = options.work.resolve()
+        if self.work.is_relative_to(ROOT):
+            sys.exit("--work has to be outside the checkout")
+        self.source, self.logs = self.work / "source", self.work / "logs"
+        self.logs.mkdir(parents=True, exist_ok=True)
+        self.lock = os.open(self.work / "lock", os.O_CREAT | os.O_WRONLY)
+        try:
+            fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"another run uses {self.work}: wait for it, or choose another --work")
+        self.timeout_secs: int = options.timeout
+        prepare = '. "$0"; prepare_build; install_nextest; NEXTEST_PROGRAM=$nextest env -0'
+        prepared = run(["bash", "-ec", prepare, str(ROOT / "scripts/common.sh")]).split("\0")
+        variables = {name: value for name, _, value in (variable.partition("=") for variable in prepared if variable)}
+        self.nextest = variables.pop("NEXTEST_PROGRAM")
+        self.env = {**variables, "CARGO_TARGET_DIR": str(self.work / "target"), "CARGO_TERM_COLOR": "never",
+                    "GIT_CEILING_DIRECTORIES": str(self.work)}
+        # It would name a program without the bug.
+        self.env.pop("DAYMARK_BIN", None)
+        copy_libraries(pathlib.Path(default_daymark()).parent, self.work / "target/release")
+        packages = json.loads(run(["cargo", "metadata", "--no-deps", "--format-version=1", "--manifest-path",
+                                   str(ROOT / "Cargo.toml")]))["packages"]
+        unoptimised = [package["name"] for package in packages if package["name"].startswith("daymark-")]
+        (self.work / ".cargo").mkdir(exist_ok=True)
+        (self.work / ".cargo/config.toml").write_text("" if options.optimised else "[profile.release.package]\n" + "".join(
+            f"{name} = {{ opt-level = 0 }}\n" for name in unoptimised))
+
+    def reset(self) -> None:
+        """Makes the copy equal to the checkout. Writes only files that differ, because Cargo goes by their times."""
+        listed = run(["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+        names = [name for name in listed.split("\0") if name and (ROOT / name).is_file()]
+        files = {name: (ROOT / name).read_bytes() for name in names}
+        for path in list(self.source.rglob("*")):
+            if not path.is_dir() and str(path.relative_to(self.source)) not in files:
+                path.unlink()
+        for name, content in files.items():
+            path = self.source / name
+            if not path.exists() or path.read_bytes() != content:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(content)
+                shutil.copymode(ROOT / name, path)
+
+    def execute(self, command: list[str], log: pathlib.Path) -> tuple[int, str]:
+        """Runs a command in the copy, and appends its output to `log`. Returns its exit status and its output."""
+        with log.open("a+", errors="replace") as out, tempfile.TemporaryDirectory(prefix="daymark-known-bugs-") as shared:
+            print("$", shlex.join(command), file=out, flush=True)
+            start = out.tell()
+            with subprocess.Popen(command, cwd=self.source, env={**self.env, "DAYMARK_SHARED_DIR": shared},
+                                  stdin=subprocess.DEVNULL, stdout=out, stderr=out) as process:
+                try:
+                    status = process.wait()
+                finally:
+                    # Not a kill: nextest has to stop its tests.
+                    process.terminate()
+            out.seek(start)
+            return status, out.read()
+
+    def first_failure(self, selection: Selection, only: str, log: pathlib.Path) -> Test | None:
+        """Builds and runs the tests of `selection` that match the filter `only`, until one fails."""
+        runs_the_program = {"--workspace", "daymark-tests", "daymark-client"}.intersection(selection)
+        if runs_the_program and self.execute(["cargo", "build", "--workspace", "--bins", "--examples", "--release"], log)[0]:
+            raise BrokenRun("it does not compile")
+        config = self.work / "nextest.toml"
+        config.write_text(f"[profile.known-bugs]\ndefault-filter = '{only}'\n"
+                          f'slow-timeout = {{ period = "{self.timeout_secs}s", terminate-after = 1 }}\n')
+        status, output = self.execute(
+            [self.nextest, "nextest", "run", "--release", "--profile=known-bugs", f"--tool-config-file=daymark:{config}",
+             "--max-fail=1:immediate", "--no-tests=fail", "-p", "daymark-features", *selection], log)
+        if status == 0:
+            return None
+        if status == TESTS_FAILED and (failure := FAILURE.search(output)):
+            return Test(failure[1], failure[2])
+        reasons = {BUILD_FAILED: "it does not compile", NO_TESTS: f"`{shlex.join(selection)}` selects no test"}
+        raise BrokenRun(reasons.get(status, f"nextest has ended with the status {status}"))
+
+    def search(self, bug: Bug, extent: str, left_out: set[Test]) -> tuple[Selection, Test] | None:
+        """Returns the first test that fails with the bug."""
+        log = self.log_of(bug)
+        log.unlink(missing_ok=True)
+        self.reset()
+        if self.execute(["git", "apply", str(bug.patch)], log)[0] != 0:
+            raise BrokenRun("the patch does not apply")
+        only = " - ".join(f"({tests})" for tests in [gate_filter(), READ_THE_SOURCE, *map(Test.filter, left_out)])
+        for selection in bug.selections(extent):
+            if test := self.first_failure(selection, only, log):
+                return selection, test
+        return None
+
+    def log_of(self, bug: Bug) -> pathlib.Path:
+        return self.logs / f"{bug.patch.stem}.log"
+
+
+def copy_libraries(built: pathlib.Path, to: pathlib.Path) -> None:
+    """Starts a new target directory with what is compiled already, except for our own crates."""
+    if to.exists() or not (built / "deps").exists():
+        return
+    partial = to.with_suffix(".partial")
+    shutil.rmtree(partial, ignore_errors=True)
+    for part in (".fingerprint", "build", "deps"):
+        shutil.copytree(built / part, partial / part, symlinks=True,
+                        ignore=shutil.ignore_patterns("daymark*", "libdaymark*", "main-*"))
+    partial.rename(to)
+
+
+def try_bugs(copy: Copy, bugs: list[Bug], extent: str) -> dict[str, str]:
+    """Returns the result of each bug. Failed tests run without a patch only at the end, which saves a build for each."""
+    results: dict[str, str] = {}
+    left_out: set[Test] = set()
+    while bugs:
+        failures = []
+        for bug in bugs:
+            name, begun = bug.patch.stem, time.monotonic()
+            try:
+                if failure := copy.search(bug, extent, left_out):
+                    failures.append((bug, *failure))
+                results[name] = f"fails {' '.join(failure[1])}" if failure else f"survived (--tests {extent})"
+            except BrokenRun as reason:
+                results[name] = f"error: {reason}, see {copy.log_of(bug)}"
+            print(f"{name}: {results[name]} ({time.monotonic() - begun:.0f} s)", file=sys.stderr, flush=True)
+        copy.reset()
+        bugs = []
+        passed: set[Test] = set()
+        for bug, selection, test in failures:
+            try:
+                if test in passed or (test not in left_out and not copy.first_failure(selection, test.filter(), copy.log_of(bug))):
+                    passed.add(test)
+                    results[bug.patch.stem] = f"found by {' '.join(test)}"
+                    continue
+                print(f"{' '.join(test)} fails without a patch, too: it is left out", file=sys.stderr, flush=True)
+                left_out.add(test)
+                bugs.append(bug)
+            except BrokenRun as reason:
+                results[bug.patch.stem] = f"error: without the patch, {reason}, see {copy.log_of(bug)}"
+    return results
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("bugs", nargs="*", metavar="BUG", help="a name in tests/known-bugs, or a file of a patch (default: all)")
+    parser.add_argument("--tests", choices=["named", "quick", "all"], default="quick",
+                        help="how far to go; all needs the tools that ./test.sh installs (default: %(default)s)")
+    parser.add_argument("--optimised", action="store_true", help="optimise our crates, as the gate does; much slower to build")
+    parser.add_argument("--timeout", type=int, default=1200, metavar="SECONDS",
+                        help="a test that takes longer has failed (default: %(default)s, as in the gate)")
+    parser.add_argument("--work", type=pathlib.Path, default=pathlib.Path.home() / ".cache/daymark-known-bugs",
+                        help="the folder for the copy, its build and the logs (default: %(default)s)")
+    options = parser.parse_args()
+    folder = ROOT / "tests/known-bugs"
+    patches = [pathlib.Path(bug).resolve() if bug.endswith(".patch") else folder / f"{bug}.patch" for bug in options.bugs]
+    for patch in patches:
+        if not patch.is_file():
+            parser.error(f"there is no {patch}")
+    bugs = [Bug.read(patch) for patch in patches or sorted(folder.glob("*.patch"), key=lambda patch: Bug.read(patch).files)]
+    clean_up_at_sigterm()
+    results = try_bugs(Copy(options), bugs, options.tests)
+    for name, result in results.items():
+        print(f"{name}: {result}")
+    found = sum(result.startswith("found") for result in results.values())
+    print(f"{found} of {len(results)} found")
+    sys.exit(found < len(results))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,333 @@
+//! Clusters in which members of the last release are replaced by those of today, one by one, while applications write,
+//! read, watch and hold leases. `tests/tools/install.sh` builds the released program from its sources.
+
+mod from_0_2_0;
+mod kubernetes;
+mod load;
+
+use std::time::Duration;
+
+use daymark_client::{
+    Client, Config, KeyRange, Result,
+    auth::Access,
+    bookmark::BookmarkOptions,
+    kv::{DeleteOptions, GetOptions, PutOptions},
+    txn::{Compare, Op, Txn},
+    watch::Update,
+};
+use daymark_tests::{
+    changing::{Cluster, eventually},
+    ctl::Etcdctl,
+    etcd,
+    pki::Authority,
+    process::Program,
+    wire::runtime,
+};
+
+use self::load::{Load, Route};
+use crate::commands::fleet::{Outcome, daymark};
+use crate::released::{
+    contents::contents,
+    fixtures::{FixedPorts, Release, V0_3_0},
+};
+
+/// A member hashes passwords at a low priority. On a busy machine a hash of the default cost outlasts the call's
+/// timeout.
+const CHEAP_HASHES: &str = "--bcrypt-cost=4";
+/// All that a store holds, see `contents`.
+const EVERYTHING: &str = "== now\n== leases\n== users\n== roles\n";
+const VOTERS: [usize; 3] = [0, 1, 2];
+const REPLICA: usize = 3;
+/// Two tenants of the recorded cluster.
+const TENANTS: [&str; 2] = ["blue", "toy"];
+
+fn etcdctl(test: &str) -> Option<Etcdctl> {
+    etcd::etcdctls(test).pop()
+}
+
+/// Runs a sub-command of today's program against one member. It has to succeed.
+#[track_caller]
+fn ask(cluster: &Cluster, member: usize, line: &str) -> Outcome {
+    let endpoints = format!("--endpoints={}", cluster.endpoint(member));
+    daymark(&[&line.split(' ').collect::<Vec<_>>()[..], &[&endpoints, "--command-timeout=30s"]].concat(), &[])
+        .expect(0, &[])
+}
+
+fn create_tenants(cluster: &Cluster, tenants: &[&str]) {
+    for name in tenants {
+        ask(cluster, 0, &format!("tenant create {name} --allow-unprotected"));
+    }
+}
+
+/// Adds a replica to the three voters, and starts it.
+fn add_replica(cluster: &mut Cluster) {
+    assert_eq!(cluster.prepare_joiner(&VOTERS), REPLICA);
+    ask(
+        cluster,
+        0,
+        &format!("member add {} --peer-urls {} --replica", cluster.name(REPLICA), cluster.peer_url(REPLICA)),
+    );
+    // The replica asks any voter who takes part. A read through each waits until it knows.
+    VOTERS.iter().for_each(|voter| _ = ask(cluster, *voter, "member list"));
+    cluster.restart(REPLICA);
+}
+
+fn start_with_tls(program: &Program, authority: &Authority) -> Cluster {
+    authority.issue("peer", "a member");
+    let [ca, certificate, key] = ["ca.pem", "peer.pem", "peer.key"].map(|file| authority.file(file));
+    let flags = ["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key];
+    let extra = [&flags[..], &["--peer-client-cert-auth", CHEAP_HASHES]].concat();
+    Cluster::start(program, 3, &extra)
+}
+
+/// Every kind of command but compaction, which would take the load's history away. What is left of it is below `name`.
+async fn use_everything(client: &Client, name: &str) -> Result<()> {
+    let (kv, leases, auth) = (client.kv(), client.lease(), client.auth());
+    let key = |rest: &str| format!("{name}/{rest}");
+    for n in 0..10_u8 {
+        kv.put(key(&n.to_string()), vec![n; 1000 * usize::from(n)]).await?;
+    }
+    kv.delete(KeyRange::between(key("3"), key("5"))).await?;
+    let nested = Txn::new().then([Op::delete(key("6"), DeleteOptions { prev_kv: true })]);
+    let steps =
+        [Op::put(key("txn"), "a", PutOptions::default()), Op::txn(nested), Op::get(key("7"), GetOptions::default())];
+    kv.txn(Txn::new().when([Compare::missing(key("txn"))]).then(steps)).await?;
+    let [kept, revoked] = [leases.grant(100_000, 0).await?.id, leases.grant(100_000, 0).await?.id];
+    for lease in [kept, revoked] {
+        kv.put_with(key(&format!("leased/{lease:x}")), "", PutOptions { lease, ..PutOptions::default() }).await?;
+    }
+    leases.revoke(revoked).await?;
+    auth.user_add(name, "password").await?;
+    auth.user_change_password(name, "other").await?;
+    auth.role_add(name).await?;
+    auth.role_grant_permission(name, Access::ReadWrite, KeyRange::prefix(name.to_owned())).await?;
+    auth.user_grant_role(name, name).await
+}
+
+/// The same outside the tenants and in each of `tenants`, for a caller that does not wait asynchronously. No call may
+/// fail.
+fn assert_usable(endpoint: &str, tenants: &[&'static str], name: &str) {
+    for tenant in tenants.iter().copied().map(Some).chain([None]) {
+        let route = Route { tenant, endpoints: vec![endpoint.to_owned()], ..Route::default() };
+        let used = runtime().block_on(async { use_everything(&route.connect(), name).await });
+        used.unwrap_or_else(|error| panic!("{name}, {route:?}: {error}"));
+    }
+}
+
+/// Creates a bookmark through one member and writes an event for it. Every member must deliver that event. The next
+/// member then advances the bookmark, and the third deletes it.
+async fn use_a_bookmark(endpoints: [String; 3], name: &str) -> Result<()> {
+    let clients = endpoints.map(|endpoint| Client::new(Config::new([endpoint])).expect("an endpoint"));
+    let bookmark = clients[0].bookmarks().create(name, name.to_owned(), BookmarkOptions::default()).await?;
+    let revision = clients[0].kv().put(name.to_owned(), "value").await?.header.expect("a header").revision;
+    for client in &clients {
+        let mut watcher = client.bookmarks().watch(&client.bookmarks().get(name).await?);
+        let update = tokio::time::timeout(Duration::from_secs(60), watcher.next()).await.expect("in time")?;
+        let Update::Events(events) = update else { panic!("{name}: {update:?} instead of the event") };
+        assert_eq!(events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision).collect::<Vec<_>>(), [revision]);
+    }
+    assert_eq!(clients[1].bookmarks().advance(&bookmark, revision).await?.revision, revision);
+    clients[2].bookmarks().delete(name).await
+}
+
+/// Every member says the same, asked for what it has itself.
+fn assert_equal(cluster: &Cluster, ctl: &Etcdctl, tenants: &[&str]) {
+    let members: Vec<_> = (0..cluster.size()).collect();
+    eventually("all have the same", || {
+        let hashes: Vec<_> =
+            members.iter().map(|member| cluster.ctl(ctl, &[*member], "endpoint hashkv").stdout).collect();
+        let tails: Vec<_> = hashes.iter().map(|hash| hash.split_once(", ").map(|(_, tail)| tail)).collect();
+        tails.iter().all(|tail| tail.is_some() && *tail == tails[0])
+    });
+    let inside = tenants.iter().map(|name| format!("== in tenant {name}\n{EVERYTHING}"));
+    let sections: String = [EVERYTHING.to_owned()].into_iter().chain(inside).collect();
+    let held: Vec<_> = members.iter().map(|member| held(&cluster.endpoint(*member), &sections)).collect();
+    for (member, other) in members.iter().zip(&held) {
+        assert_eq!(*other, held[0], "member {member} holds something else than member {}", members[0]);
+    }
+}
+
+fn held(endpoint: &str, sections: &str) -> String {
+    runtime().block_on(async {
+        let client = Client::new(Config::new([endpoint])).expect("a valid endpoint");
+        contents(&client, sections).await
+    })
+}
+
+/// Each member still has all that was recorded, beside what the load has added.
+fn assert_has_recorded(cluster: &Cluster, release: &Release) {
+    let recorded = release.fixture("cluster.txt");
+    for member in 0..cluster.size() {
+        let held = held(&cluster.endpoint(member), &recorded);
+        let mut found = held.lines();
+        // In their order, so that each line is looked for in its own section.
+        for line in recorded.lines().filter(|line| !line.starts_with("revision ")) {
+            assert!(found.any(|found| found == line), "member {member} has lost {line}");
+        }
+    }
+}
+
+/// When the leader is replaced. With `First`, so is each of its successors that is still old.
+#[derive(Copy, Clone, PartialEq)]
+enum Leader {
+    First,
+    Last,
+}
+
+/// An upgrade of a running cluster. Applications outside the tenants work with all voters from its begin to its end.
+struct Upgrade<'a> {
+    loads: Vec<Load>,
+    cluster: &'a mut Cluster,
+    ctl: &'a Etcdctl,
+    /// These are used after each step, and compared at the end.
+    tenants: &'a [&'static str],
+}
+
+impl<'a> Upgrade<'a> {
+    fn begin(cluster: &'a mut Cluster, ctl: &'a Etcdctl, tenants: &'a [&'static str]) -> Self {
+        cluster.set_program(&Program::daymark());
+        let endpoints = VOTERS.map(|member| cluster.endpoint(member)).into();
+        Self { loads: vec![Load::start(Route { endpoints, ..Route::default() })], cluster, ctl, tenants }
+    }
+
+    /// Adds applications in `tenant` that write to the voters and read from the replica.
+    fn work_beside_replica(&mut self, tenant: &'static str) {
+        let endpoints = VOTERS.map(|member| self.cluster.endpoint(member)).into();
+        let replicas = vec![self.cluster.endpoint(REPLICA)];
+        self.loads.push(Load::start(Route { tenant: Some(tenant), endpoints, replicas }));
+    }
+
+    /// Replaces the voters, while applications in `tenant` know only the replica.
+    fn replace_voters_behind_replica(&mut self, tenant: &'static str, leader: Leader) {
+        let endpoints = vec![self.cluster.endpoint(REPLICA)];
+        let load = Load::start(Route { tenant: Some(tenant), endpoints, ..Route::default() });
+        self.replace_voters(leader);
+        load.finish();
+    }
+
+    fn replace_voters(&mut self, order: Leader) {
+        let mut left = VOTERS.to_vec();
+        while !left.is_empty() {
+            let leader = self.cluster.wait_leader(self.ctl, &VOTERS);
+            let next = left.iter().position(|member| (*member == leader) == (order == Leader::First)).unwrap_or(0);
+            println!("member {leader} leads");
+            let member = left.remove(next);
+            self.replace(member, left.first().copied().unwrap_or((member + 1) % VOTERS.len()));
+        }
+    }
+
+    /// If `member` leads, `heir` takes over.
+    fn replace(&mut self, member: usize, heir: usize) {
+        println!("member {member} is upgraded");
+        self.cluster.retire(self.ctl, member, heir);
+        self.cluster.restart(member);
+        // Through both kinds of members, as long as there are two.
+        for asked in 0..self.cluster.size() {
+            assert_usable(&self.cluster.endpoint(asked), self.tenants, &format!("after-{member}-through-{asked}"));
+        }
+        self.loads.iter().for_each(Load::go_on);
+    }
+
+    fn finish(self) {
+        self.loads.into_iter().for_each(Load::finish);
+        assert_equal(self.cluster, self.ctl, self.tenants);
+    }
+}
+
+/// The replica comes first, as with `daymark restart`, and so follows leaders of both versions.
+#[test]
+fn recorded_members_are_upgraded_under_load_leader_first() {
+    let test = "recorded_members_are_upgraded_under_load_leader_first";
+    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+    let reserved = FixedPorts::reserve();
+    let mut cluster = V0_3_0.cluster(&reserved, &released, &[CHEAP_HASHES]);
+    cluster.start_all();
+    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
+    upgrade.work_beside_replica("blue");
+    upgrade.replace(REPLICA, VOTERS[0]);
+    upgrade.replace_voters_behind_replica("toy", Leader::First);
+    upgrade.finish();
+    assert_has_recorded(&cluster, &V0_3_0);
+}
+
+/// The replica stays old until all voters are new.
+#[test]
+fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
+    let test = "a_cluster_with_tls_is_upgraded_under_load_leader_last";
+    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+    let authority = Authority::new();
+    let mut cluster = start_with_tls(&released, &authority);
+    create_tenants(&cluster, &TENANTS);
+    add_replica(&mut cluster);
+    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
+    upgrade.work_beside_replica("blue");
+    upgrade.replace_voters_behind_replica("toy", Leader::Last);
+    upgrade.replace(REPLICA, VOTERS[0]);
+    upgrade.finish();
+}
+
+/// The first use of a feature raises the format, for which the asked member needs the consent of all others. Here it
+/// is the only one of its version.
+#[test]
+fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
+    let test = "each_feature_can_begin_in_the_middle_of_an_upgrade";
+    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+    let today = Program::daymark();
+    for (asked, others) in [(&released, &today), (&today, &released)] {
+        let mut cluster = Cluster::prepare(asked, 3, &[CHEAP_HASHES]);
+        cluster.spawn(0);
+        cluster.set_program(others);
+        cluster.start_all();
+        cluster.wait_healthy(0);
+        let endpoints = VOTERS.map(|member| cluster.endpoint(member));
+        let used = runtime().block_on(async {
+            let client = Client::new(Config::new([&endpoints[0]]))?;
+            let written = client.kv().put("large", vec![7; 100_000]).await?.header.expect("a header").revision;
+            client.bookmarks().create_from("past", "large", BookmarkOptions::default(), written).await?;
+            use_a_bookmark(endpoints, "now").await
+        });
+        used.expect("large values and bookmarks");
+        add_replica(&mut cluster);
+        create_tenants(&cluster, &["blue"]);
+        assert_usable(&cluster.endpoint(REPLICA), &["blue"], "first");
+        ask(&cluster, 0, "tenant branch blue green");
+        assert_equal(&cluster, &ctl, &["blue", "green"]);
+        eventually("the load of all members is counted", || {
+            let top = ask(&cluster, 0, "top -w json").json();
+            top["members"].as_array().expect("members").iter().filter(|member| member["state"] == "counted").count()
+                == 4
+        });
+        ask(&cluster, 0, "status").expect(0, &["Daymark 0.3.0", concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
+    }
+}
+
+/// As where a lost member is replaced in the middle of an upgrade.
+fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]) {
+    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+    let today = Program::daymark();
+    for (first, second) in [(&released, &today), (&today, &released)] {
+        let mut cluster = Cluster::start(first, 1, &[CHEAP_HASHES]);
+        create_tenants(&cluster, tenants);
+        assert_usable(&cluster.endpoint(0), tenants, "first");
+        let done = cluster.ctl(&ctl, &[0], "compact 10");
+        assert_eq!(done.code, Some(0), "{}", done.stderr);
+        // A lone member releases its log before it stops, so the new member needs a snapshot. After a flush it would
+        // do so only at its next periodic step, and keep the log if the new member was added before.
+        cluster.terminate(0);
+        cluster.restart(0);
+        cluster.set_program(second);
+        let joiner = cluster.prepare_joiner(&[0]);
+        let (name, url) = (cluster.name(joiner).to_owned(), cluster.peer_url(joiner));
+        cluster.change(&ctl, &[0], &format!("member add {name} --peer-urls={url}"));
+        cluster.restart(joiner);
+        // The log is written by a thread of its own.
+        eventually("it has installed a snapshot", || cluster.log(joiner).contains("installed a snapshot"));
+        assert_usable(&cluster.endpoint(joiner), tenants, "second");
+        assert_equal(&cluster, &ctl, tenants);
+    }
+}
+
+#[test]
+fn each_version_catches_up_by_a_snapshot_of_the_other() {
+    catch_up_by_snapshots("each_version_catches_up_by_a_snapshot_of_the_other", &V0_3_0, &["blue"]);
+}
