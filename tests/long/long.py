@@ -1,19 +1,16 @@
 #!/usr/bin/env python3
-"""The long level of the tests, whose suites are in tests/long/suites.toml. See docs/development/testing.md.
+"""Runs the long suites of tests/long/suites.toml on a copy of the checkout. See docs/development/long-suites.md.
 
-    ./test.sh --long                        every suite
-    ./test.sh --long SUITE...               these suites
-    ./test.sh --long --due                  those whose files have changed since they last passed
-    ./test.sh --long --list [SUITE...]      lists the suites, and runs nothing
+    ./test.sh --long                        a slice of every suite
+    ./test.sh --long SUITE...               a slice of each of these
     ./test.sh --long SUITE -- ARGUMENT...   with arguments for `cargo nextest run`; nothing is recorded
 
-A suite that passes is recorded in tests/long/passed.txt. Commit that file.
+Each run has a new seed, unless DAYMARK_SEED gives one or the last run failed. Commit tests/long/record.toml afterwards.
 """
 
 import argparse
-import fcntl
-import hashlib
 import os
+import random
 import re
 import shlex
 import signal
@@ -26,26 +23,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-ROOT = Path(__file__).resolve().parent.parent
-SUITES = ROOT / "tests/long/suites.toml"
-PASSED = ROOT / "tests/long/passed.txt"
-PASSED_HEADER = "# Written by ./test.sh --long. Each suite that has passed, hashes of its own and of the common files then, and its minutes.\n"
+import record
+from checkout_copy import ROOT, TARGET, CheckoutCopy
+
+SUITES = "tests/long/suites.toml"
+SYSTEM_TESTS = "daymark-system-tests"
+ROUND_MINUTES_MAX = 120
 # The only variables of ours that a suite takes from its caller. Others could make it smaller, or test another program.
-INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_ETCD_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_PICTURES", "DAYMARK_ROCKSDB", "DAYMARK_SEED"}
-
-
-class Hashes(NamedTuple):
-    """What a suite runs on: its entry and its own files, and the files that all suites depend on."""
-
-    own: str
-    common: str
-
-
-class Pass(NamedTuple):
-    """One line of passed.txt."""
-
-    hashes: Hashes
-    minutes: str
+INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_ETCD_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_PICTURES", "DAYMARK_ROCKSDB"}
 
 
 @dataclass(frozen=True)
@@ -54,34 +39,47 @@ class Suite:
 
     name: str
     about: str
-    files: list[str]
+    minutes: float
     only: str = ""
     again: str = ""
-    crate: str = "daymark-tests"
-    before: str = ""
+    crate: str = SYSTEM_TESTS
     command: str = ""
     env: dict[str, str] = field(default_factory=dict)
     tools: list[str] = field(default_factory=list)
+    full: dict[str, Any] = field(default_factory=dict)
 
-    def hashes(self) -> Hashes:
-        return Hashes(hash_of(self.files, repr(replace(self, about="", files=[]))), hash_of(read_table()["common"]))
+    def sized(self, size: record.Size) -> "Suite":
+        return replace(self, **self.full) if size == "full" else self
 
     def steps(self, arguments: list[str]) -> list[list[str]]:
-        steps = [["bash", "-euc", line] for line in (self.before, self.command) if line]
+        steps = [["bash", "-euc", self.command]] if self.command else []
         if tests := " | ".join(f"({tests})" for tests in (self.only, self.again) if tests):
-            steps.append(["./test.sh", "-p", self.crate, "--suite", tests, *arguments])
+            steps.append(["./test.sh", "--system", "--suite", f"package(={self.crate}) & ({tests})", *arguments])
         return steps
 
-    def environment(self) -> dict[str, str]:
-        kept = {name: value for name, value in os.environ.items() if name in INHERITED or not name.startswith("DAYMARK_")}
-        places = {"CHECKOUT": str(ROOT), "CARGO_TARGET_DIR": os.environ["CARGO_TARGET_DIR"]}
-        own = {name: string.Template(value).substitute(places) for name, value in self.env.items()}
-        # As in the gate, a skip is a failure.
-        return kept | own | {"CI": "true"}
 
+class Job(NamedTuple):
+    """A suite with all that it takes to repeat a run of it."""
 
-class NoClone(Exception):
-    """Without git, nobody knows which files a suite has."""
+    suite: Suite
+    size: record.Size
+    seed: int
+    cursor: int | None
+    arguments: list[str]
+
+    def command_line(self) -> str:
+        words = [f"DAYMARK_SEED={self.seed}", "./test.sh", "--long", self.suite.name]
+        words += ["--full"] if self.size == "full" else []
+        words += [] if self.cursor is None else [f"--cursor={self.cursor}"]
+        words += ["--", *self.arguments] if self.arguments else []
+        return shlex.join(words)
+
+    def environment(self, copy: CheckoutCopy) -> dict[str, str]:
+        kept = {name: value for name, value in copy.environment.items() if name in INHERITED or not name.startswith("DAYMARK_")}
+        places = {"CHECKOUT": copy.checkout, "CARGO_TARGET_DIR": copy.target}
+        own = {name: string.Template(value).substitute(places) for name, value in self.suite.env.items()}
+        # As in CI, a skip is a failure.
+        return kept | own | {"CI": "true", "DAYMARK_SEED": str(self.seed), "CURSOR": str(self.cursor or 0)}
 
 
 class Stopped(Exception):
@@ -95,91 +93,64 @@ def stop(number: int, _frame: object) -> None:
     raise Stopped(number)
 
 
-def listed_files(*pathspecs: str) -> list[str]:
-    """Also new files that are not committed yet."""
-    command = ["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *pathspecs]
+def read_suites(checkout: Path) -> dict[str, Suite]:
     try:
-        listed = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
-        why = os.fsdecode(error.stderr).strip() if isinstance(error, subprocess.CalledProcessError) else error
-        raise NoClone(f"git cannot list the files of the long suites: {why}") from error
-    return sorted({path for path in os.fsdecode(listed).split("\0") if (ROOT / path).is_file()})
+        table = tomllib.loads((checkout / SUITES).read_text(encoding="utf-8"))
+        return {name: Suite(name, **entry) for name, entry in table["suite"].items()}
+    except (tomllib.TOMLDecodeError, TypeError) as error:
+        raise SystemExit(f"error: {SUITES}: {error}") from error
 
 
-def imported_by(path: str) -> list[str]:
-    """The Python files beside this one that it imports."""
-    text = (ROOT / path).read_text(encoding="utf-8") if path.endswith(".py") else ""
-    modules = re.findall(r"^ *(?:from|import) (\w+)", text, re.MULTILINE)
-    return [str(file) for module in modules if (ROOT / (file := Path(path).with_name(f"{module}.py"))).is_file()]
-
-
-def with_imports(paths: list[str]) -> list[str]:
-    found, waiting = set(), list(paths)
-    while waiting:
-        if (path := waiting.pop()) not in found:
-            found.add(path)
-            waiting += imported_by(path)
-    return sorted(found)
-
-
-def hash_of(pathspecs: list[str], beside: str = "") -> str:
-    digest = hashlib.sha256(beside.encode())
-    for path in with_imports(listed_files(*pathspecs)):
-        digest.update(os.fsencode(path) + b"\0" + hashlib.sha256((ROOT / path).read_bytes()).digest())
-    return digest.hexdigest()[:12]
-
-
-def read_table() -> dict[str, Any]:
-    return tomllib.loads(SUITES.read_text(encoding="utf-8"))
-
-
-def read_suites() -> dict[str, Suite]:
-    return {name: Suite(name, **entry) for name, entry in read_table()["suite"].items()}
-
-
-def read_passed() -> dict[str, Pass]:
-    lines = PASSED.read_text(encoding="utf-8").splitlines() if PASSED.exists() else []
-    return {words[0]: Pass(Hashes(*words[1:3]), words[3]) for words in map(str.split, lines) if len(words) == 4}
-
-
-def due_suites() -> dict[str, str]:
-    """The name of each suite that is due, and why it is."""
-    passed, due = read_passed(), {}
-    for name, suite in read_suites().items():
-        now = suite.hashes()
-        if name not in passed:
-            due[name] = "no pass is recorded"
-        elif passed[name].hashes.own != now.own:
-            due[name] = "their own files have changed"
-        elif passed[name].hashes.common != now.common:
-            due[name] = "other parts of the product or of the harness have changed"
-    return due
-
-
-def describe(due: dict[str, str]) -> str:
-    names = {why: " ".join(name for name in due if due[name] == why) for why in due.values()}
-    return "\n".join(["These long suites are due, because", *(f"  {why}: {names[why]}" for why in names)])
-
-
-def gate_filter() -> str:
+def ci_filter() -> str:
     """All tests that no suite claims for itself. So every test belongs to a level."""
-    claimed = (f"(package(={suite.crate}) & ({suite.only}))" for suite in read_suites().values() if suite.only)
+    claimed = (f"(package(={SYSTEM_TESTS}) & ({suite.only}))" for suite in read_suites(ROOT).values() if suite.only)
     return " - ".join(["all()", *claimed])
 
 
-def record(suite: Suite, result: Pass | None) -> None:
-    """Records a pass, or forgets the last one."""
-    # Suites may run side by side.
-    with SUITES.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        passed: dict[str, Pass | None] = {**read_passed(), suite.name: result}
-        lines = [f"{name:16} {' '.join(each.hashes)} {each.minutes:>6}\n" for name in read_suites() if (each := passed.get(name))]
-        PASSED.write_text(PASSED_HEADER + "".join(lines), encoding="utf-8")
+def next_job(suite: Suite, size: record.Size, last: record.Run | None, options: argparse.Namespace) -> Job:
+    """Repeats a failed run, because a pass with other cases would say nothing about the failure."""
+    suite = suite.sized(size)
+    failure = last if last and last.outcome == "failed" else None
+    seed = options.seed or (failure.seed if failure else None) or random.randrange(1, 2**31)
+    if "$CURSOR" not in suite.command:
+        cursor = None
+    elif options.cursor is not None:
+        cursor = options.cursor
+    elif last and last.cursor is not None:
+        cursor = last.cursor if failure else last.cursor + 1
+    else:
+        cursor = 0
+    return Job(suite, size, seed, cursor, options.arguments)
 
 
-def succeeds(command: list[str], environment: dict[str, str]) -> bool:
+def plan(suites: dict[str, Suite], options: argparse.Namespace) -> list[Job]:
+    recorded = record.read_record()
+
+    def urgency(name: str) -> tuple[bool, str]:
+        runs = recorded.get(name, {})
+        last = record.latest(runs)
+        return "slice" not in record.failed_sizes(runs), last.date if last else ""
+
+    names = list(dict.fromkeys(options.names or suites))
+    if options.minutes or not options.names:
+        names.sort(key=urgency)
+    jobs: list[Job] = []
+    for name in names:
+        runs = recorded.get(name, {})
+        sizes: list[record.Size] = ["full" if options.full and suites[name].full else "slice"]
+        if options.due and not record.why_due(runs):
+            continue
+        if options.due and not options.minutes:
+            sizes = record.failed_sizes(runs) or sizes
+        jobs += [next_job(suites[name], size, runs.get(size), options) for size in sizes]
+    return jobs
+
+
+def succeeds(command: list[str], job: Job, copy: CheckoutCopy) -> bool:
     """Runs a step in a process group of its own. A signal for this script is passed on, and the step gets time to clean up."""
-    with subprocess.Popen(command, cwd=ROOT, env=environment, process_group=0) as step:
+    # The step inherits the lock, so that the copy stays as it is even if this script is killed.
+    with subprocess.Popen(command, cwd=copy.checkout, env=job.environment(copy), stdin=subprocess.DEVNULL, process_group=0,
+                          pass_fds=[copy.lock.fileno()]) as step:
         try:
             return step.wait() == 0
         except Stopped as stopped:
@@ -187,91 +158,155 @@ def succeeds(command: list[str], environment: dict[str, str]) -> bool:
             raise
 
 
-def run_suite(suite: Suite, arguments: list[str]) -> tuple[bool, str]:
+def why_unrecorded(job: Job) -> str:
+    if job.arguments:
+        return "it had arguments"
+    last = record.read_record().get(job.suite.name, {}).get(job.size)
+    if last and last.outcome == "failed" and (last.seed != job.seed or job.cursor not in (None, last.cursor or 0)):
+        return "the failed run has to pass first"
+    return ""
+
+
+def run_job(job: Job, copy: CheckoutCopy) -> tuple[bool, str]:
     """Returns whether the suite has passed, and that in words."""
-    print(f"==> long suite {suite.name}: {suite.about}", file=sys.stderr, flush=True)
-    hashes, began = None if arguments else suite.hashes(), time.monotonic()
-    # No test has failed, so an earlier pass stays.
-    if suite.tools and not succeeds(["tests/tools/install.sh", *suite.tools], suite.environment()):
-        return False, "FAILED: its tools could not be installed"
-    for step in suite.steps(arguments):
-        if not succeeds(step, suite.environment()):
-            # With another seed, the same files may fail.
-            if hashes:
-                record(suite, None)
-            return False, f"FAILED in {shlex.join(step)}"
-    minutes = f"{(time.monotonic() - began) / 60:.1f}"
-    took = f"passed in {minutes} min"
-    if not hashes:
-        return True, f"{took}; not recorded, because it had arguments"
-    if suite.hashes() != hashes:
-        return True, f"{took}; not recorded, because its files have changed meanwhile"
-    record(suite, Pass(hashes, minutes))
-    return True, took
+    suite = job.suite
+    print(f"==> long suite {suite.name} ({job.size}, seed {job.seed}): {suite.about}", file=sys.stderr, flush=True)
+    # No test has failed, so the record stays as it is.
+    if suite.tools and not succeeds(["tests/tools/install.sh", *suite.tools], job, copy):
+        return False, f"FAILED: its tools could not be installed. To repeat it: {job.command_line()}"
+    began = time.monotonic()
+    has_passed = all(succeeds(step, job, copy) for step in suite.steps(job.arguments))
+    minutes = round((time.monotonic() - began) / 60, 1)
+    took = f"{minutes} min"
+    if why := why_unrecorded(job):
+        took += f"; not recorded, because {why}"
+    else:
+        record.write_run(suite.name, job.size, record.Run(
+            outcome="passed" if has_passed else "failed", date=record.now(), commit=copy.commit[:12] or None, minutes=minutes,
+            seed=job.seed, cursor=job.cursor, note="with uncommitted changes" if set(copy.uncommitted) - {record.RECORD} else None))
+    return has_passed, f"passed in {took}" if has_passed else f"FAILED after {took}. To repeat it: {job.command_line()}"
 
 
-def list_suites(chosen: list[Suite]) -> None:
-    passed, due = read_passed(), due_suites()
-    for suite in chosen:
-        name = suite.name
-        minutes = f"{passed[name].minutes} min" if name in passed else ""
-        print(f"{name:16} {'due' if name in due else 'passed':6} {minutes:>9}  {suite.about}")
+def run_suites(options: argparse.Namespace) -> int:
+    if not plan(read_suites(ROOT), options):
+        print("No suite is due.")
+        return 0
+    copy = CheckoutCopy(Path(f"{TARGET}-long"), ["release", "debug"])
+    print(f"==> the suites run in {copy.checkout}; you can go on working in the checkout", file=sys.stderr, flush=True)
+    began = time.monotonic()
+    lines: list[str] = []
+    failed = 0
+    try:
+        # Planned again, because this run may have waited for another one.
+        for job in plan(read_suites(copy.checkout), options):
+            # The first one always runs, or a suite that is longer than the usual time would never get its turn.
+            if options.minutes and lines and (time.monotonic() - began) / 60 + job.suite.minutes > options.minutes:
+                continue
+            has_passed, how = run_job(job, copy)
+            print(f"==> long suite {job.suite.name} {how}", file=sys.stderr, flush=True)
+            lines.append(f"  {job.suite.name:16} {how}")
+            failed += not has_passed
+    finally:
+        print(f"\nLong suites, in {(time.monotonic() - began) / 60:.1f} min:", *lines, sep="\n")
+    print(f"\nsuites: {len(lines) - failed} passed, {failed} failed")
+    return 1 if failed else 0
 
 
-def check_table() -> list[str]:
-    """The mistakes of suites.toml that would keep a suite from ever being due, or from testing anything."""
-    suites = read_suites().values()
-    pathspecs = sorted({pathspec for suite in suites for pathspec in [*suite.files, *read_table()["common"]]})
-    wrong = [f"no file matches {pathspec}" for pathspec in pathspecs if not listed_files(pathspec)]
-    wrong += [f"{suite.name} runs nothing" for suite in suites if not (suite.only or suite.again or suite.command)]
-    sources = "".join((ROOT / path).read_text(encoding="utf-8") for path in listed_files("tests/*.rs"))
+def list_suites(suites: list[Suite]) -> None:
+    recorded = record.read_record()
+    for suite in suites:
+        runs = recorded.get(suite.name, {})
+        last = record.latest(runs)
+        why = record.why_due(runs)
+        state = f"passed {last.date[:10]}" if last and not why else f"due: {why}"
+        print(f"{suite.name:16} {state:20} {suite.minutes:4.1f} min  {suite.about}")
+
+
+def describe_due(suites: list[Suite]) -> str:
+    recorded = record.read_record()
+    due = [f"{suite.name} ({why})" for suite in suites if (why := record.why_due(recorded.get(suite.name, {})))]
+    return f"These long suites are due: {', '.join(due)}" if due else ""
+
+
+def check_table(suites: dict[str, Suite]) -> list[str]:
+    """The mistakes that would make a suite test less than it says, or a round take too long."""
+    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("*.rs"))
     read = set(re.findall(r'"(DAYMARK_\w+)"', sources))
-    return wrong + [f"no test reads {name}" for suite in suites for name in suite.env if name not in read]
+    wrong = [f"{record.RECORD} has the unknown suite {name}" for name in record.read_record() if name not in suites]
+    for name, suite in suites.items():
+        if suite.only and suite.crate != SYSTEM_TESTS:
+            wrong.append(f"{name} claims tests outside {SYSTEM_TESTS}")
+        if not suite.full.keys() <= {"command", "env"}:
+            wrong.append(f"the full size of {name} may replace only command and env")
+            continue
+        full = suite.sized("full")
+        if not (suite.steps([]) and full.steps([])):
+            wrong.append(f"{name} runs nothing")
+        wrong += [f"no test reads {variable}" for variable in suite.env | full.env if variable not in read]
+    if (minutes := sum(suite.minutes for suite in suites.values())) > ROUND_MINUTES_MAX:
+        wrong.append(f"the slices take {minutes:.0f} minutes: shorten some to stay within {ROUND_MINUTES_MAX}")
+    return wrong
 
 
-def main(words: list[str]) -> int:
-    own, arguments = (words[: words.index("--")], words[words.index("--") + 1 :]) if "--" in words else (words, [])
+def parse_arguments(words: list[str], suites: dict[str, Suite]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("./test.sh --long", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="SUITE", help=argparse.SUPPRESS)
-    # The last three are for test.sh, scripts/release and the lints.
+    parser.add_argument("--due", action="store_true", help="only the suites that have failed or are too old")
+    parser.add_argument("--cursor", type=int, metavar="N", help="the slice to run, in a suite that goes through a list of cases")
     modes = parser.add_mutually_exclusive_group()
-    for mode in ("due", "list", "gate-filter", "refuse-if-due", "check"):
-        modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=argparse.SUPPRESS)
-    options, suites = parser.parse_args(own), read_suites()
+    modes.add_argument("--for", dest="minutes", type=float, help="as many slices as fit into this time, the oldest first")
+    modes.add_argument("--full", action="store_true", help="the full sizes instead of slices")
+    for mode, meaning in {
+        "list": "list the suites",
+        "check": "check suites.toml for mistakes",
+        "refuse-if-due": "fail if a suite is due",
+        "ci-filter": "print the nextest filter of the tests that no suite claims",
+    }.items():
+        modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=meaning)
+    end = words.index("--") if "--" in words else len(words)
+    options = parser.parse_intermixed_args(words[:end])
+    options.arguments = words[end + 1 :]
     if unknown := [name for name in options.names if name not in suites]:
         parser.error(f"there is no suite {unknown[0]}: choose from {', '.join(suites)}")
-    chosen = [suites[name] for name in dict.fromkeys(options.names or suites)]
+    if options.minutes is not None and not options.minutes > 0:
+        parser.error("--for needs a positive number of minutes")
+    scripted = [name for name in options.names or suites if not (suites[name].only or suites[name].again)]
+    if options.arguments and scripted:
+        parser.error(f"{scripted[0]} is a script, so it takes no arguments for nextest")
+    seed = os.environ.get("DAYMARK_SEED") or "0"
+    if not seed.isdecimal():
+        parser.error(f"DAYMARK_SEED={seed} is not a number")
+    options.seed = int(seed)
+    return options
+
+
+def main() -> int | str:
+    """Returns the exit status, or the message of a failure."""
+    suites = read_suites(ROOT)
+    options = parse_arguments(sys.argv[1:], suites)
+    chosen = [suites[name] for name in options.names or suites]
     match options.mode:
         case "list":
-            list_suites(chosen)
-            return 0
-        case "gate-filter":
-            print(gate_filter())
-            return 0
+            list_suites([suite for suite in chosen if not options.due or describe_due([suite])])
+        case "ci-filter":
+            print(ci_filter())
         case "refuse-if-due":
-            sys.exit(describe(due) if (due := due_suites()) else 0)
+            return describe_due(chosen) or 0
         case "check":
-            sys.exit("\n".join(f"{SUITES.name}: {mistake}" for mistake in check_table()) or 0)
-    if options.mode == "due":
-        due_now = due_suites()
-        chosen = [suite for suite in chosen if suite.name in due_now]
-    if arguments and (scripted := [suite.name for suite in chosen if suite.command]):
-        parser.error(f"{scripted[0]} does not run nextest, so it takes no arguments")
-    results = {suite.name: run_suite(suite, arguments) for suite in chosen}
-    print("\nLong suites:" if results else "No suite is due.")
-    for name, (_, how) in results.items():
-        print(f"  {name:16} {how}")
-    failed = sum(not has_passed for has_passed, _ in results.values())
-    print(f"\nsuites: {len(results) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+            return "\n".join(f"{SUITES}: {mistake}" for mistake in check_table(suites)) or 0
+        case _:
+            return run_suites(options)
+    return 0
 
 
 if __name__ == "__main__":
     for each in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-        signal.signal(each, stop)
+        # `nohup` has to keep its effect.
+        if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN:
+            signal.signal(each, stop)
     try:
-        sys.exit(main(sys.argv[1:]))
-    except NoClone as reason:
+        sys.exit(main())
+    except OSError as reason:
         sys.exit(f"error: {reason}")
     except Stopped as stopped:
         sys.exit(128 + stopped.number)

@@ -1,0 +1,168 @@
+//! `./test.sh --long` with toy suites, in a checkout without git: what runs, what is recorded, and that the copy is
+//! isolated and never stale. `tests/system/tests/long_history.rs` has the tests that need git.
+
+use daymark_tests::toy_checkout::ToyCheckout;
+
+/// These fields of the lines that the suites have logged since the last call.
+fn logged(checkout: &ToyCheckout, fields: &str) -> Vec<String> {
+    checkout.passes(&format!("cut -d ' ' -f {fields} ../log; : >../log")).lines().map(str::to_owned).collect()
+}
+
+fn age(checkout: &ToyCheckout, suite: &str, days: u32) {
+    checkout.passes(&format!(
+        r#"sed -Ei "/^{suite}/s/[0-9-]+T[0-9:]+Z/$(date -ud '{days} days ago 1 hour ago' +%FT%TZ)/" tests/long/record.toml"#
+    ));
+}
+
+#[test]
+fn a_suite_is_due_by_age_and_not_by_edits() {
+    let checkout = ToyCheckout::create();
+    assert_eq!(checkout.due(), "one (never run), two (never run)");
+    checkout.passes("./test.sh --long one; echo new >file");
+    assert_eq!(checkout.due(), "two (never run)");
+    assert!(checkout.passes("./test.sh --long --due; ./test.sh --long --due").ends_with("No suite is due.\n"));
+    assert_eq!(logged(&checkout, "1"), ["one", "two"]);
+    age(&checkout, "one", 29);
+    age(&checkout, "two", 30);
+    assert_eq!(checkout.due(), "two (30 days old)");
+}
+
+#[test]
+fn each_slice_has_a_new_seed_and_the_next_cases() {
+    let checkout = ToyCheckout::create();
+    checkout.passes(
+        r#"export DAYMARK_SIZE=tiny DAYMARK_BIN=other DURING='test "$CI ${DAYMARK_BIN:-ours}" = "true ours"'
+        for _ in 1 2 3; do ./test.sh --long one; done
+        test "$(cut -d ' ' -f 3 ../log | sort -u | wc -l)" -gt 1
+        grep "seed = $(tail -1 ../log | cut -d ' ' -f 3)," tests/long/record.toml
+        ./test.sh --long one --full two"#,
+    );
+    assert_eq!(logged(&checkout, "2,4"), ["small 0", "small 1", "small 2", "large 0", "whole"]);
+}
+
+#[test]
+fn a_failure_is_due_until_the_same_cases_pass() {
+    let checkout = ToyCheckout::create();
+    checkout.passes("./test.sh --long --full; : >../log");
+    let printed =
+        checkout.fails(r#"DAYMARK_SEED=7 DURING='test -z "${DAYMARK_SIZE:-}"' ./test.sh --long --full one two"#);
+    assert!(printed.ends_with("suites: 1 passed, 1 failed\n"), "{printed}");
+    let (_, repeat) = printed.lines().find_map(|line| line.split_once("To repeat it: ")).expect("a command");
+    checkout.fails(&format!("DURING=false {repeat}"));
+    assert_eq!(logged(&checkout, "2-"), ["large 7 1", "whole 7", "large 7 1"]);
+    checkout.passes("./test.sh --long one; DAYMARK_SEED=8 ./test.sh --long one --full");
+    checkout.passes("./test.sh --long one --full --cursor 5");
+    assert_eq!(checkout.due(), "one (failed)");
+    checkout.passes(": >../log; ./test.sh --long --due");
+    assert_eq!(logged(&checkout, "2-"), ["large 7 1"]);
+    assert_eq!(checkout.due(), "");
+}
+
+#[test]
+fn a_time_budget_goes_to_the_oldest_suites() {
+    let checkout = ToyCheckout::create();
+    checkout.passes("./test.sh --long --for 50");
+    assert_eq!(logged(&checkout, "1"), ["one"]);
+    checkout.passes("./test.sh --long --for 0.5");
+    assert_eq!(logged(&checkout, "1"), ["two"]);
+    age(&checkout, "two", 1);
+    checkout.passes("./test.sh --long --for 200");
+    assert_eq!(logged(&checkout, "1"), ["two", "one"]);
+}
+
+#[test]
+fn a_pass_outlasts_a_failed_download() {
+    let checkout = ToyCheckout::create();
+    let printed = checkout.fails("./test.sh --long; touch offline; ./test.sh --long");
+    assert!(printed.contains("its tools could not be installed"), "{printed}");
+    let listed = checkout.passes("./test.sh --long --list two");
+    assert!(listed.starts_with("two ") && listed.contains(" passed ") && listed.lines().count() == 1, "{listed}");
+}
+
+#[test]
+fn a_suite_runs_the_tests_that_it_takes_from_ci() {
+    let checkout = ToyCheckout::create();
+    let printed = checkout.passes(
+        r#"printf '[suite.s]\nabout = ""\nminutes = 1\nonly = "test(a)"\nagain = "test(b)"' >tests/long/suites.toml
+        printf '#!/bin/sh\necho "$@"' >test.sh
+        tests/long/long.py --ci-filter; tests/long/long.py s -- --no-capture; test ! -e tests/long/record.toml"#,
+    );
+    assert!(printed.starts_with("all() - (package(=daymark-system-tests) & (test(a)))\n"), "{printed}");
+    let call = "\n--system --suite package(=daymark-system-tests) & ((test(a)) | (test(b))) --no-capture\n";
+    assert!(printed.contains(call), "{printed}");
+}
+
+#[test]
+fn mistakes_are_named() {
+    let checkout = ToyCheckout::create();
+    for (script, complaint) in [
+        ("./test.sh --long won", "choose from one, two"),
+        ("./test.sh --long --for 0", "positive number"),
+        ("./test.sh --long one -- filter", "takes no arguments"),
+        ("DAYMARK_SEED=x ./test.sh --long", "not a number"),
+        ("./test.sh --long --check", "no test reads DAYMARK_SIZE"),
+        ("sed -i s/100/120/ tests/long/suites.toml; ./test.sh --long --check", "the slices take 121 minutes"),
+        ("sed -i /^command/d tests/long/suites.toml; ./test.sh --long --check", "two runs nothing"),
+        ("echo '<<<<<<<' >tests/long/record.toml; ./test.sh --long", "error: tests/long/record.toml"),
+    ] {
+        let printed = checkout.fails(script);
+        assert!(printed.contains(complaint), "{script}: {printed}");
+    }
+}
+
+#[test]
+fn the_copy_follows_the_checkout_only_between_runs() {
+    // The copy is inside the checkout here, and must not contain itself.
+    ToyCheckout::create().passes(
+        r#"export CARGO_TARGET_DIR=target
+        mkdir .cargo default.etcd folder; touch .cargo/local.toml default.etcd/db folder/gone
+        echo old >file; ln -s file link
+        DURING='echo new >"$TOP/work/file"; grep old link; test -L link; touch litter' ./test.sh --long
+        test ! -e litter; rm -r folder
+        DURING='grep new link; for name in litter folder target-long default.etcd .cargo/local.toml; do
+            test ! -e $name; done' ./test.sh --long"#,
+    );
+}
+
+#[test]
+fn the_copy_reuses_builds_but_never_a_stale_one() {
+    let checkout = ToyCheckout::create();
+    checkout.passes(
+        r#"printf '[package]\nname = "daymark-toy"\nedition = "2024"\n[workspace]' >Cargo.toml
+        mkdir src; echo 'fn main() { println!("version 1{}", env!("INPUT")) }' >src/main.rs; echo a >input
+        echo 'fn main() { println!("cargo:rerun-if-changed=input");
+            print!("cargo:rustc-env=INPUT={}", std::fs::read_to_string("input").unwrap()) }' >build.rs
+        touch -d '1 hour ago' src/main.rs build.rs input"#,
+    );
+    // A file that is edited during a run is older than what that run builds later.
+    for (change, version, compiles) in [
+        ("cargo build --offline", "1a", false),
+        ("sed -i s/1/2/ src/main.rs; touch -d '1 minute ago' src/main.rs", "2a", true),
+        ("true", "2a", false),
+        ("echo b >input; touch -d '1 minute ago' input", "2b", true),
+        ("sed -i s/2/3/ src/main.rs; echo c >input; cargo build --offline", "3c", false),
+    ] {
+        checkout.passes(change);
+        let printed = checkout.passes("DURING='cargo run --offline' ./test.sh --long one");
+        assert!(printed.contains(&format!("version {version}\n")), "{change}: {printed}");
+        assert_eq!(printed.contains("Compiling"), compiles, "{change}: {printed}");
+    }
+}
+
+#[test]
+fn a_second_run_waits_and_an_interrupt_is_no_failure() {
+    let checkout = ToyCheckout::create();
+    checkout.passes(
+        r#"echo old >file
+        DURING='trap "cp file \"$TOP/seen\"; exit 1" INT; touch "$TOP/started"
+            while [ -e file ]; do sleep 0.1 || true; done' ./test.sh --long one &
+        first=$!
+        until [ -e ../started ]; do sleep 0.1; done
+        echo new >file
+        DURING='grep new file' ./test.sh --long two &>../second &
+        until grep -qs 'waiting for another run' ../second; do sleep 0.1; done
+        kill -INT $first; wait $first || status=$?
+        test "$status" = 130; grep old ../seen; wait $!"#,
+    );
+    assert_eq!(checkout.due(), "one (never run)");
+}
