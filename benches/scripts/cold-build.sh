@@ -2,7 +2,7 @@
 # Builds a program that makes one put, with daymark-client and with etcd-client, each from an empty target directory.
 # Prints the crates and the CPU time of each build, which has the dev profile and one job. Downloads are not measured.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . scripts/common.sh
 
 checkout=$PWD

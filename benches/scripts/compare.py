@@ -69,7 +69,7 @@ from members import (
 )
 from table import table
 
-INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
+INSTALL = pathlib.Path(__file__).resolve().parents[2] / "tests/tools/install.sh"
 BENCHMARK = f"{TOOLS}/benchmark-3.7.1/benchmark"
 
 MANY_CLIENTS = ("--conns", 100, "--clients", 1000)
@@ -116,7 +116,7 @@ SIZES = {
                   idle_seconds=4, rounds=5, minutes=math.inf, has_floors=False,
                   left_out=("three-members", "leases", "keepalives", "idle-watchers", "progress", "slow-readers", "overwrites", "soak")),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
-    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, stored_nodes=10, past_keys=1000, rounds=1,
+    "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, soak_mib=32, stored_nodes=10, past_keys=1000, rounds=1,
                  left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server", "kubernetes", "nodes")),
 }
 
@@ -160,7 +160,7 @@ class Side:
         """The example program that the build has put beside Daymark."""
         program = os.path.join(os.path.dirname(self.options.daymark), "examples", name)
         if not os.path.exists(program):
-            sys.exit(f"{program} is missing: build it with scripts/cargo build --release --workspace --bins --examples")
+            sys.exit(f"{program} is missing: build it with cargo build --release --workspace --bins --examples")
         return program
 
     def floor(self, *flags: object) -> Report:

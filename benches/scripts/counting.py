@@ -39,10 +39,17 @@ FLAGS = [
     "--warning-apply-duration=1m",
     "--warning-unary-request-duration=1m",
 ]
-# By default, jemalloc trims its caches and returns memory as time passes: more often for a request on a slow machine.
-ALLOCATOR = "MALLOC_CONF=experimental_tcache_gc:false,background_thread:false,dirty_decay_ms:-1"
 
 Counts = collections.Counter[str]
+
+
+def allocator_settings(binary: str) -> str:
+    """By default, jemalloc returns memory as time passes: more often for a request on a slow machine."""
+    settings = "MALLOC_CONF=background_thread:false,dirty_decay_ms:-1"
+    # Since 5.3.1 it also trims its caches by the clock. The prebuilt 5.3.0 does not, and complains about this option.
+    option = "experimental_tcache_gc"
+    with open(binary, "rb") as program:
+        return f"{settings},{option}:false" if option.encode() in program.read() else settings
 
 
 class Priority(enum.IntEnum):
@@ -159,7 +166,7 @@ class Member(Server):
         return []
 
     def command(self) -> list[str]:
-        return in_order(Priority.MEMBER, ["env", ALLOCATOR, *self.wrapper(), *super().command()])
+        return in_order(Priority.MEMBER, ["env", allocator_settings(self.binary), *self.wrapper(), *super().command()])
 
     def wait_for_peer_port(self) -> None:
         deadline = time.monotonic() + COMMAND_SECONDS_MAX

@@ -10,15 +10,16 @@ compiled libraries of that build. The checkout and its target directory are not 
 import argparse
 import os
 import pathlib
-import shutil
 import subprocess
 import sys
 import tempfile
 from typing import NamedTuple
 
-from members import clean_up_at_sigterm, default_daymark, run
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/long"))
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+from checkout_copy import ROOT, CheckoutCopy
+from members import clean_up_at_sigterm
+
 SWITCH = "DAYMARK_GUARD_FAULT"
 
 
@@ -50,15 +51,6 @@ FAULTS = {
 }
 
 
-def copy_source(to: pathlib.Path) -> None:
-    """Copies the files of the checkout, with the changes that are not committed yet."""
-    names = run(["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-    for name in filter(None, names.split("\0")):
-        if os.path.lexists(ROOT / name):
-            (to / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, to / name, follow_symlinks=False)
-
-
 def add_fault(source: pathlib.Path, name: str, fault: Fault) -> None:
     searched = (source / "storage/src").rglob("*.rs")
     files = [file for file in searched for _ in range(file.read_text().count(fault.place))]
@@ -67,18 +59,6 @@ def add_fault(source: pathlib.Path, name: str, fault: Fault) -> None:
     switch = f"""static IS_ON: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::env::var("{SWITCH}").is_ok_and(|fault| fault == "{name}"));"""
     files[0].write_text(files[0].read_text().replace(fault.place, f"{switch}\n{fault.code}"))
-
-
-def build(source: pathlib.Path, target: pathlib.Path) -> pathlib.Path:
-    """Builds the program as test.sh does, so that the libraries need not be compiled again. Returns its path."""
-    usual = pathlib.Path(default_daymark()).parent
-    (target / "release").mkdir(parents=True)
-    # Not in the usual directory itself: Cargo would later take the faulty crates for those of the checkout.
-    run(["cp", "--archive", "--reflink=auto", *(str(usual / part) for part in (".fingerprint", "build", "deps")),
-         str(target / "release")])
-    subprocess.run(["bash", "-ec", ". scripts/common.sh; prepare_build; build_workspace --bins"], cwd=source,
-                   check=True, env={**os.environ, "CARGO_TARGET_DIR": str(target)})
-    return target / "release/daymark"
 
 
 def guard(program: pathlib.Path, fault: str, loads: list[str]) -> tuple[int, str]:
@@ -94,11 +74,11 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     clean_up_at_sigterm()
     with tempfile.TemporaryDirectory(prefix="daymark-guard-proof-") as work:
-        source = pathlib.Path(work, "source")
-        copy_source(source)
+        copy = CheckoutCopy(pathlib.Path(work), ["release"])
         for name, fault in FAULTS.items():
-            add_fault(source, name, fault)
-        program = build(source, pathlib.Path(work, "target"))
+            add_fault(copy.checkout, name, fault)
+        subprocess.run(["./run.sh", "--version"], cwd=copy.checkout, env=copy.environment, check=True)
+        program = copy.target / "release/daymark"
         if guard(program, "none", [load for fault in FAULTS.values() for _, load in fault.noticed])[0] != 0:
             sys.exit("The guard fails without a fault, so its failures prove nothing.")
         for name, fault in FAULTS.items():

@@ -34,7 +34,7 @@ from gateway import call, encoded
 from members import clean_up_at_sigterm, default_daymark
 
 RECORD = pathlib.Path(__file__).with_name("guard.json")
-INSTALL = pathlib.Path(__file__).with_name("install-test-tools.sh")
+INSTALL = pathlib.Path(__file__).resolve().parents[2] / "tests/tools/install.sh"
 TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 TOLERANCE = 0.05
 # Counts that are shown but fail nothing. A page takes so long under valgrind that timers move its few calls by 4 %.

@@ -3,7 +3,7 @@
 #   tests/fuzz/fuzz.sh                      every target for 600 s of CPU
 #   tests/fuzz/fuzz.sh SECONDS [TARGET...]  these targets, or all; 0 only builds them and runs their corpus
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$here"
 . scripts/common.sh
 exec </dev/null
@@ -11,6 +11,8 @@ exec </dev/null
 version=0.13.2
 package=$here/tests/fuzz/libfuzzer
 work=${DAYMARK_FUZZ_DIR:-$HOME/.cache/daymark-fuzz}
+built=$CARGO_TARGET_DIR/fuzz
+seed=${DAYMARK_SEED:-$((RANDOM + 1))}
 seconds=${1:-600}
 [[ $seconds =~ ^(0|[1-9][0-9]*)$ ]] || fail "usage: tests/fuzz/fuzz.sh [SECONDS] [TARGET...]"
 mapfile -t known < <(basename -s .rs "$package"/fuzz_targets/*.rs)
@@ -32,7 +34,7 @@ build() {
     cp Cargo.lock "$package/Cargo.lock"
     # Sanitizers need a nightly compiler. Assertions and checks of overflow are on.
     RUSTC_WRAPPER=$here/tests/fuzz/rustc-fuzz RUSTFLAGS=-Cdebuginfo=0 "$tools_dir/cargo-fuzz-$version/bin/cargo-fuzz" \
-        build --fuzz-dir "$package" --target-dir "$work/target" --target "$triple" --sanitizer none --no-cfg-fuzzing \
+        build --fuzz-dir "$package" --target-dir "$built" --target "$triple" --sanitizer none --no-cfg-fuzzing \
         --codegen-units 4
 }
 
@@ -55,7 +57,8 @@ fuzz() {
         limit=-max_total_time=$((seconds - cpu))
         [ "$seconds" -gt 0 ] || limit=-runs=0
         # The program writes its seeds into the corpus. The longest input is INPUT_BYTES_MAX of tests/fuzz/src/lib.rs.
-        { time DAYMARK_FUZZ_SEEDS=$corpus TMPDIR=$scratch "$work/target/$triple/release/$1" "$corpus" "$limit" \
+        { time DAYMARK_FUZZ_SEEDS=$corpus TMPDIR=$scratch "$built/$triple/release/$1" "$corpus" "$limit" \
+            -seed="$((seed + cpu))" \
             -max_len=16384 -timeout=10 -rss_limit_mb=1024 -print_final_stats=1 -artifact_prefix="$faults/"; } &>>"$log" ||
             result="FAULT, see $log"
         read -r cpu runs edges < <(sum_up "$1")
@@ -72,7 +75,7 @@ stage build build
 # Some harnesses write a file for each input.
 scratch=$(mktemp -d -p /dev/shm 2>/dev/null || mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-export work seconds triple scratch
+export work built seed seconds triple scratch
 export -f fuzz sum_up
 # Not as jobs of this shell, which would outlive Ctrl-C. Each target once, because it has one log.
 # shellcheck disable=SC2016  # The inner shell expands it.

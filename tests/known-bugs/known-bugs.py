@@ -5,27 +5,26 @@
     tests/known-bugs/known-bugs.py vote-not-synced   one bug
 
 Tests run until the first fails: those that the patch names, then those of the quick crates, then the rest if --tests
-asks for it. A test counts only if it passes without the patch. The copy takes the libraries that are compiled in the
+asks for it. A test counts only if it passes without the patch. The copy starts with what is compiled in the
 usual target directory, and changes neither that nor the checkout. See docs/development/known-bugs.md.
 """
 import argparse
-import fcntl
-import json
-import os
 import pathlib
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from typing import NamedTuple
 
-from long import gate_filter
-from members import clean_up_at_sigterm, default_daymark, run
+sys.path.extend(str(pathlib.Path(__file__).resolve().parents[2] / folder) for folder in ("benches/scripts", "tests/long"))
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
+from checkout_copy import ROOT, TARGET, CheckoutCopy
+from long import ci_filter
+from members import clean_up_at_sigterm
+
+BUGS_PER_SLICE = 4
 # The crates whose tests need no other program, in the order in which they run, and the folders whose code they test.
 QUICK = {
     "daymark-storage": ("storage/",),
@@ -43,7 +42,7 @@ FAILURE = re.compile(r"^ *(?:FAIL|FAIL \+ LEAK|TIMEOUT|ABORT|SIG[A-Z]+) \[[^\]]*
 # Exit statuses of nextest.
 TESTS_FAILED, BUILD_FAILED, NO_TESTS = 100, 101, 4
 
-# Arguments that select tests, as for ./test.sh.
+# Arguments that select tests, as for `cargo nextest run`.
 Selection = tuple[str, ...]
 
 
@@ -61,12 +60,13 @@ class Bug(NamedTuple):
     def read(cls, patch: pathlib.Path) -> "Bug":
         text = patch.read_text()
         named = [tuple(shlex.split(line)) for line in re.findall(r"^Try: (.+)$", text, re.MULTILINE)]
-        return cls(patch, named, re.findall(r"^\+\+\+ b/(\S+)", text, re.MULTILINE))
+        return cls(patch, named, sorted(set(re.findall(r"^(?:--- a|\+\+\+ b)/(\S+)", text, re.MULTILINE))))
 
     def selections(self, extent: str) -> list[Selection]:
         quick = [("-p", crate) for crate, folders in QUICK.items() if any(file.startswith(folders) for file in self.files)]
         rest = ("--workspace", "-E", " & ".join(["all()", *(f"not package({crate})" for _, crate in quick)]))
-        return list(dict.fromkeys([*self.named, *(quick if extent != "named" else []), *([rest] if extent == "all" else [])]))
+        system = ("--workspace", "--test", "system")
+        return list(dict.fromkeys([*self.named, *(quick if extent != "named" else []), *([rest, system] if extent == "all" else [])]))
 
 
 class Test(NamedTuple):
@@ -82,46 +82,29 @@ class Copy:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.work: pathlib.Path = options.work.resolve()
-        if self.work.is_relative_to(ROOT):
-            sys.exit("--work has to be outside the checkout")
-        self.source, self.logs = self.work / "source", self.work / "logs"
-        self.logs.mkdir(parents=True, exist_ok=True)
-        self.lock = os.open(self.work / "lock", os.O_CREAT | os.O_WRONLY)
-        try:
-            fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            sys.exit(f"another run uses {self.work}: wait for it, or choose another --work")
+        self.copy = CheckoutCopy(self.work, ["release" if options.optimised else "debug"])
+        self.source = self.copy.checkout
+        self.logs = self.work / "logs"
+        self.logs.mkdir(exist_ok=True)
+        self.cargo_flags = ["--locked", "--release"] if options.optimised else ["--locked"]
         self.timeout_secs: int = options.timeout
-        prepare = '. "$0"; prepare_build; install_nextest; NEXTEST_PROGRAM=$nextest env -0'
-        prepared = run(["bash", "-ec", prepare, str(ROOT / "scripts/common.sh")]).split("\0")
-        variables = {name: value for name, _, value in (variable.partition("=") for variable in prepared if variable)}
+        # What the patched files held before.
+        self.originals: dict[str, bytes] = {}
+        prepare = ". scripts/common.sh; prepare_build; install_packages git; install_nextest; NEXTEST_PROGRAM=$nextest env -0"
+        prepared = subprocess.check_output(["bash", "-ec", prepare], cwd=self.source, env=self.copy.environment, text=True)
+        variables = {name: value for name, _, value in (variable.partition("=") for variable in prepared.split("\0") if variable)}
         self.nextest = variables.pop("NEXTEST_PROGRAM")
-        self.env = {**variables, "CARGO_TARGET_DIR": str(self.work / "target"), "CARGO_TERM_COLOR": "never",
-                    "GIT_CEILING_DIRECTORIES": str(self.work)}
+        self.env = {**variables, "CARGO_TERM_COLOR": "never"}
         # It would name a program without the bug.
         self.env.pop("DAYMARK_BIN", None)
-        copy_libraries(pathlib.Path(default_daymark()).parent, self.work / "target/release")
-        packages = json.loads(run(["cargo", "metadata", "--no-deps", "--format-version=1", "--manifest-path",
-                                   str(ROOT / "Cargo.toml")]))["packages"]
-        unoptimised = [package["name"] for package in packages if package["name"].startswith("daymark-")]
-        (self.work / ".cargo").mkdir(exist_ok=True)
-        (self.work / ".cargo/config.toml").write_text("" if options.optimised else "[profile.release.package]\n" + "".join(
-            f"{name} = {{ opt-level = 0 }}\n" for name in unoptimised))
+        # The tests have to find the bugs with the seeds that they have in CI.
+        self.env.pop("DAYMARK_SEED", None)
 
     def reset(self) -> None:
-        """Makes the copy equal to the checkout. Writes only files that differ, because Cargo goes by their times."""
-        listed = run(["git", "-C", str(ROOT), "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-        names = [name for name in listed.split("\0") if name and (ROOT / name).is_file()]
-        files = {name: (ROOT / name).read_bytes() for name in names}
-        for path in list(self.source.rglob("*")):
-            if not path.is_dir() and str(path.relative_to(self.source)) not in files:
-                path.unlink()
-        for name, content in files.items():
-            path = self.source / name
-            if not path.exists() or path.read_bytes() != content:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_bytes(content)
-                shutil.copymode(ROOT / name, path)
+        """Takes the last patch back. The files get the current time, so that Cargo compiles them again."""
+        for name, content in self.originals.items():
+            (self.source / name).write_bytes(content)
+        self.originals = {}
 
     def execute(self, command: list[str], log: pathlib.Path) -> tuple[int, str]:
         """Runs a command in the copy, and appends its output to `log`. Returns its exit status and its output."""
@@ -140,15 +123,15 @@ class Copy:
 
     def first_failure(self, selection: Selection, only: str, log: pathlib.Path) -> Test | None:
         """Builds and runs the tests of `selection` that match the filter `only`, until one fails."""
-        runs_the_program = {"--workspace", "daymark-tests", "daymark-client"}.intersection(selection)
-        if runs_the_program and self.execute(["cargo", "build", "--workspace", "--bins", "--examples", "--release"], log)[0]:
+        runs_the_program = {"--workspace", "daymark-tests", "daymark-client"}.intersection(selection) and "--lib" not in selection
+        if runs_the_program and self.execute(["cargo", "build", "--workspace", "--bins", "--examples", *self.cargo_flags], log)[0]:
             raise BrokenRun("it does not compile")
         config = self.work / "nextest.toml"
-        config.write_text(f"[profile.known-bugs]\ndefault-filter = '{only}'\n"
+        config.write_text(f"[profile.known-bugs]\ndefault-filter = '''{only}'''\n"
                           f'slow-timeout = {{ period = "{self.timeout_secs}s", terminate-after = 1 }}\n')
         status, output = self.execute(
-            [self.nextest, "nextest", "run", "--release", "--profile=known-bugs", f"--tool-config-file=daymark:{config}",
-             "--max-fail=1:immediate", "--no-tests=fail", "-p", "daymark-features", *selection], log)
+            [self.nextest, "nextest", "run", *self.cargo_flags, "--profile=known-bugs", f"--tool-config-file=daymark:{config}",
+             "--max-fail=1:immediate", "--no-tests=fail", *selection], log)
         if status == 0:
             return None
         if status == TESTS_FAILED and (failure := FAILURE.search(output)):
@@ -161,9 +144,12 @@ class Copy:
         log = self.log_of(bug)
         log.unlink(missing_ok=True)
         self.reset()
+        if not all((self.source / name).is_file() for name in bug.files):
+            raise BrokenRun("the patch names a file that does not exist")
+        self.originals = {name: (self.source / name).read_bytes() for name in bug.files}
         if self.execute(["git", "apply", str(bug.patch)], log)[0] != 0:
             raise BrokenRun("the patch does not apply")
-        only = " - ".join(f"({tests})" for tests in [gate_filter(), READ_THE_SOURCE, *map(Test.filter, left_out)])
+        only = " - ".join(f"({tests})" for tests in [ci_filter(), READ_THE_SOURCE, *map(Test.filter, left_out)])
         for selection in bug.selections(extent):
             if test := self.first_failure(selection, only, log):
                 return selection, test
@@ -171,18 +157,6 @@ class Copy:
 
     def log_of(self, bug: Bug) -> pathlib.Path:
         return self.logs / f"{bug.patch.stem}.log"
-
-
-def copy_libraries(built: pathlib.Path, to: pathlib.Path) -> None:
-    """Starts a new target directory with what is compiled already, except for our own crates."""
-    if to.exists() or not (built / "deps").exists():
-        return
-    partial = to.with_suffix(".partial")
-    shutil.rmtree(partial, ignore_errors=True)
-    for part in (".fingerprint", "build", "deps"):
-        shutil.copytree(built / part, partial / part, symlinks=True,
-                        ignore=shutil.ignore_patterns("daymark*", "libdaymark*", "main-*"))
-    partial.rename(to)
 
 
 def try_bugs(copy: Copy, bugs: list[Bug], extent: str) -> dict[str, str]:
@@ -220,20 +194,27 @@ def try_bugs(copy: Copy, bugs: list[Bug], extent: str) -> dict[str, str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("bugs", nargs="*", metavar="BUG", help="a name in tests/known-bugs, or a file of a patch (default: all)")
+    parser.add_argument("--slice", type=int, metavar="N", help=f"only the Nth group of {BUGS_PER_SLICE} bugs; counts from 0 and wraps around")
     parser.add_argument("--tests", choices=["named", "quick", "all"], default="quick",
-                        help="how far to go; all needs the tools that ./test.sh installs (default: %(default)s)")
-    parser.add_argument("--optimised", action="store_true", help="optimise our crates, as the gate does; much slower to build")
+                        help="how far to go; all needs the tools of ./test.sh --system (default: %(default)s)")
+    parser.add_argument("--optimised", action="store_true", help="use the release profile; much slower to build")
     parser.add_argument("--timeout", type=int, default=1200, metavar="SECONDS",
-                        help="a test that takes longer has failed (default: %(default)s, as in the gate)")
-    parser.add_argument("--work", type=pathlib.Path, default=pathlib.Path.home() / ".cache/daymark-known-bugs",
+                        help="a test that takes longer has failed (default: %(default)s, as in CI)")
+    parser.add_argument("--work", type=pathlib.Path, default=f"{TARGET}-known-bugs",
                         help="the folder for the copy, its build and the logs (default: %(default)s)")
     options = parser.parse_args()
+    if ROOT.is_relative_to(options.work.resolve()):
+        parser.error("--work must not contain the checkout")
     folder = ROOT / "tests/known-bugs"
     patches = [pathlib.Path(bug).resolve() if bug.endswith(".patch") else folder / f"{bug}.patch" for bug in options.bugs]
     for patch in patches:
         if not patch.is_file():
             parser.error(f"there is no {patch}")
-    bugs = [Bug.read(patch) for patch in patches or sorted(folder.glob("*.patch"), key=lambda patch: Bug.read(patch).files)]
+    # Bugs with the same tests are neighbours, so that a slice builds few test programs.
+    bugs = sorted(map(Bug.read, patches or folder.glob("*.patch")), key=lambda bug: (bug.named, bug.patch))
+    if options.slice is not None:
+        slices = [bugs[start : start + BUGS_PER_SLICE] for start in range(0, len(bugs), BUGS_PER_SLICE)]
+        bugs = slices[options.slice % len(slices)]
     clean_up_at_sigterm()
     results = try_bugs(Copy(options), bugs, options.tests)
     for name, result in results.items():

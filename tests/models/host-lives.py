@@ -24,6 +24,8 @@ import threading
 import time
 from collections.abc import Iterator
 
+sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
+
 from host_life import Life
 from host_model import KINDS, STUCK, Violation
 from host_site import CLUSTERS, Authority, Hung, Site

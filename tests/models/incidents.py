@@ -30,6 +30,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
+
 from gateway import call, prefix
 from incident_stage import FLOODED, NAMES, TENANT, Member, Stage
 from members import Cluster, Server, clean_up_at_sigterm, default_daymark, run
@@ -268,6 +270,7 @@ def main() -> int:
     parser.add_argument("incident", nargs="*", type=Incident.parse, help="as the output names them. Default: generated ones")
     parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
     parser.add_argument("--count", type=int, default=1000, help="generate at most so many. Default: all")
+    parser.add_argument("--sample", type=int, metavar="N", help="play only N of them, which the seed chooses")
     parser.add_argument("--seed", type=int, default=1, help="decides members and order. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=1, help="incidents at once. A flood runs alone. Default: %(default)s")
     parser.add_argument("--verbose", action="store_true", help="also print the findings of incidents that went well")
@@ -279,6 +282,8 @@ def main() -> int:
     if options.healthy:
         return int(count_false_alarms(options.program, options.healthy) > 0)
     incidents, results = options.incident or generate(options.count, options.seed), list[bool]()
+    if options.sample:
+        incidents = random.Random(options.seed).sample(incidents, min(options.sample, len(incidents)))
     with tempfile.TemporaryDirectory(prefix="incidents-") as directory:
         library = f"{directory}/incident-faults.so"
         run(["cc", "-shared", "-fPIC", "-o", library, os.path.join(os.path.dirname(__file__), "incident-faults.c")])

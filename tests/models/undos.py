@@ -26,6 +26,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
+
 from gateway import Failed, call, decoded, encoded, prefix
 from members import Cluster, Server, clean_up_at_sigterm, default_daymark, run
 

@@ -1,9 +1,7 @@
-//! Keeps the patches of `tests/known-bugs` usable. `tests/known-bugs/known-bugs.py` runs them, which takes too long for the
-//! gate.
+//! Keeps the patches of `tests/known-bugs` usable. The long suite `known-bugs` runs them.
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 fn root() -> PathBuf {
     daymark_tests::package().join("..")
@@ -19,17 +17,32 @@ fn bugs() -> Vec<String> {
     bugs
 }
 
+/// The lines that a hunk expects in its file. Panics if its header has other counts, which `git apply` would refuse.
+fn lines_before(hunk: &str) -> String {
+    let (header, body) = hunk.split_once('\n').expect("a hunk has a body");
+    let without = |sign| body.lines().filter(move |line| !line.starts_with(sign));
+    for (range, sign) in header.split(' ').zip(['+', '-']) {
+        let count = range.split_once(',').map_or("1", |(_, count)| count);
+        assert_eq!(without(sign).count().to_string(), count, "wrong line count in @@ {hunk}");
+    }
+    without('+').flat_map(|line| [line.get(1..).unwrap_or(""), "\n"]).collect()
+}
+
 #[test]
 fn every_patch_applies() {
-    let root = root().canonicalize().expect("the checkout");
     let mut refusals = String::new();
     for bug in bugs() {
-        let mut git = Command::new("git");
-        // Within a repository further up, git would skip the files and succeed.
-        git.current_dir(&root).env("GIT_CEILING_DIRECTORIES", root.parent().unwrap_or(&root));
-        let done = git.args(["apply", "--check", &format!("tests/known-bugs/{bug}.patch")]).output().expect("git runs");
-        if !done.status.success() {
-            refusals += &format!("{bug}: {}", String::from_utf8_lossy(&done.stderr));
+        let patch = fs::read_to_string(root().join(format!("tests/known-bugs/{bug}.patch"))).expect("the patch");
+        assert!(patch.contains("\n--- a/") && patch.contains("\n@@ "), "{bug} changes nothing");
+        for diff in patch.split("\n--- a/").skip(1) {
+            let diff = diff.split_once("\ndiff --git ").map_or(diff, |(own, _)| own);
+            let path = diff.lines().next().expect("a path");
+            let source = format!("\n{}", fs::read_to_string(root().join(path)).unwrap_or_default());
+            for expected in diff.split("\n@@ ").skip(1).map(lines_before) {
+                if !source.contains(&format!("\n{expected}")) {
+                    refusals += &format!("{bug}: {path} lacks these lines:\n{expected}");
+                }
+            }
         }
     }
     assert!(refusals.is_empty(), "write these patches again, as docs/development/known-bugs.md says:\n{refusals}");

@@ -9,9 +9,9 @@ use std::{
 };
 
 use daymark_tests::{
-    changing::eventually,
     etcd,
     process::{Program, cpu_time},
+    wait::eventually,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -21,7 +21,7 @@ const SCRIPT_SECONDS_MAX: &str = "600";
 
 /// A script with these arguments that makes its files in `data`.
 fn command(name: &str, arguments: &[&str], data: &Path) -> Command {
-    let scripts = daymark_tests::package().parent().expect("the workspace").join("scripts");
+    let scripts = daymark_tests::package().parent().expect("the workspace").join("benches/scripts");
     let mut command = Command::new("timeout");
     // A script that SIGINT interrupts still stops its servers. -B: no compiled copies in the source tree.
     command.args(["--signal=INT", "--kill-after=60", SCRIPT_SECONDS_MAX, "python3", "-B"]);
@@ -152,7 +152,7 @@ fn the_guard_fails_above_five_percent_and_without_a_record() {
 recorded = {'put': {'less': 100, 'within': 100, 'above': 100}}
 print(guard.compare(recorded, 'put', {'less': 50, 'within': 104.9, 'above': 105.1, 'new': 1}))
 print(guard.compare(recorded, 'read', {'less': 50}))";
-    let scripts = daymark_tests::package().parent().expect("the workspace").join("scripts");
+    let scripts = daymark_tests::package().parent().expect("the workspace").join("benches/scripts");
     let ended = Command::new("python3").args(["-B", "-c", program]).current_dir(scripts).output().expect("python3");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     let printed = String::from_utf8_lossy(&ended.stdout);
