@@ -6,6 +6,7 @@
 //! connections and clients. All clients draw operation numbers from one counter.
 
 use std::{
+    pin::Pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -67,6 +68,44 @@ pub trait Load: Send + Sync + 'static {
     fn settle(&self) {}
 }
 
+type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T, CallError>> + Send + 'a>>;
+
+/// A [`Load`] without its type, so that the driver and its tasks are compiled once instead of for each load.
+pub trait AnyLoad: Send + Sync {
+    fn open_worker(self: Arc<Self>, number: u32, client: &mut Client) -> Pending<'_, Box<dyn Worker>>;
+    fn is_over(&self) -> bool;
+    fn settle(&self);
+}
+
+/// A load together with the state of one of its clients.
+pub trait Worker: Send {
+    fn perform<'a>(&'a mut self, client: &'a mut Client, op: u64) -> Pending<'a, OpResult>;
+}
+
+impl<L: Load> AnyLoad for L {
+    fn open_worker(self: Arc<Self>, number: u32, client: &mut Client) -> Pending<'_, Box<dyn Worker>> {
+        Box::pin(async move {
+            let state = self.open(number, client).await?;
+            Ok(Box::new((self, state)) as Box<dyn Worker>)
+        })
+    }
+
+    fn is_over(&self) -> bool {
+        Load::is_over(self)
+    }
+
+    fn settle(&self) {
+        Load::settle(self);
+    }
+}
+
+impl<L: Load> Worker for (Arc<L>, L::ClientData) {
+    fn perform<'a>(&'a mut self, client: &'a mut Client, op: u64) -> Pending<'a, OpResult> {
+        let (load, state) = self;
+        Box::pin(load.perform(state, client, op))
+    }
+}
+
 /// The result of a successful operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OpResult {
@@ -94,8 +133,8 @@ pub struct Outcome {
 }
 
 /// What all clients share.
-struct Run<L> {
-    load: Arc<L>,
+struct Run {
+    load: Arc<dyn AnyLoad>,
     total: u64,
     deadline: Option<Duration>,
     /// In open loop: releases operations when they are due.
@@ -120,15 +159,15 @@ struct Pace {
 }
 
 /// One client with the state that its load keeps.
-struct LoadClient<L: Load> {
+struct LoadClient {
     number: u32,
     client: Client,
-    state: L::ClientData,
+    worker: Box<dyn Worker>,
 }
 
 /// Connects the clients, and runs `load` until `--total` or `--duration` is reached, the load ends the run, or the
 /// servers stall. Failed operations are counted in the outcome; they do not make this function fail.
-pub fn run<L: Load>(args: &CommonArgs, load: Arc<L>) -> Result<Outcome> {
+pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
     ensure!(args.total > 0 || args.duration.is_some(), "--total 0 needs --duration");
     ensure!(args.rate >= 0.0 && args.rate.is_finite(), "--rate must not be negative");
     ensure!(
@@ -183,7 +222,7 @@ pub fn run<L: Load>(args: &CommonArgs, load: Arc<L>) -> Result<Outcome> {
 }
 
 /// Opens the connections of one thread, and then all its clients at once.
-async fn open_clients<L: Load>(args: &CommonArgs, thread: u32, load: &Arc<L>) -> Result<Vec<LoadClient<L>>> {
+async fn open_clients(args: &CommonArgs, thread: u32, load: &Arc<dyn AnyLoad>) -> Result<Vec<LoadClient>> {
     let addresses = target::addresses(args)?;
     let mut connections = Vec::new();
     for number in share(args.conns, args.threads, thread) {
@@ -197,8 +236,8 @@ async fn open_clients<L: Load>(args: &CommonArgs, thread: u32, load: &Arc<L>) ->
         let (load, timeout) = (load.clone(), args.call_timeout);
         opening.spawn(async move {
             let mut client = connection.client(timeout).await;
-            let state = load.open(number, &mut client).await?;
-            Ok::<_, CallError>(LoadClient { number, client, state })
+            let worker = load.open_worker(number, &mut client).await?;
+            Ok::<_, CallError>(LoadClient { number, client, worker })
         });
     }
     let mut clients = Vec::new();
@@ -215,7 +254,7 @@ fn share(all: u32, threads: u32, number: u32) -> impl Iterator<Item = u32> {
 
 /// Draws the progress bar and samples the servers each second until all threads have ended. Aborts the run when the
 /// servers have answered nothing for the stall timeout.
-fn watch_over<L>(args: &CommonArgs, run: &Run<L>, done: &mpsc::Receiver<Result<()>>) -> Result<Vec<Sample>> {
+fn watch_over(args: &CommonArgs, run: &Run, done: &mpsc::Receiver<Result<()>>) -> Result<Vec<Sample>> {
     let mut progress = Progress::new(args.total);
     let (mut threads, mut samples) = (args.threads, Vec::new());
     let (mut answered_last, mut since) = (0, Instant::now());
@@ -244,9 +283,9 @@ fn watch_over<L>(args: &CommonArgs, run: &Run<L>, done: &mpsc::Receiver<Result<(
     Ok(samples)
 }
 
-impl<L: Load> Run<L> {
+impl Run {
     /// Runs the clients of one thread until all of them have ended or the run is aborted.
-    fn drive(self: &Arc<Self>, runtime: &Runtime, clients: Vec<LoadClient<L>>, paces: bool) -> Result<()> {
+    fn drive(self: &Arc<Self>, runtime: &Runtime, clients: Vec<LoadClient>, paces: bool) -> Result<()> {
         runtime.block_on(async {
             let mut tasks = JoinSet::new();
             for client in clients {
@@ -270,7 +309,7 @@ impl<L: Load> Run<L> {
     }
 
     /// Runs one client, which does one operation after the other.
-    async fn drive_client(self: Arc<Self>, mut client: LoadClient<L>) {
+    async fn drive_client(self: Arc<Self>, mut client: LoadClient) {
         let mut now = self.start.elapsed();
         loop {
             let mut due = now;
@@ -291,7 +330,7 @@ impl<L: Load> Run<L> {
                 return;
             }
             let before = client.client.received_bytes;
-            let outcome = self.load.perform(&mut client.state, &mut client.client, op).await;
+            let outcome = client.worker.perform(&mut client.client, op).await;
             now = self.start.elapsed();
             let broken = matches!(outcome, Err(CallError::Broken(_) | CallError::Unprocessed { .. }));
             self.answered.fetch_add(u64::from(!broken), Ordering::Relaxed);
@@ -306,9 +345,9 @@ impl<L: Load> Run<L> {
         }
     }
 
-    async fn reopen(&self, client: &mut LoadClient<L>) -> Result<(), CallError> {
+    async fn reopen(&self, client: &mut LoadClient) -> Result<(), CallError> {
         client.client.reconnect().await?;
-        client.state = self.load.open(client.number, &mut client.client).await?;
+        client.worker = self.load.clone().open_worker(client.number, &mut client.client).await?;
         Ok(())
     }
 

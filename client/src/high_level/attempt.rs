@@ -6,19 +6,22 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use daymark_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, kv_client::KvClient};
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use bytes::Bytes;
+use daymark_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Response, Status};
 use tracing::Instrument;
 
 use super::failure::{Error, NO_LEADER};
 use crate::low_level::{
-    channel::{ANSWER_BYTES_MAX, Pool, Route},
+    channel::{Pool, Route},
     config::REQUEST_TIMEOUT,
     error::ClientError,
     member::Member,
+    methods::Method,
     retry,
+    unary::{self, EncodedCall},
 };
 
 /// How long a member may stay silent. After that, a read is also sent to another member, and a write checks on a new
@@ -77,29 +80,61 @@ impl Caller {
 
     /// Sends a `Range` request, with the retries of a read.
     pub(crate) async fn range(&self, message: RangeRequest) -> Result<RangeResponse, Error> {
-        self.call("Range", Effect::Read, message, |channel, request| async { kv(channel).range(request).await }).await
+        self.call("Range", Effect::Read, message).await
     }
 
     /// Sends a `Txn` request. `effect` says whether the transaction may write.
     pub(crate) async fn txn(&self, effect: Effect, message: TxnRequest) -> Result<TxnResponse, Error> {
-        self.call("Txn", effect, message, |channel, request| async { kv(channel).txn(request).await }).await
+        self.call("Txn", effect, message).await
     }
 
-    /// Makes one call with all its retries, and reports it to the hook. `send` makes a single attempt on the connection
-    /// that it is given. `method` names the call in traces and in the [`CallReport`].
-    pub(crate) async fn call<M: Clone, T, Fut>(
+    /// Makes one call with all its retries, and reports it to the hook. `method` names the call in traces and in the
+    /// [`CallReport`].
+    pub(crate) async fn call<M: Method>(
         &self,
         method: &'static str,
         effect: Effect,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> Fut,
-    ) -> Result<T, Error>
-    where
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+    ) -> Result<M::Response, Error> {
+        self.call_observed(method, effect, message, &|| ()).await
+    }
+
+    /// As [`Self::call`], and runs `on_send` before each attempt is sent.
+    pub(crate) async fn call_observed<M: Method>(
+        &self,
+        method: &'static str,
+        effect: Effect,
+        message: M,
+        on_send: &(dyn Fn() + Sync),
+    ) -> Result<M::Response, Error> {
+        let response = self.call_encoded(method, effect, EncodedCall::of(message), on_send).await?;
+        unary::decode(response).map_err(|error| self.classify(effect, error))
+    }
+
+    /// Boxes the attempts, so that they are compiled once; see `unary`.
+    fn call_encoded<'a>(
+        &'a self,
+        method: &'static str,
+        effect: Effect,
+        call: EncodedCall,
+        on_send: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        Box::pin(self.attempts(method, effect, call, on_send))
+    }
+
+    async fn attempts(
+        &self,
+        method: &'static str,
+        effect: Effect,
+        call: EncodedCall,
+        on_send: &(dyn Fn() + Sync),
+    ) -> Result<Bytes, Error> {
         let (pool, begun) = (&self.pool, Instant::now());
         let limit = pool.config().request_timeout.unwrap_or(REQUEST_TIMEOUT);
-        let ask = |route: Route| answer_of(route.member, send(route.channel, pool.request(message.clone())));
+        let ask = |route: Route| {
+            on_send();
+            answer_of(route.member, call.send(pool, route.channel))
+        };
         let attempt = || async {
             match effect {
                 Effect::Read => retry::in_time(pool, read(&pool.preferring_replicas(), &ask)).await,
@@ -233,8 +268,4 @@ where
             Err(ClientError::Unavailable(format!("{} does not answer", member.address())))
         }
     }
-}
-
-fn kv(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

@@ -10,10 +10,10 @@ use std::{
 };
 
 use daymark_api::{
-    daymark::v1::{CreateRequest, DeleteRequest, ListRequest, bookmarks_client::BookmarksClient},
+    daymark::v1::{CreateRequest, DeleteRequest, ListRequest},
     etcdserverpb::RangeRequest,
 };
-use tonic::{Code, transport::Channel};
+use tonic::Code;
 
 use super::{
     attempt::Effect,
@@ -72,8 +72,7 @@ impl Namespace {
         async move {
             // The position goes first, because only that write is fenced.
             position.await?;
-            let send = |channel: Channel, request| async { BookmarksClient::new(channel).delete(request).await };
-            match caller.call("BookmarkDelete", Effect::Write, request, send).await {
+            match caller.call("BookmarkDelete", Effect::Write, request).await {
                 Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => Ok(()),
                 Err(error) => Err(error),
             }
@@ -200,9 +199,8 @@ impl Feed {
             return Err(Error::Compacted);
         }
         let request = CreateRequest { name, key, range_end, ..Default::default() };
-        let send = |channel: Channel, request| async { BookmarksClient::new(channel).create(request).await };
         // A repetition has no further effect, so it is sent as a read.
-        let created = namespace.caller.call("BookmarkCreate", Effect::Read, request, send).await?;
+        let created = namespace.caller.call("BookmarkCreate", Effect::Read, request).await?;
         let bookmark = created.bookmark.unwrap_or_default();
         // The position names the bookmark from the start. So a lost bookmark is noticed although it was just replaced.
         let start: Position = (bookmark.id, UNSTARTED);
@@ -395,8 +393,7 @@ fn watch(namespace: &Namespace, bookmark: &Bookmark) -> BookmarkWatcher {
 
 /// Whether a bookmark with this name exists, even a lost one.
 async fn has_bookmark(namespace: &Namespace, name: &str) -> Result<bool, Error> {
-    let send = |channel: Channel, request| async { BookmarksClient::new(channel).list(request).await };
-    match namespace.caller.call("BookmarkList", Effect::Read, ListRequest { name: name.to_owned() }, send).await {
+    match namespace.caller.call("BookmarkList", Effect::Read, ListRequest { name: name.to_owned() }).await {
         Ok(_) => Ok(true),
         Err(Error::Refused { code: Code::NotFound, .. }) => Ok(false),
         Err(error) => Err(error),

@@ -10,9 +10,8 @@ use std::{
     time::Duration,
 };
 
-use daymark_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, lease_client::LeaseClient};
+use daymark_api::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::{
     attempt::{Caller, Effect},
@@ -150,14 +149,14 @@ impl Session {
 /// earlier than that.
 pub(crate) async fn grant(caller: &Caller, ttl_secs: i64) -> Result<(i64, i64, Instant), Error> {
     let sent = Mutex::new(Instant::now());
-    let send = |channel: Channel, request| {
-        *lock(&sent) = Instant::now();
-        async { LeaseClient::new(channel).lease_grant(request).await }
-    };
+    let on_send = || *lock(&sent) = Instant::now();
     // A lease whose answer is lost has no keys and expires by itself. So each member gets a chance.
     let mut others = caller.pool.members();
     loop {
-        match caller.call("LeaseGrant", Effect::Write, LeaseGrantRequest { ttl: ttl_secs, id: 0 }, send).await {
+        match caller
+            .call_observed("LeaseGrant", Effect::Write, LeaseGrantRequest { ttl: ttl_secs, id: 0 }, &on_send)
+            .await
+        {
             Ok(lease) => return Ok((lease.id, lease.ttl, *lock(&sent))),
             Err(Error::OutcomeUnknown(_)) if others > 0 => others -= 1,
             Err(Error::OutcomeUnknown(reason)) => return Err(Error::Unavailable(reason)),
@@ -167,8 +166,7 @@ pub(crate) async fn grant(caller: &Caller, ttl_secs: i64) -> Result<(i64, i64, I
 }
 
 async fn revoke(caller: &Caller, id: i64, limit: Duration) -> Result<(), Error> {
-    let send = |channel: Channel, request| async { LeaseClient::new(channel).lease_revoke(request).await };
-    let revoked = caller.persist(|| caller.call("LeaseRevoke", Effect::Write, LeaseRevokeRequest { id }, send));
+    let revoked = caller.persist(|| caller.call("LeaseRevoke", Effect::Write, LeaseRevokeRequest { id }));
     match tokio::time::timeout(limit, revoked).await {
         Ok(Ok(_) | Err(Error::LeaseGone)) => Ok(()),
         Ok(Err(error)) => Err(error),

@@ -8,17 +8,11 @@ use daymark_api::{
         AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
         AuthStatusRequest, AuthStatusResponse, AuthUserAddRequest, AuthUserChangePasswordRequest,
         AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
-        AuthUserRevokeRoleRequest, auth_client::AuthClient,
+        AuthUserRevokeRoleRequest,
     },
 };
-use tonic::transport::Channel;
 
-use super::{
-    channel::{ANSWER_BYTES_MAX, Pool},
-    error::Result,
-    key_range::KeyRange,
-    retry,
-};
+use super::{channel::Pool, error::Result, key_range::KeyRange, methods::Method, unary};
 
 /// What a permission allows.
 ///
@@ -73,7 +67,7 @@ impl Auth {
     /// # Ok(()) }
     /// ```
     pub async fn enable(&self) -> Result<()> {
-        self.write(AuthEnableRequest {}, |mut client, request| async move { client.auth_enable(request).await }).await
+        self.write(AuthEnableRequest {}).await
     }
 
     /// Disables authentication: from now on every client may do everything. All simple tokens become invalid.
@@ -86,7 +80,7 @@ impl Auth {
     /// # Ok(()) }
     /// ```
     pub async fn disable(&self) -> Result<()> {
-        self.write(AuthDisableRequest {}, |mut client, request| async move { client.auth_disable(request).await }).await
+        self.write(AuthDisableRequest {}).await
     }
 
     /// Returns whether authentication is enabled, and the auth revision, which grows with every change of users and
@@ -101,7 +95,7 @@ impl Auth {
     /// # Ok(()) }
     /// ```
     pub async fn status(&self) -> Result<AuthStatusResponse> {
-        self.read(AuthStatusRequest {}, |mut client, request| async move { client.auth_status(request).await }).await
+        unary::read(&self.pool, AuthStatusRequest {}).await
     }
 
     /// Adds a user without roles.
@@ -114,7 +108,7 @@ impl Auth {
     /// ```
     pub async fn user_add(&self, name: &str, password: &str) -> Result<()> {
         let add = AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
-        self.write(add, |mut client, request| async move { client.user_add(request).await }).await
+        self.write(add).await
     }
 
     /// Adds a user without a password, who can authenticate only with a client certificate.
@@ -129,7 +123,7 @@ impl Auth {
     pub async fn user_add_without_password(&self, name: &str) -> Result<()> {
         let options = Some(UserAddOptions { no_password: true });
         let add = AuthUserAddRequest { name: name.into(), options, ..Default::default() };
-        self.write(add, |mut client, request| async move { client.user_add(request).await }).await
+        self.write(add).await
     }
 
     /// The roles of a user. Callers without the role `root` may ask only for their own.
@@ -142,14 +136,14 @@ impl Auth {
     /// ```
     pub async fn user_get(&self, name: &str) -> Result<Vec<String>> {
         let get = AuthUserGetRequest { name: name.into() };
-        let answer = self.read(get, |mut client, request| async move { client.user_get(request).await }).await?;
+        let answer = unary::read(&self.pool, get).await?;
         Ok(answer.roles)
     }
 
     /// The names of all users.
     pub async fn user_list(&self) -> Result<Vec<String>> {
         let list = AuthUserListRequest {};
-        let answer = self.read(list, |mut client, request| async move { client.user_list(request).await }).await?;
+        let answer = unary::read(&self.pool, list).await?;
         Ok(answer.users)
     }
 
@@ -163,7 +157,7 @@ impl Auth {
     /// ```
     pub async fn user_delete(&self, name: &str) -> Result<()> {
         let delete = AuthUserDeleteRequest { name: name.into() };
-        self.write(delete, |mut client, request| async move { client.user_delete(request).await }).await
+        self.write(delete).await
     }
 
     /// Sets the password of a user. The user's simple tokens (`--auth-token=simple`) become invalid.
@@ -180,7 +174,7 @@ impl Auth {
             password: password.into(),
             hashed_password: String::new(),
         };
-        self.write(change, |mut client, request| async move { client.user_change_password(request).await }).await
+        self.write(change).await
     }
 
     /// Sets the password of a user by its bcrypt hash in base64. etcd accepts this from version 3.5 on.
@@ -194,7 +188,7 @@ impl Auth {
     pub async fn user_change_password_hash(&self, name: &str, hash: &str) -> Result<()> {
         let change =
             AuthUserChangePasswordRequest { name: name.into(), password: String::new(), hashed_password: hash.into() };
-        self.write(change, |mut client, request| async move { client.user_change_password(request).await }).await
+        self.write(change).await
     }
 
     /// Gives a user a role.
@@ -207,7 +201,7 @@ impl Auth {
     /// ```
     pub async fn user_grant_role(&self, user: &str, role: &str) -> Result<()> {
         let grant = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        self.write(grant, |mut client, request| async move { client.user_grant_role(request).await }).await
+        self.write(grant).await
     }
 
     /// Revokes a role from a user.
@@ -220,7 +214,7 @@ impl Auth {
     /// ```
     pub async fn user_revoke_role(&self, user: &str, role: &str) -> Result<()> {
         let revoke = AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-        self.write(revoke, |mut client, request| async move { client.user_revoke_role(request).await }).await
+        self.write(revoke).await
     }
 
     /// Adds a role without permissions.
@@ -233,7 +227,7 @@ impl Auth {
     /// ```
     pub async fn role_add(&self, role: &str) -> Result<()> {
         let add = AuthRoleAddRequest { name: role.into() };
-        self.write(add, |mut client, request| async move { client.role_add(request).await }).await
+        self.write(add).await
     }
 
     /// The permissions of a role. Callers without the role `root` may ask only for roles that they have.
@@ -248,7 +242,7 @@ impl Auth {
     /// ```
     pub async fn role_get(&self, role: &str) -> Result<Vec<Permission>> {
         let get = AuthRoleGetRequest { role: role.into() };
-        let read = self.read(get, |mut client, request| async move { client.role_get(request).await });
+        let read = unary::read(&self.pool, get);
         let AuthRoleGetResponse { perm, .. } = read.await?;
         Ok(perm)
     }
@@ -256,7 +250,7 @@ impl Auth {
     /// The names of all roles.
     pub async fn role_list(&self) -> Result<Vec<String>> {
         let list = AuthRoleListRequest {};
-        let answer = self.read(list, |mut client, request| async move { client.role_list(request).await }).await?;
+        let answer = unary::read(&self.pool, list).await?;
         Ok(answer.roles)
     }
 
@@ -270,7 +264,7 @@ impl Auth {
     /// ```
     pub async fn role_delete(&self, role: &str) -> Result<()> {
         let delete = AuthRoleDeleteRequest { role: role.into() };
-        self.write(delete, |mut client, request| async move { client.role_delete(request).await }).await
+        self.write(delete).await
     }
 
     /// Grants a role access to a key or range. Replaces its earlier permission for exactly this range, if there is one.
@@ -290,7 +284,7 @@ impl Auth {
         };
         let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
         let grant = AuthRoleGrantPermissionRequest { name: role.into(), perm };
-        self.write(grant, |mut client, request| async move { client.role_grant_permission(request).await }).await
+        self.write(grant).await
     }
 
     /// Revokes the permission of a role for exactly this key or range.
@@ -304,34 +298,10 @@ impl Auth {
     pub async fn role_revoke_permission(&self, role: &str, range: impl Into<KeyRange>) -> Result<()> {
         let (key, range_end) = range.into().into_wire();
         let revoke = AuthRoleRevokePermissionRequest { role: role.into(), key, range_end };
-        self.write(revoke, |mut client, request| async move { client.role_revoke_permission(request).await }).await
+        self.write(revoke).await
     }
 
-    async fn read<M: Clone, T, Fut>(
-        &self,
-        message: M,
-        call: impl Fn(AuthClient<Channel>, tonic::Request<M>) -> Fut,
-    ) -> Result<T>
-    where
-        Fut: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let send = |channel| call(client(channel), self.pool.request(message.clone()));
-        retry::read(&self.pool, send).await
+    async fn write(&self, request: impl Method) -> Result<()> {
+        unary::write(&self.pool, request).await.map(drop)
     }
-
-    async fn write<M: Clone, T, Fut>(
-        &self,
-        message: M,
-        call: impl Fn(AuthClient<Channel>, tonic::Request<M>) -> Fut,
-    ) -> Result<()>
-    where
-        Fut: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let send = |channel| call(client(channel), self.pool.request(message.clone()));
-        retry::write(&self.pool, send).await.map(|_| ())
-    }
-}
-
-fn client(channel: Channel) -> AuthClient<Channel> {
-    AuthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

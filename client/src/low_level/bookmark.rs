@@ -15,11 +15,11 @@ pub use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 
 pub use super::bookmark_watch::{BookmarkWatcher, Peek};
 use super::{
-    bookmark_watch::{client, find},
+    bookmark_watch::find,
     channel::Pool,
     error::{ClientError, Result},
     key_range::KeyRange,
-    retry,
+    unary,
 };
 
 /// Creates, advances, watches and deletes bookmarks. `Client::bookmarks` returns it.
@@ -136,10 +136,7 @@ impl Bookmarks {
         let (Origin { start_revision, owner, id }, name, max_lag) = (origin, name.to_owned(), Some(max_lag));
         let message = CreateRequest { name, key, range_end, prev_kv, lease, max_lag, start_revision, owner, id };
         // A repetition has no further effect. The future is boxed, because it is large.
-        let answer = Box::pin(retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).create(request).await }
-        }));
+        let answer = unary::read(&self.pool, message.clone());
         let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
         if (id != 0 && bookmark.id != id) || !(message.owner.is_empty() || bookmark.owner == message.owner) {
             let message = "the bookmark has another owner or id, because it existed or the member runs Daymark 0.2.0: \
@@ -175,10 +172,7 @@ impl Bookmarks {
     pub async fn advance(&self, bookmark: &Bookmark, revision: i64) -> Result<Bookmark> {
         let message = AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
         // A repetition has no further effect.
-        let answer = retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).advance(request).await }
-        });
+        let answer = unary::read(&self.pool, message);
         let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
         if revision > 0 && bookmark.state() == State::New {
             return Err(out_of_range(
@@ -215,10 +209,7 @@ impl Bookmarks {
     async fn send_rewind(&self, bookmark: &Bookmark, message: RewindRequest) -> Result<Bookmark> {
         let message = RewindRequest { name: bookmark.name.clone(), id: bookmark.id, ..message };
         // A repetition has no further effect. The future is boxed, because it is large.
-        let answer = Box::pin(retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).rewind(request).await }
-        }));
+        let answer = unary::read(&self.pool, message);
         answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
     }
 
@@ -258,10 +249,7 @@ impl Bookmarks {
     /// # Ok(()) }
     /// ```
     pub async fn delete(&self, name: &str) -> Result<()> {
-        let answer = retry::write(&self.pool, |channel| {
-            let request = self.pool.request(DeleteRequest { name: name.to_owned() });
-            async move { client(channel).delete(request).await }
-        });
+        let answer = unary::write(&self.pool, DeleteRequest { name: name.to_owned() });
         answer.await.map(drop)
     }
 

@@ -17,7 +17,7 @@ use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
     history::digest,
-    retry,
+    retry, unary,
     watch::{Update, end_of_stream},
 };
 
@@ -339,13 +339,10 @@ async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<Watch
 
 /// The bookmark with this name, or all for the empty name.
 pub(super) async fn find(pool: &Pool, name: &str) -> Result<Vec<Bookmark>> {
-    let answer = retry::read(pool, |channel| {
-        let request = pool.request(ListRequest { name: name.to_owned() });
-        async move { client(channel).list(request).await }
-    });
+    let answer = unary::read(pool, ListRequest { name: name.to_owned() });
     Ok(answer.await?.bookmarks)
 }
 
-pub(super) fn client(channel: Channel) -> BookmarksClient<Channel> {
+fn client(channel: Channel) -> BookmarksClient<Channel> {
     BookmarksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

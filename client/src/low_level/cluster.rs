@@ -1,21 +1,13 @@
 //! The client of etcd's Cluster service, which lists, adds, removes, promotes and updates members, and of
 //! Daymark's Replicas service. `Client::cluster` returns it.
 
-use daymark_api::daymark::v1::{
-    AddReplicaRequest, DemoteRequest, ListReplicasRequest, ReplicasResponse, replicas_client::ReplicasClient,
-};
+use daymark_api::daymark::v1::{AddReplicaRequest, DemoteRequest, ListReplicasRequest, ReplicasResponse};
 use daymark_api::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-    cluster_client::ClusterClient,
 };
-use tonic::transport::Channel;
 
-use super::{
-    channel::{ANSWER_BYTES_MAX, Pool},
-    error::Result,
-    retry,
-};
+use super::{channel::Pool, error::Result, unary};
 
 /// Lists and changes the members of the cluster.
 ///
@@ -40,11 +32,7 @@ impl Cluster {
     /// All members. With `linearizable` the list is up to date. Otherwise the member that is asked answers from its own
     /// state.
     pub async fn member_list(&self, linearizable: bool) -> Result<MemberListResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(MemberListRequest { linearizable });
-            async move { client(channel).member_list(request).await }
-        })
-        .await
+        unary::read(&self.pool, MemberListRequest { linearizable }).await
     }
 
     /// Adds a voter, or a learner if `is_learner` is set. Start the new member's process after this call.
@@ -57,11 +45,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn member_add(&self, peer_urls: &[String], is_learner: bool) -> Result<MemberAddResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(MemberAddRequest { peer_ur_ls: peer_urls.to_vec(), is_learner });
-            async move { client(channel).member_add(request).await }
-        })
-        .await
+        unary::write(&self.pool, MemberAddRequest { peer_ur_ls: peer_urls.to_vec(), is_learner }).await
     }
 
     /// Removes a member permanently.
@@ -76,11 +60,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(MemberRemoveRequest { id });
-            async move { client(channel).member_remove(request).await }
-        })
-        .await
+        unary::write(&self.pool, MemberRemoveRequest { id }).await
     }
 
     /// Makes a learner or a replica a voter.
@@ -94,11 +74,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(MemberPromoteRequest { id });
-            async move { client(channel).member_promote(request).await }
-        })
-        .await
+        unary::write(&self.pool, MemberPromoteRequest { id }).await
     }
 
     /// Adds a replica: a member without a vote that serves all calls. Start its process after this call. etcd has no
@@ -112,11 +88,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn replica_add(&self, peer_urls: &[String]) -> Result<ReplicasResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(AddReplicaRequest { peer_urls: peer_urls.to_vec() });
-            async move { ReplicasClient::new(channel).add(request).await }
-        })
-        .await
+        unary::write(&self.pool, AddReplicaRequest { peer_urls: peer_urls.to_vec() }).await
     }
 
     /// Makes a voter or a learner a replica. It keeps its data, and [`Self::member_promote`] makes it a voter again.
@@ -128,11 +100,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn member_demote(&self, id: u64) -> Result<ReplicasResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(DemoteRequest { id });
-            async move { ReplicasClient::new(channel).demote(request).await }
-        })
-        .await
+        unary::write(&self.pool, DemoteRequest { id }).await
     }
 
     /// Like [`Self::member_list`], with the ids of the replicas. That list shows them as learners.
@@ -147,11 +115,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn replica_list(&self, linearizable: bool) -> Result<ReplicasResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(ListReplicasRequest { linearizable });
-            async move { ReplicasClient::new(channel).list(request).await }
-        })
-        .await
+        unary::read(&self.pool, ListReplicasRequest { linearizable }).await
     }
 
     /// Changes the URLs at which the other members reach a member.
@@ -163,14 +127,6 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub async fn member_update(&self, id: u64, peer_urls: &[String]) -> Result<MemberUpdateResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(MemberUpdateRequest { id, peer_ur_ls: peer_urls.to_vec() });
-            async move { client(channel).member_update(request).await }
-        })
-        .await
+        unary::write(&self.pool, MemberUpdateRequest { id, peer_ur_ls: peer_urls.to_vec() }).await
     }
-}
-
-fn client(channel: Channel) -> ClusterClient<Channel> {
-    ClusterClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

@@ -12,7 +12,7 @@ use tonic::{Streaming, transport::Channel};
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
-    retry,
+    retry, unary,
 };
 
 /// Campaigns in elections, and observes their leaders.
@@ -46,32 +46,20 @@ impl Election {
         value: impl Into<Bytes>,
     ) -> Result<CampaignResponse> {
         let message = CampaignRequest { name: name.into(), lease, value: value.into() };
-        retry::wait(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).campaign(request).await }
-        })
-        .await
+        unary::wait(&self.pool, message).await
     }
 
     /// Replaces the leader's value. `leader` is the key that [`Election::campaign`] returned. The call fails if that
     /// key no longer leads.
     pub async fn proclaim(&self, leader: LeaderKey, value: impl Into<Bytes>) -> Result<ProclaimResponse> {
         let message = ProclaimRequest { leader: Some(leader), value: value.into() };
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).proclaim(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// Gives up leadership. This succeeds even if leadership was lost before.
     pub async fn resign(&self, leader: LeaderKey) -> Result<ResignResponse> {
         let message = ResignRequest { leader: Some(leader) };
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).resign(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// The current leader and its value.
@@ -84,11 +72,7 @@ impl Election {
     /// ```
     pub async fn leader(&self, name: impl Into<Bytes>) -> Result<LeaderResponse> {
         let message = LeaderRequest { name: name.into() };
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).leader(request).await }
-        })
-        .await
+        unary::read(&self.pool, message).await
     }
 
     /// Follows the current leader and every later change. After an error, call this again: the stream does not resume

@@ -16,6 +16,7 @@ use super::{
     key_range::KeyRange,
     retry,
     txn::Txn,
+    unary::{self, Policy},
 };
 
 /// Options of a get. The default is linearizable, at the current revision, without a limit.
@@ -123,11 +124,7 @@ impl Kv {
     /// ```
     pub async fn get_with(&self, range: impl Into<KeyRange>, options: GetOptions) -> Result<RangeResponse> {
         let message = range_request(range.into(), options);
-        retry::read(&self.pool.preferring_replicas(), |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).range(request).await }
-        })
-        .await
+        unary::read(&self.pool.preferring_replicas(), message).await
     }
 
     /// Reads a key or range in pieces, in ascending order of keys, because one message may be too small for the answer.
@@ -173,11 +170,7 @@ impl Kv {
         options: PutOptions,
     ) -> Result<PutResponse> {
         let message = put_request(key.into(), value.into(), options);
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).put(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// Removes a key or range.
@@ -197,11 +190,7 @@ impl Kv {
     /// ```
     pub async fn delete_with(&self, range: impl Into<KeyRange>, options: DeleteOptions) -> Result<DeleteRangeResponse> {
         let message = delete_request(range.into(), options);
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).delete_range(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// Runs a transaction. It counts as a write even if it only reads, so it is not retried once a member may have
@@ -216,11 +205,7 @@ impl Kv {
     /// ```
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse> {
         let message = txn.into_wire();
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).txn(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// Discards the history before `revision`. With `physical`, the call waits until the disk space of that history is
@@ -234,11 +219,8 @@ impl Kv {
     /// # Ok(()) }
     /// ```
     pub async fn compact(&self, revision: i64, physical: bool) -> Result<CompactionResponse> {
-        let call = |channel| {
-            let request = self.pool.request(CompactionRequest { revision, physical });
-            async move { client(channel).compact(request).await }
-        };
-        if physical { retry::wait(&self.pool, call).await } else { retry::write(&self.pool, call).await }
+        let policy = if physical { Policy::Wait } else { Policy::Write };
+        unary::call(&self.pool, policy, CompactionRequest { revision, physical }).await
     }
 }
 

@@ -19,7 +19,7 @@ use tonic::{Streaming, transport::Channel};
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
-    retry,
+    retry, unary,
 };
 
 /// Grants, renews, inspects and revokes leases.
@@ -44,20 +44,12 @@ impl Lease {
 
     /// Grants a lease of `ttl_secs` seconds, which the server may raise. `id` 0 lets the server choose.
     pub async fn grant(&self, ttl_secs: i64, id: i64) -> Result<LeaseGrantResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(LeaseGrantRequest { ttl: ttl_secs, id });
-            async move { client(channel).lease_grant(request).await }
-        })
-        .await
+        unary::write(&self.pool, LeaseGrantRequest { ttl: ttl_secs, id }).await
     }
 
     /// Ends a lease; its keys are deleted.
     pub async fn revoke(&self, id: i64) -> Result<LeaseRevokeResponse> {
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(LeaseRevokeRequest { id });
-            async move { client(channel).lease_revoke(request).await }
-        })
-        .await
+        unary::write(&self.pool, LeaseRevokeRequest { id }).await
     }
 
     /// The remaining time of a lease, and its keys if `keys` is set. An unknown lease has a TTL of -1.
@@ -70,11 +62,7 @@ impl Lease {
     /// # Ok(()) }
     /// ```
     pub async fn time_to_live(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(LeaseTimeToLiveRequest { id, keys });
-            async move { client(channel).lease_time_to_live(request).await }
-        })
-        .await
+        unary::read(&self.pool, LeaseTimeToLiveRequest { id, keys }).await
     }
 
     /// All leases.
@@ -88,11 +76,7 @@ impl Lease {
     /// # Ok(()) }
     /// ```
     pub async fn list(&self) -> Result<LeaseLeasesResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(LeaseLeasesRequest {});
-            async move { client(channel).lease_leases(request).await }
-        })
-        .await
+        unary::read(&self.pool, LeaseLeasesRequest {}).await
     }
 
     /// Renews a lease once; returns its full TTL in seconds.

@@ -2,14 +2,9 @@
 //! that is attached to the caller's lease. `Session::lock` is an alternative that keeps waiting when a member fails.
 
 use bytes::Bytes;
-use daymark_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_client::LockClient};
-use tonic::transport::Channel;
+use daymark_api::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use super::{
-    channel::{ANSWER_BYTES_MAX, Pool},
-    error::Result,
-    retry,
-};
+use super::{channel::Pool, error::Result, unary};
 
 /// Acquires and releases distributed locks.
 ///
@@ -36,24 +31,12 @@ impl Lock {
     /// lease that already holds the lock gets it again at once.
     pub async fn lock(&self, name: impl Into<Bytes>, lease: i64) -> Result<LockResponse> {
         let message = LockRequest { name: name.into(), lease };
-        retry::wait(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).lock(request).await }
-        })
-        .await
+        unary::wait(&self.pool, message).await
     }
 
     /// Releases a lock, named by the key that [`Lock::lock`] returned.
     pub async fn unlock(&self, key: impl Into<Bytes>) -> Result<UnlockResponse> {
         let message = UnlockRequest { key: key.into() };
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).unlock(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
-}
-
-fn client(channel: Channel) -> LockClient<Channel> {
-    LockClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

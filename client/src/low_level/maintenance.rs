@@ -2,7 +2,7 @@
 //! `Client::maintenance` returns it.
 
 use bytes::Bytes;
-use daymark_api::daymark::v1::{TopRequest, TopResponse, load_client::LoadClient};
+use daymark_api::daymark::v1::{TopRequest, TopResponse};
 use daymark_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest,
     StatusResponse, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
@@ -13,6 +13,7 @@ use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
     retry,
+    unary::{self, Policy},
 };
 
 /// Inspects and maintains members. A method with an `endpoint` parameter calls exactly that member, and `endpoint` must
@@ -37,12 +38,7 @@ impl Maintenance {
 
     /// Returns the status of the member at `endpoint`. The call is not retried at other members.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse> {
-        let channel = self.pool.to(endpoint)?;
-        let attempt = || async {
-            let request = self.pool.request(StatusRequest {});
-            retry::once(&self.pool, client(channel.clone()).status(request)).await
-        };
-        retry::with_token(&self.pool, attempt).await
+        unary::at(&self.pool, endpoint, StatusRequest {}).await
     }
 
     /// Downloads a snapshot from the member at `endpoint`: a file in etcd's format, followed by its checksum. Returns
@@ -98,21 +94,13 @@ impl Maintenance {
     /// # Ok(()) }
     /// ```
     pub async fn top(&self, message: TopRequest) -> Result<TopResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { LoadClient::new(channel).top(request).await }
-        })
-        .await
+        unary::read(&self.pool, message).await
     }
 
     /// All active alarms of the cluster.
     pub async fn alarm_list(&self) -> Result<AlarmResponse> {
         let message = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message);
-            async move { client(channel).alarm(request).await }
-        })
-        .await
+        unary::read(&self.pool, message).await
     }
 
     /// Raises an alarm. The cluster refuses writes that add data during `NOSPACE`, and all writes during `CORRUPT`.
@@ -144,11 +132,7 @@ impl Maintenance {
     async fn change_alarm(&self, action: AlarmAction, alarm: AlarmMember) -> Result<AlarmResponse> {
         let AlarmMember { member_id, alarm } = alarm;
         let message = AlarmRequest { action: action.into(), member_id, alarm };
-        retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message);
-            async move { client(channel).alarm(request).await }
-        })
-        .await
+        unary::write(&self.pool, message).await
     }
 
     /// Frees the unused disk space of the member at `endpoint`. The call has no timeout, because its duration grows
@@ -163,11 +147,7 @@ impl Maintenance {
     /// # Ok(()) }
     /// ```
     pub async fn defragment(&self, endpoint: &str) -> Result<()> {
-        let channel = self.pool.to(endpoint)?;
-        let attempt = || async {
-            retry::answer(client(channel.clone()).defragment(self.pool.request(DefragmentRequest {}))).await
-        };
-        retry::with_token(&self.pool, attempt).await.map(drop)
+        unary::call(&self.pool, Policy::WaitAt(self.pool.to(endpoint)?), DefragmentRequest {}).await.map(drop)
     }
 
     /// Transfers the leadership to the voter with the member id `target_id`. `endpoint` must be that of the current
@@ -181,12 +161,7 @@ impl Maintenance {
     /// # Ok(()) }
     /// ```
     pub async fn move_leader(&self, endpoint: &str, target_id: u64) -> Result<()> {
-        let channel = self.pool.to(endpoint)?;
-        let attempt = || async {
-            let request = self.pool.request(MoveLeaderRequest { target_id });
-            retry::once(&self.pool, client(channel.clone()).move_leader(request)).await
-        };
-        retry::with_token(&self.pool, attempt).await.map(drop)
+        unary::at(&self.pool, endpoint, MoveLeaderRequest { target_id }).await.map(drop)
     }
 }
 

@@ -1,6 +1,6 @@
-//! Timeouts and retries for the low-level clients of etcd's services, such as `Kv` and `Lease`. They pass [`read`],
-//! [`write()`] or [`wait`] a closure that sends one request on a given channel, and get back the response message. The
-//! high-level API combines the smaller functions in its own way, in `attempt`.
+//! Timeouts and retries for the low-level API. `unary` and the calls that open a stream pass [`read`], [`write()`] or
+//! [`wait`] a closure that sends one request on a given channel, and get back the response. The high-level API
+//! combines the smaller functions in its own way, in `attempt`.
 //!
 //! Four kinds of calls are retried: reads that no member could serve, calls that were certainly not sent, calls that a
 //! learner has refused, and calls whose auth token was refused. Any other write is attempted once, because only the

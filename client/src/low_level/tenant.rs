@@ -27,7 +27,7 @@ use super::{
     channel::{ANSWER_BYTES_MAX, Pool, Route},
     error::{ClientError, Result},
     login::is_token_refused,
-    retry,
+    retry, unary,
 };
 
 /// The text with which a member refuses the calls to a suspended tenant.
@@ -82,10 +82,7 @@ impl Tenants {
     /// # Ok(()) }
     /// ```
     pub async fn create_with(&self, message: CreateTenantRequest) -> Result<Tenant> {
-        let answer = retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).create(request).await }
-        });
+        let answer = unary::write(&self.pool, message);
         tenant_of(answer.await?)
     }
 
@@ -115,11 +112,7 @@ impl Tenants {
     /// # Ok(()) }
     /// ```
     pub async fn list_with(&self, message: ListTenantsRequest) -> Result<ListTenantsResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).list(request).await }
-        })
-        .await
+        unary::read(&self.pool, message).await
     }
 
     /// Reads the settings of a tenant, lets `change` edit them, and stores them. If somebody else changes the tenant
@@ -159,10 +152,7 @@ impl Tenants {
     }
 
     async fn send_update(&self, message: UpdateTenantRequest) -> Result<Tenant> {
-        let answer = retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).update(request).await }
-        });
+        let answer = unary::write(&self.pool, message);
         tenant_of(answer.await?)
     }
 
@@ -181,10 +171,7 @@ impl Tenants {
     /// # Ok(()) }
     /// ```
     pub async fn delete_exactly(&self, name: &str, id: u64) -> Result<Tenant> {
-        let answer = retry::write(&self.pool, |channel| {
-            let request = self.pool.request(DeleteTenantRequest { name: name.to_owned(), id });
-            async move { client(channel).delete(request).await }
-        });
+        let answer = unary::write(&self.pool, DeleteTenantRequest { name: name.to_owned(), id });
         tenant_of(answer.await?)
     }
 
@@ -199,10 +186,7 @@ impl Tenants {
         settings: Option<TenantSettings>,
     ) -> Result<Tenant> {
         let message = BranchTenantRequest { name: name.to_owned(), new_name: new_name.to_owned(), revision, settings };
-        let answer = retry::wait(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).branch(request).await }
-        });
+        let answer = unary::wait(&self.pool, message);
         tenant_of(answer.await?)
     }
 
@@ -225,10 +209,7 @@ impl Tenants {
     pub async fn fill(&self, message: FillTenantRequest) -> Result<Tenant> {
         let mut attempt = 0;
         loop {
-            let answer = retry::write(&self.pool, |channel| {
-                let request = self.pool.request(message.clone());
-                async move { client(channel).fill(request).await }
-            });
+            let answer = unary::write(&self.pool, message.clone());
             match answer.await {
                 Err(error) if error.is_transient() && attempt < self.pool.config().read_retries => attempt += 1,
                 outcome => return tenant_of(outcome?),
@@ -250,10 +231,7 @@ impl Tenants {
     pub async fn append(&self, id: u64, changes: Vec<FillChange>) -> Result<i64> {
         // No part has this version, so a tenant that is not arriving refuses it.
         let message = FillTenantRequest { id, version: -1, changes, ..Default::default() };
-        let answer = retry::write(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).fill(request).await }
-        });
+        let answer = unary::write(&self.pool, message);
         Ok(answer.await?.revision)
     }
 
@@ -268,11 +246,7 @@ impl Tenants {
     /// # Ok(()) }
     /// ```
     pub async fn fence(&self, message: FenceRequest) -> Result<TenantResponse> {
-        retry::read(&self.pool, |channel| {
-            let request = self.pool.request(message.clone());
-            async move { client(channel).fence(request).await }
-        })
-        .await
+        unary::read(&self.pool, message).await
     }
 
     /// Replaces the cluster's defaults for limits and history. They hold wherever a later request has a 0, and change no

@@ -15,8 +15,7 @@ use std::{
 use daymark_api::{
     etcdserverpb::{
         RangeRequest, ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-        WatchResponse, kv_client::KvClient, watch_client::WatchClient, watch_create_request::FilterType,
-        watch_request::RequestUnion,
+        WatchResponse, watch_client::WatchClient, watch_create_request::FilterType, watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
@@ -29,7 +28,7 @@ use super::{
     error::{ClientError, Result},
     key_range::KeyRange,
     member::Member,
-    retry,
+    retry, unary,
 };
 
 /// Length of the queue of requests to a stream: one create request and a few progress requests.
@@ -452,11 +451,8 @@ async fn open_after(
 /// The current revision of the cluster. Reads the watched range, because the user may have no permission for other
 /// keys.
 async fn current_revision(pool: &Pool, watched: &WatchCreateRequest) -> Result<i64> {
-    let answer = retry::read(pool, |channel| {
-        let (key, range_end) = (watched.key.clone(), watched.range_end.clone());
-        let request = pool.request(RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() });
-        async move { KvClient::new(channel).range(request).await }
-    });
+    let (key, range_end) = (watched.key.clone(), watched.range_end.clone());
+    let answer = unary::read(pool, RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() });
     Ok(answer.await?.header.map_or(0, |header| header.revision))
 }
 
