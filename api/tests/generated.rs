@@ -39,6 +39,10 @@ const SECRET: &[&str] = &[
     ".etcdserverpb.AuthenticateResponse",
 ];
 
+/// prost derives `Eq` and `Hash` for no message that contains a repeated message, as `TenantLayout` does. The other
+/// three contain it, and were released with these traits.
+const HASHABLE: &[&str] = &["CreateTenantRequest", "Tenant", "TenantLayout", "TenantResponse"];
+
 #[test]
 fn the_committed_code_is_current() -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
@@ -64,7 +68,12 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     // The server needs the descriptors for the JSON form of messages, and for clients that ask which services it has.
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     compiler.include_source_info(true);
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    for name in HASHABLE {
+        // Without a leading dot, the name matches only this message and not those that are declared inside it.
+        builder = builder.message_attribute(format!("daymark.v1.{name}"), "#[derive(Eq, Hash)]");
+    }
+    builder
         .out_dir(out)
         // The server dispatches calls by itself and needs the messages only.
         .build_server(false)

@@ -1385,6 +1385,7 @@ pub struct Departure {
     pub unix_seconds: i64,
 }
 /// Which keys a tenant has, if a fleet has split it.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TenantLayout {
     /// For a part: the name of the tenant that it was split from. Its client names reach it only through a proxy.
@@ -1398,6 +1399,7 @@ pub struct TenantLayout {
     pub departures: ::prost::alloc::vec::Vec<Departure>,
 }
 /// A tenant, as all members know it.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Tenant {
     /// Never used for another tenant.
@@ -1495,6 +1497,7 @@ pub struct TenantUsage {
     pub watchers_behind: i64,
 }
 /// The request of Create.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTenantRequest {
     /// The name of the new tenant.
@@ -1855,6 +1858,7 @@ pub struct FillTenantRequest {
     pub bump_revision: i64,
 }
 /// A tenant after a call, or as it was before Delete.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TenantResponse {
     /// It has no revision.
