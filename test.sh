@@ -1,30 +1,37 @@
 #!/usr/bin/env bash
-# Installs what the tests need, builds them, runs them, and sums up. See docs/development/testing.md.
+# Builds the tests of one level, runs them, and prints a summary. See docs/development/testing.md.
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-cd "$here"
+cd "$(dirname "${BASH_SOURCE[0]}")"
 . scripts/common.sh
 exec </dev/null
 
 usage() {
     cat <<'END'
-./test.sh                                  the tests of the gate, the examples in the documentation, and the guard of cost
-./test.sh --lints                          the same, with scripts/lint.sh beside the tests
-./test.sh -p CRATE                         the tests of one crate; builds and installs only what they need
-./test.sh -p CRATE FILTER [--no-capture]   those with FILTER in their name; arguments go to `cargo nextest run`
-./test.sh --long [SUITE...]                the long level; see ./test.sh --long --help
+./test.sh [FILTER]            the quick tests, the same set as `cargo test --workspace`; they need no root
+./test.sh -p CRATE [FILTER]   the quick tests of one crate
+./test.sh --system [FILTER]   the system tests, which need root and install programs of other projects
+./test.sh --long ...          the long suites; see ./test.sh --long --help
+
+  --no-run       only build
+  --release      run the quick tests optimised, and at their full sizes
+  --no-capture   run one test at a time, and show its output
+
+Other arguments go to `cargo nextest run`.
 END
 }
 
-command -v python3 >/dev/null || install_packages python3
-[ "${1:-}" != --long ] || exec python3 -B tests/long/long.py "${@:2}"
+if [ "${1:-}" = --long ]; then
+    install_packages python3
+    exec python3 -B tests/long/long.py "${@:2}"
+fi
 
-crates=() selection=() targets=() arguments=() profile=gate lints='' suite='' is_captured=yes
+crates=() targets=() arguments=() level=quick profile='' filter='' cargo_profile=dev is_captured=yes is_run=yes
 while [ $# -gt 0 ]; do
     case $1 in
     -p | --package)
         [ $# -gt 1 ] || fail "$1 needs the name of a crate, such as daymark-storage"
-        crates+=("$2") selection+=(-p "$2")
+        [ "$2" != daymark-system-tests ] || fail "run the system tests with ./test.sh --system"
+        crates+=("$2")
         shift
         ;;
     -p?* | --package=*) crate=${1#--package=} && set -- '' -p "${crate#-p}" "${@:2}" ;;
@@ -34,55 +41,55 @@ while [ $# -gt 0 ]; do
         targets+=("$1" "$2")
         shift
         ;;
-    # So it is anyway.
-    --workspace | --release | --locked) ;;
-    # From tests/long/long.py: the filter of a suite, in the place of the gate's.
-    --suite) suite=$2 profile=suite && shift ;;
-    --lints) lints=yes ;;
+    # These are the defaults.
+    --workspace | --locked) ;;
+    --system) level=system cargo_profile=release ;;
+    --release) cargo_profile=release ;;
+    --no-run) is_run='' ;;
+    # From tests/long/long.py: the filter of a suite, instead of that of CI.
+    --suite) filter=${2:?--suite needs a filter} profile=${profile:-suite} && shift ;;
     --long) fail "--long has to be the first argument: ./test.sh --long [SUITE...]" ;;
+    --lints) fail "run the lints with scripts/lint.sh, or with all other checks with .ci/run" ;;
     -h | --help) usage && exit ;;
-    --no-capture | --nocapture) profile=long is_captured='' arguments+=("$1") ;;
+    --no-capture | --nocapture) profile=unlimited is_captured='' arguments+=("$1") ;;
     *) arguments+=("$1") ;;
     esac
     shift
 done
-# See tests/features.
-if [ ${#crates[@]} -gt 0 ]; then selection+=(-p daymark-features); else selection=(--workspace); fi
-selection+=(--release --locked)
+[ "$level" = quick ] || [ -z "${crates[*]}${targets[*]}" ] || fail "--system takes a filter, but no crates or targets"
+profile=${profile:-$level}
+program=$CARGO_TARGET_DIR/${cargo_profile/dev/debug}/daymark
 
-# is_tested CRATE
-is_tested() { [ ${#crates[@]} -eq 0 ] || [[ " ${crates[*]} " == *" $1 "* ]]; }
+prepare_build
+# $selection and $targets say what is tested, and $programs what the tests start.
+selection=(--workspace) programs=(--bins)
+if [ "$level" = system ]; then
+    # These crates ask for the same features as ./run.sh does, so its build is reused. tests/tests/shell.rs checks that.
+    selection=(--package=daymark-{server,client,tests,simulation,system-tests})
+    targets=(--test system --test simulation) programs=(--bins --examples)
+    filter=${filter:-$(python3 -B tests/long/long.py --ci-filter)}
+    export DAYMARK_TIME_LIMITS=1
+elif [[ " ${crates[*]} " == *" daymark-tests "* ]]; then
+    # Its tests start the program, which is in another crate.
+    filter="none()$(printf ' | package(=%s)' "${crates[@]}")"
+elif [ ${#crates[@]} -gt 0 ]; then
+    selection=("${crates[@]/#/--package=}") programs=()
+fi
 
-runs_the_program() { is_tested daymark-tests || is_tested daymark-client; }
-
-# has_library: whether one of the tested crates has a library, without which Cargo refuses to look for doctests.
-has_library() { ! [[ ${crates[*]} =~ ^(daymark-(simulation|server) ?)+$ ]]; }
-
-install_tools() {
-    if is_tested daymark-tests; then
-        tests/tools/install.sh
-    elif is_tested daymark-client; then
-        tests/tools/install.sh etcd
-    fi
-}
-
-# build: also lists the tests. nextest runs them by these lists, so that it never waits for a Cargo that lints.
-build() {
-    if [ ${#crates[@]} -eq 0 ]; then
-        build_workspace --bins --examples --tests
-    elif runs_the_program; then
-        build_workspace --bins --examples
-    fi
-    "$nextest" nextest list "${selection[@]}" "${targets[@]}" --list-type binaries-only --message-format json \
-        >"$work/programs.json"
-    cargo metadata --locked --format-version 1 >"$work/metadata.json"
-    nextest_of_level list --message-format json >"$work/list.json"
-}
-
-# nextest_of_level COMMAND ARGUMENT...
+# nextest_of_level COMMAND ARGUMENT...: uses the binaries that were built, so that editing during a run changes nothing.
 nextest_of_level() {
-    "$nextest" nextest "$1" --binaries-metadata "$work/programs.json" --cargo-metadata "$work/metadata.json" \
+    "$nextest" nextest "$1" --binaries-metadata "$work/binaries.json" --cargo-metadata "$work/metadata.json" \
         --profile "$profile" --tool-config-file "daymark:$work/level.toml" "${@:2}"
+}
+
+list_tests() {
+    "$nextest" nextest list --locked --cargo-profile "$cargo_profile" "${selection[@]}" "${targets[@]:---tests}" \
+        --list-type binaries-only --message-format json >"$work/binaries.json"
+    cargo metadata --locked --format-version 1 >"$work/metadata.json"
+    # Without a store, nextest writes its report into the checkout.
+    printf "[store]\ndir = %s\n[profile.%s]\ndefault-filter = '''%s'''\n" \
+        "$(toml_string "$work")" "$profile" "${filter:-all()}" >"$work/level.toml"
+    nextest_of_level list --message-format json >"$work/list.json"
 }
 
 run_tests() {
@@ -94,83 +101,48 @@ run_tests() {
     fi
 }
 
-# program_checksum: of the program that the tests start, if they do. Checkouts that share a target directory share it.
-program_checksum() { ! runs_the_program || cksum <"$CARGO_TARGET_DIR/release/daymark"; }
+cargo_test() { cargo test --locked --profile "$cargo_profile" "${selection[@]}" --no-fail-fast "$@"; }
 
-run_doctests() { cargo test "${selection[@]}" --doc --no-fail-fast 2>&1 | tee "$work/doctests.log"; }
+run_doctests() { cargo_test --doc 2>&1 | tee "$work/doctests.log"; }
 
-run_guard() { benches/scripts/guard.py 2>&1 | tee "$work/guard.log"; }
+# has_library: whether one of the tested crates has a library, without which Cargo refuses to look for doctests.
+has_library() { ! [[ ${crates[*]} =~ ^(daymark-(simulation|server) ?)+$ ]]; }
 
-# check NAME COMMAND...: a stage whose failure does not end the run. The summary learns how it ended.
+# program_checksum: checkouts that share a target directory also share the program that the tests start.
+program_checksum() { [ ${#programs[@]} -eq 0 ] || cksum <"$program"; }
+
+# check NAME COMMAND...: a stage whose failure does not end the run, but is reported in the summary.
 check() {
     local status=0 began=$SECONDS
     stage "$@" || status=$?
     echo "$status $((SECONDS - began)) $1" >>"$work/stages.txt"
 }
 
-# begin NAME COMMAND...: a stage that runs beside the next ones. It has a process group, by which it can be stopped.
-begin() {
-    say "$1: beside the next stage"
-    set -m
-    (
-        set +m
-        # shellcheck disable=SC2034  # The trap uses it.
-        beside_began=$SECONDS beside_took=$work/$1.seconds
-        trap 'echo "$((SECONDS - beside_began))" >"$beside_took"' EXIT
-        stage "$@"
-    ) &>"$work/$1.log" &
-    beside[$1]=$!
-    set +m
-}
-
-# finish NAME: shows the output of a stage that has begun, and waits for its end. The summary learns how it ended.
-finish() {
-    local status=0
-    tail --pid "${beside[$1]}" -s 0.1 -n +1 -f "$work/$1.log" >&2
-    wait "${beside[$1]}" || status=$?
-    unset "beside[$1]"
-    echo "$status $(cat "$work/$1.seconds" 2>/dev/null || echo 0) $1" >>"$work/stages.txt"
-}
-
-clean_up() {
-    local pid
-    for pid in "${beside[@]}"; do kill -- "-$pid" 2>/dev/null && wait "$pid" || true; done
-    rm -rf "$work"
-}
-
-declare -A beside=()
-work=$(mktemp -d)
-trap clean_up EXIT
-# The runner repeats no test.
-unset NEXTEST_RETRIES
-# For what several tests need and only the first one has to make.
-export DAYMARK_SHARED_DIR=$work
-level=${suite:-$(python3 -B tests/long/long.py --gate-filter)}
-# Without a store, nextest writes its report into the checkout. It ignores a filter that is given here to its default profile.
-printf "[store]\ndir = '%s'\n[profile.%s]\ndefault-filter = '''%s'''\n" "$work" "$profile" "$level" >"$work/level.toml"
-
-prepare_build
-install_nextest
-begin tools install_tools
-began=$SECONDS
-stage build build
-echo "0 $((SECONDS - began)) build" >>"$work/stages.txt"
-finish tools
-grep -q '^0 .* tools$' "$work/stages.txt" || fail "the tools of the tests could not be installed"
-# Most tests wait most of the time. The lints get only the CPU time that the tests leave.
-[ -z "$lints" ] || begin lints chrt --idle 0 scripts/lint.sh
-program=$(program_checksum)
-check tests run_tests
-[ "$program" = "$(program_checksum)" ] ||
-    fail "another build has replaced the program during the tests: give each checkout its own CARGO_TARGET_DIR"
-[ -z "$lints" ] || finish lints
-if [ -z "${targets[*]}${arguments[*]}$suite" ]; then
-    ! has_library || check doctests run_doctests
-    [ ${#crates[@]} -gt 0 ] || check memcheck tests/runner/memcheck.sh
-    [ ${#crates[@]} -gt 0 ] || check guard run_guard
+build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}"
+[ "$level" = quick ] || stage tools tests/tools/install.sh ci
+[ -n "$is_run" ] || exit 0
+if ! (install_nextest); then
+    [ "$level" = quick ] || exit 1
+    say "cargo-nextest is not available, for the reason above: running the same tests with cargo test, which takes longer"
+    cargo_test "${targets[@]}" -- "${arguments[@]}"
+    exit
 fi
+install_nextest
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+# The runner retries no test.
+unset NEXTEST_RETRIES
+# For files that several tests need and only the first one has to make.
+export DAYMARK_SHARED_DIR=$work
+list_tests
+echo "0 $SECONDS build" >>"$work/stages.txt"
+checksum=$(program_checksum)
+check tests run_tests
+[ "$checksum" = "$(program_checksum)" ] ||
+    fail "another build has replaced the program during the tests: give each checkout its own CARGO_TARGET_DIR"
+if [ -z "${targets[*]}${arguments[*]}$filter" ] && has_library; then check doctests run_doctests; fi
 echo "0 $SECONDS all" >>"$work/stages.txt"
-[ ${#crates[@]} -gt 0 ] || python3 -B tests/long/long.py --refuse-if-due 2>"$work/due.txt" || true
-# For whoever wants the time or the output of each test.
-cp "$work/$profile/junit.xml" "$CARGO_TARGET_DIR/" 2>/dev/null || true
+# It has the time and the output of each test.
+cp "$work/$profile/junit.xml" "$CARGO_TARGET_DIR/junit-$level.xml" 2>/dev/null || true
 python3 -B tests/runner/summary.py "$work/$profile/junit.xml" "$work"

@@ -28,8 +28,8 @@ once() {
 check_shell() {
     install_packages shellcheck
     # "A && B || fail" is meant as it is written: either may fail.
-    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/{cargo,release} scripts/rustc-{fuzz,release,tests} \
-        packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
+    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/{package,release,rustc-release,setup} \
+        tests/fuzz/rustc-fuzz packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
 }
 
 check_python() {
@@ -66,7 +66,7 @@ check_manifests() {
     local log crate file
     rm -rf "$lint_dir/crates"
     log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
-        --exclude daymark-features --exclude daymark-fuzz \
+        --exclude daymark-system-tests --exclude daymark-fuzz \
         --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
     # The project has no address that a manifest could name.
     ! grep 'manifest has no' <<<"$log" | grep -v 'has no documentation, homepage or repository' ||
@@ -82,16 +82,17 @@ check_suites() { python3 -B tests/long/long.py --check; }
 
 check_rust() {
     prepare_build
-    cargo clippy --release --locked --workspace --all-targets -- -D warnings
+    # --all-targets would leave out the system tests.
+    cargo clippy --locked --workspace --lib --bins --examples --benches --test '*' -- -D warnings
     # The workspace turns all features on. Users of the libraries and the fuzzers have fewer, and no RocksDB.
-    cargo clippy --release --locked -p daymark-testing -- -D warnings
-    cargo clippy --release --locked -p daymark-fuzz -- -D warnings
-    cargo clippy --release --locked -p daymark-client --no-default-features -- -D warnings
+    cargo clippy --locked -p daymark-testing -- -D warnings
+    cargo clippy --locked -p daymark-fuzz -- -D warnings
+    cargo clippy --locked -p daymark-client --no-default-features -- -D warnings
 }
 
 check_documentation() {
     prepare_build
-    RUSTDOCFLAGS='-D warnings' cargo doc --release --locked --workspace --no-deps
+    RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps
 }
 
 [ $# -gt 0 ] || set -- shell python javascript go manifests suites rust documentation

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Runs the tests of the memtable under valgrind's memcheck. Other unsafe code only calls functions of C libraries.
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/common.sh"
 
 cd "$here"
 install_packages valgrind
 prepare_build
-# The same selection as in test.sh, so that nothing is compiled again.
-program=$(cargo test --release --locked --workspace --tests --no-run 2>&1 </dev/null |
+# Optimised, as the code runs in a member.
+program=$(cargo test --release --locked -p daymark-storage --lib --no-run 2>&1 </dev/null |
     sed -n 's/.*unittests.*(\(.*daymark_storage-.*\))$/\1/p')
 [ -n "$program" ] || fail "the tests of daymark-storage could not be built"
 # jemalloc is linked into the program, where valgrind replaces malloc only if it is told to.

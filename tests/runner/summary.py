@@ -1,17 +1,15 @@
 #!/usr/bin/env python3
-"""Sums up a run of test.sh: where the time went, every retry and skip, the long suites that are due, and what passed.
+"""Sums up a run of test.sh: where the time went, every retry and skip, and what passed.
 
-Usage: test-summary.py JUNIT_FILE DIRECTORY
+Usage: summary.py JUNIT_FILE DIRECTORY
 
 The directory has what test.sh has noted. Each of these files may be missing:
   stages.txt    exit code, seconds and name of each stage
   list.json     nextest's list of tests, which marks those with #[ignore]
   output.log    the output of a run that did not capture it
   doctests.log  the output of `cargo test --doc`
-  guard.log     the output of benches/scripts/guard.py
-  due.txt       what tests/long/long.py says of the suites that are due
 
-Fails if a test or a stage failed, or if no test ran. On the gate (CI=true) it also fails for a skip.
+Fails if a test or a stage failed, or if no test ran. In CI (CI=true) it also fails for a skip.
 """
 
 import json
@@ -92,14 +90,12 @@ class Run:
                 self.failed.append(name)
 
     def read_stages(self, text: str) -> None:
-        """A stage can fail without a failed test: the guard does, and so does a runner that is killed."""
+        """A stage can fail without a failed test: for example, its runner may be killed."""
         has_failed_tests = bool(self.failed)
         for status, seconds, name in (line.split(" ", 2) for line in text.splitlines()):
             self.stages.append((int(seconds), name))
             if status != "0" and not (name in STAGES_OF_TESTS and has_failed_tests):
                 self.failed.append(f"{name} (exit code {status})")
-            elif name == "guard":
-                self.passed += 1
 
     def modules(self) -> list[tuple[float, str]]:
         """The seconds of all tests of each top module of a test program."""
@@ -132,25 +128,21 @@ def main(junit: Path, notes: Path) -> int:
         if path.exists():
             read(path.read_text(encoding="utf-8", errors="replace"))
     if not run.times and not run.failed:
-        run.failed.append("no test ran; ./test.sh --long --list names the suites that ./test.sh leaves out")
+        run.failed.append("no test ran; those that you mean may belong to ./test.sh --system or ./test.sh --long")
     skips = sorted(set(run.skips))
-    is_gate = os.environ.get("CI") == "true"
+    is_ci = os.environ.get("CI") == "true"
 
-    show("The stages; tools and lints run beside others", [f"{seconds / 60:6.1f} min  {name}" for seconds, name in run.stages])
+    show("Stages", [f"{seconds / 60:6.1f} min  {name}" for seconds, name in run.stages])
     for title, times in [("The slowest modules, all their tests added up", run.modules()), ("The slowest tests", run.times)]:
         show(title, [f"{seconds:6.1f} s  {name}" for seconds, name in sorted(times, reverse=True)[:SLOWEST_SHOWN]])
     show("Checks of time that were tried again", run.retries)
-    if (notes / "due.txt").exists() and (due := (notes / "due.txt").read_text(encoding="utf-8").strip()):
-        print(f"\n{due}\nRun them with ./test.sh --long --due, or one with ./test.sh --long SUITE.")
-    if (notes / "guard.log").exists() and any(name.startswith("guard ") for name in run.failed):
-        run.outputs = {"the guard": (notes / "guard.log").read_text(encoding="utf-8", errors="replace")} | run.outputs
     for name, output in list(run.outputs.items())[:FAILURES_SHOWN]:
         lines = [line[:LINE_CHARACTERS_MAX] for line in output.splitlines() if line.strip()]
         show(f"The last lines of {name}", lines[-LAST_LINES_SHOWN:])
-    show(f"SKIPPED. This {'fails' if is_gate else 'would fail'} the gate", skips, "!!! ")
+    show(f"SKIPPED. This {'fails' if is_ci else 'would fail'} CI", skips, "!!! ")
     show("FAILED", run.failed, "!!! ")
     print(f"\n{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped")
-    return 1 if run.failed or (is_gate and skips) else 0
+    return 1 if run.failed or (is_ci and skips) else 0
 
 
 if __name__ == "__main__":

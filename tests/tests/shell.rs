@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -11,9 +10,18 @@ use std::process::{Command, Output};
 fn run(script: &str, arguments: &[&Path]) -> Output {
     let common = daymark_tests::package().join("../scripts/common.sh");
     let script = format!("set -euo pipefail; . '{}'; {script}", common.display());
-    let mut bash = Command::new("bash");
+    // A background job of a script ignores SIGINT, and bash cannot trap a signal that was ignored at its start.
+    let mut bash = Command::new("env");
+    bash.args(["--default-signal=INT", "bash"]);
     // Whoever builds here may have said where the library is.
-    for name in ["LIBCLANG_PATH", "LLVM_CONFIG_PATH", "ROCKSDB_LIB_DIR", "ROCKSDB_STATIC", "DAYMARK_ROCKSDB"] {
+    for name in [
+        "LIBCLANG_PATH",
+        "LLVM_CONFIG_PATH",
+        "ROCKSDB_LIB_DIR",
+        "ROCKSDB_STATIC",
+        "DAYMARK_ROCKSDB",
+        "JEMALLOC_OVERRIDE",
+    ] {
         bash.env_remove(name);
     }
     bash.args(["-c", &script, "bash"]).args(arguments).output().expect("bash runs")
@@ -78,8 +86,8 @@ fn a_version_is_told_by_the_first_line_however_many_follow() {
     let etcd = dir.path().join("etcd");
     // More than a pipe holds.
     let body = "#!/bin/bash\necho 'etcd Version: 3.7.1'\nfor i in {1..20000}; do echo 'Go Version: go1.26'; done\n";
-    fs::write(&etcd, body).expect("written");
-    fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).expect("allowed to run");
+    // A file that this process writes could stay open in another test's child, and then could not be executed.
+    assert!(succeeds("printf %s \"$2\" >\"$1\"; chmod +x \"$1\"", &[&etcd, Path::new(body)]));
     assert!(succeeds("is_version \"$1\" 3.7.1", &[&etcd]));
     assert!(!succeeds("is_version \"$1\" 3.7.2", &[&etcd]));
     assert!(!succeeds("is_version \"$1\" 3.7", &[&etcd]));
@@ -110,7 +118,7 @@ fn a_build_says_what_it_compiles_and_passes_its_failure_on() {
     place(&build_script);
     fs::write(&build_script, "until grep -q RocksDB said; do sleep 0.1; done; exit 7\n").expect("written");
     let script = r#"cd "$1"; CARGO_TARGET_DIR=$1 DAYMARK_REPORT_SECONDS=0.1 built=$2
-        cargo() { timeout 60 sh "$built"; }; build_workspace 2>said || echo "status $?""#;
+        cargo() { timeout 60 sh "$built"; }; build 2>said || echo "status $?""#;
     assert_eq!(run(script, &[work.path(), &build_script]).stdout, b"status 7\n");
     let said = fs::read_to_string(work.path().join("said")).expect("written");
     assert!(said.contains(" s so far: compiling RocksDB") && !said.contains("built in"), "{said}");
@@ -194,16 +202,6 @@ fn tests_get_absolute_directories() {
     assert_eq!(String::from_utf8_lossy(&run(script, &[]).stdout), "/usr/tools\n/old\n");
 }
 
-/// No package is needed: pip judges these settings before it looks for one.
-#[test]
-fn settings_for_the_systems_python_do_not_stop_pip() {
-    let work = tempfile::tempdir().expect("a directory");
-    let script = r#"export PIP_REQUIRE_VIRTUALENV=true PIP_USER=true; cd "$1"; touch nothing
-        run_pip install --no-index --target here -r nothing"#;
-    let done = run(script, &[work.path()]);
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-}
-
 #[test]
 fn without_micromamba_a_mirror_is_found_in_condas_places() {
     for file in [".condarc", ".conda/.condarc", ".conda/condarc", ".config/conda/.condarc"] {
@@ -218,9 +216,53 @@ fn without_micromamba_a_mirror_is_found_in_condas_places() {
     }
 }
 
-/// Else the tests of a crate, or the first tests after `./run.sh`, compile a library and all above it once more.
 #[test]
-fn every_selection_of_crates_has_the_same_features() {
+fn other_systems_are_refused_before_anything_is_installed() {
+    for command in ["run.sh", "test.sh", ".ci/run", "scripts/setup"] {
+        let script =
+            r#"uname() { echo Darwin; }; realpath() { exit 9; }; export -f uname realpath; "$scripts_dir/../$1""#;
+        let done = run(script, &[Path::new(command)]);
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(1) && said.contains("Linux only, and this is Darwin"), "{command}: {said}");
+    }
+}
+
+#[test]
+fn without_apt_only_what_is_missing_is_named() {
+    let machine = "PATH=/nowhere; c++() { :; }; make() { :; }; xz() { :; }";
+    assert!(succeeds(&format!("{machine}; install_packages g++ make xz-utils"), &[]));
+    let done = run(&format!("{machine}; install_packages g++ iproute2 make rsync"), &[]);
+    let said = String::from_utf8_lossy(&done.stderr);
+    assert!(!done.status.success() && said.contains("missing: iproute2 rsync."), "{said}");
+}
+
+#[test]
+fn a_jemalloc_with_another_checksum_is_not_linked() {
+    let tools = tempfile::tempdir().expect("a directory");
+    // `grep` recognises Debian 12.
+    let script = "tools_dir=$1 ROCKSDB_LIB_DIR=x; grep() { :; }; apt-get() { echo other >a.deb; }
+        use_prebuilt_jemalloc; echo ${JEMALLOC_OVERRIDE:-source}; ls $1";
+    let done = run(script, &[tools.path()]);
+    let said = String::from_utf8_lossy(&done.stderr);
+    assert!(done.stdout == b"source\n" && said.contains("wrong checksum") && said.contains("compiles it"), "{said}");
+}
+
+#[test]
+fn plain_cargo_gets_the_settings_of_the_scripts() {
+    let checkout = tempfile::tempdir().expect("a directory");
+    let script = r#"cd "$1"; mkdir .cargo scripts src; cp "$scripts_dir/../.cargo/config.toml" .cargo
+        cp "$scripts_dir/../rust-toolchain.toml" .; printf '[package]\nname = "a"\n[workspace]' >Cargo.toml; touch src/lib.rs
+        scripts_dir=$1/scripts CARGO_TARGET_DIR='/a "b\c' ROCKSDB_LIB_DIR=/rocks configure_cargo
+        env -u CARGO_TARGET_DIR cargo metadata --offline --format-version 1; cat .cargo/local.toml"#;
+    let done = run(script, &[checkout.path()]);
+    let printed = String::from_utf8_lossy(&done.stdout);
+    assert!(printed.contains(r#""target_directory":"/a \"b\\c""#), "{done:?}");
+    assert!(printed.ends_with("env.ROCKSDB_LIB_DIR = \"/rocks\"\n"), "{printed}");
+}
+
+/// Otherwise the system tests would compile a library and all above it again, and test another program.
+#[test]
+fn the_system_tests_add_no_feature_to_the_program() {
     let tree = |selection: &str| {
         let script =
             format!("cd \"$scripts_dir\"; cargo tree --locked --offline --prefix none -f '{{p}} {{f}}' {selection}");
@@ -229,10 +271,9 @@ fn every_selection_of_crates_has_the_same_features() {
         let lines = String::from_utf8(done.stdout).expect("text");
         lines.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
     };
-    let (always, with_tests) = (tree("-p daymark-features -e normal,build"), tree("--workspace"));
-    assert!(always.iter().any(|line| line.starts_with("rocksdb ")), "{always:?}");
-    let without_library = ["daymark-server ", "daymark-simulation "];
-    let is_library = |line: &&String| !line.is_empty() && !without_library.iter().any(|name| line.starts_with(name));
-    let more: Vec<_> = with_tests.difference(&always).filter(is_library).collect();
-    assert!(more.is_empty(), "tests/features/Cargo.toml does not ask for {more:#?}");
+    let program = tree("-p daymark-server -e normal,build");
+    assert!(program.iter().any(|line| line.starts_with("rocksdb ")), "{program:?}");
+    let with_tests = tree("--package=daymark-{server,client,tests,simulation,system-tests}");
+    let changed: Vec<_> = program.difference(&with_tests).collect();
+    assert!(changed.is_empty(), "the tests ask for more features of {changed:#?}");
 }

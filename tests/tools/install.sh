@@ -3,15 +3,17 @@
 # what is there already is left alone.
 #   tests/tools/install.sh [GROUP...]
 #
-#   gate           the default: all that ./test.sh needs
-#   etcd           etcd, etcdctl and etcdutl 3.7.1, for the tests of the client library
+#   ci             the default: all that ./test.sh --system needs
+#   clients        the etcd clients for Python, Node and Rust
+#   traces         the OTLP receiver of the OpenTelemetry Collector
+#   etcd           etcd, etcdctl and etcdutl 3.7.1
 #   measuring      these and etcd's load generator, for benches/scripts/compare.py and the guard
 #   client-crate   the load generator of that name, fully optimised
 #   api-server     kube-apiserver
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
-#   0.2.0          that release of Daymark
+#   0.2.0, 0.3.0   that release of Daymark
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/common.sh"
@@ -43,9 +45,7 @@ unpack_package() {
     [ -x "$dir/${*: -1}" ] && return 0
     say "fetching $package into $dir"
     work=$(mktemp -d)
-    (cd "$work" && { apt-get -qq download "$package" || { apt-get -qq update && apt-get -qq download "$package"; }; }) \
-        </dev/null >&2 || fail "$package could not be fetched"
-    dpkg-deb -x "$work"/*.deb "$work/files"
+    unpack_debian_package "$package" "$work/files" || fail "$package could not be fetched"
     for program; do install -D "$work/files/usr/bin/$program" "$dir/$program"; done
     rm -rf "$work"
 }
@@ -247,17 +247,11 @@ install_browser() {
     stamp "$source"/package*.json >"$dir/built-from"
 }
 
-# compiled_with CRATE: what that is compiled with, as name@version, in the workspace that this runs in.
-compiled_with() {
-    cargo tree --locked -p "$1" -e normal,build --prefix none -f '{p}' </dev/null |
-        awk '{ sub("^v", "", $2); print $1 "@" $2 }' | sort -u
-}
-
-# install_released COMMIT: a released program, from the history of this clone. tests/tests/released/fixtures.rs names the
-# same commits. It is compiled in the same target directory, where the libraries are ready. Its program has another name, so that
-# it does not replace today's. Cargo tells its packages from today's by their version.
+# install_released COMMIT: a released program, from the history of this clone. tests/src/released.rs names the same
+# commits. It is compiled in the same target directory, where the libraries are ready. Its program has another name, so
+# that it does not replace today's. Cargo tells its packages from today's by their version.
 install_released() {
-    local released=$1 program="daymark-${1::7}" work name old new package quickly=()
+    local released=$1 program="daymark-${1::7}" work package unoptimised=()
     local dir="$tools_dir/$program"
     [ -x "$dir/daymark" ] && return 0
     # A shallow clone gets that one commit.
@@ -267,7 +261,11 @@ install_released() {
     say "building the released state into $dir"
     work=$(mktemp -d)
     git -C "$here" archive "$released" | tar -x -C "$work"
+    # Only with today's settings are the libraries reused.
     cp "$here/rust-toolchain.toml" "$work/"
+    install -D -m 644 "$here/.cargo/config.toml" "$work/.cargo/config.toml"
+    sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
+    sed -n '/^\[profile\./,$p' "$here/Cargo.toml" | grep -v '^daymark-' >>"$work/Cargo.toml"
     sed -i "s/^name = \"daymark\"$/name = \"$program\"/" "$work/server/Cargo.toml"
     # The prebuilt RocksDB does not export an inline function that it has only declared.
     [ ! -f "$work/storage/src/backend/memtable/bridge.cc" ] ||
@@ -277,16 +275,10 @@ install_released() {
         cd "$work"
         # Nobody measures it.
         for package in $(cargo tree --locked --workspace --depth 0 --prefix none </dev/null | awk '/^daymark/ { print $1 }'); do
-            quickly+=(--config "profile.release.package.$package.opt-level=1")
+            unoptimised+=(--config "profile.release.package.$package.opt-level=0")
         done
-        # Another version of anything that RocksDB is compiled with would compile it again.
-        compiled_with librocksdb-sys >old
-        (cd "$here" && compiled_with librocksdb-sys) >new
-        join -t @ <(comm -23 old new | sort -t @ -k 1,1) <(comm -13 old new | sort -t @ -k 1,1) | while IFS=@ read -r name old new; do
-            cargo update -q "$name@$old" --precise "$new" </dev/null
-        done
-        # With any test, the libraries get the features that the tests of the workspace need, as today's have.
-        CARGO_INCREMENTAL=0 cargo "${quickly[@]}" build --release --locked --workspace --bin "$program" --test generated </dev/null
+        cargo "${unoptimised[@]}" --config profile.release.incremental=false \
+            build --release --locked -p daymark-server --bin "$program" </dev/null
     ) >&2 || fail "the released program could not be built"
     mkdir -p "$dir"
     cp "$CARGO_TARGET_DIR/release/$program" "$dir/daymark.new" && mv "$dir/daymark.new" "$dir/daymark"
@@ -335,33 +327,30 @@ install_kubernetes_objects() {
     stamp "$script" >"$dir/built-from"
 }
 
-install_gate() {
+install_ci() {
     # Not etcd-server, which would start an etcd on the ports that run.sh needs.
     install_packages etcd-client e2fsprogs mount openssl strace util-linux python3 python3-pip iproute2 curl valgrind
     unpack_package 'etcd-server=3.4.*' "$tools_dir/etcd-3.4" etcd
     install_etcd_3_5
     install_backup_tools
-    install_python_clients
-    install_node_client
     install_go
     install_etcd_3_7
     install_benchmark
     install_go_client
     install_h2spec
     install_judge
-    install_collector
     install_etcd_tests
     install_robustness
     install_kubernetes
-    install_rust_client
-    # Last, because it waits for a build that runs beside this script.
-    install_released 1eadf87dbea70cc95923f95e72f8978e1189979a
+    install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5
 }
 
-[ $# -gt 0 ] || set -- gate
+[ $# -gt 0 ] || set -- ci
 for group; do
     case $group in
-    gate) install_gate ;;
+    ci) install_ci ;;
+    clients) install_python_clients; install_node_client; install_rust_client ;;
+    traces) install_go; install_collector ;;
     etcd) install_go; install_etcd_3_7 ;;
     measuring) install_go; install_etcd_3_7; install_benchmark ;;
     client-crate) install_rust_load ;;
@@ -375,6 +364,7 @@ for group; do
     packaging) install_packaging_tools ;;
     control-plane) install_go; install_control_plane ;;
     0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
+    0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
     *) fail "there is no group $group: the head of $0 lists them" ;;
     esac
 done
