@@ -50,9 +50,9 @@ class Reader:
             list(terminals.map(lambda member: self.run(1, member, member, "Start three members"), members))
 
     def make_certificates(self, members: list[Machine]) -> None:
-        self.run(0, members[0], title="Make certificates")
+        self.run(0, members[0], title="Create and renew certificates")
         for member in members:
-            self.run(1, members[0], member, "Make certificates")
+            self.run(1, members[0], member, "Create and renew certificates")
 
 
 Check = Callable[[Reader], None]
@@ -144,7 +144,7 @@ def start_three_members(reader: Reader) -> None:
         assert member.run("test -e /run/daymark.enabled; stat -c %U /var/lib/daymark/data") == "daymark\n"
 
 
-@check("Correct a wrong first start")
+@check("Fix a cluster ID mismatch")
 def correct_a_wrong_first_start(reader: Reader) -> None:
     a, b, c = members = reader.members()
     assert c.run("etcdctl get kept") == ""
@@ -153,7 +153,7 @@ def correct_a_wrong_first_start(reader: Reader) -> None:
     assert reader.run(2, a, title="Start three members").count("is healthy") == 3
 
 
-@check("Find out what is wrong")
+@check("Check cluster status")
 def find_out_what_is_wrong(reader: Reader) -> None:
     a, _, c = members = reader.members()
     # For a moment, the members still report the mistake of the last job.
@@ -194,7 +194,7 @@ def upgrade(reader: Reader) -> None:
     assert all(Path(f"/proc/{member.member_pid()}/exe").samefile(reader.daymark) for member in members)
 
 
-@check("Make certificates")
+@check("Create and renew certificates")
 def make_certificates(reader: Reader) -> None:
     reader.make_certificates(reader.members())
     assert reader.machine("b").run("stat -c '%U %a' /etc/daymark/b.key") == "daymark 600\n"
@@ -213,7 +213,7 @@ def switch_to_tls(reader: Reader) -> None:
 
     # A renewal needs no restart.
     pid = b.member_pid()
-    reader.run(1, a, b, "Make certificates")
+    reader.run(1, a, b, "Create and renew certificates")
     renewed = a.run("cat b.crt")
     served = "openssl s_client -connect 10.0.0.2:2379 -cert client.crt -key client.key </dev/null"
     eventually("b serves its new certificate", lambda: renewed in a.attempt(served)[1])
@@ -310,7 +310,7 @@ def replace_a_member(reader: Reader) -> None:
     c.fail()
     eventually("a and b have a leader", lambda: a.succeeds("daymark health --endpoints 10.0.0.1:2379,10.0.0.2:2379"))
     d = reader.machine("d")
-    reader.run(1, a, d, "Make certificates")
+    reader.run(1, a, d, "Create and renew certificates")
     printed = re.findall(r'^(ETCD_\w+)="(.*)"$', reader.run(0, a), re.MULTILINE)
     reader.run(1, d)
     written = re.findall(r"^(ETCD_\w+)=(.*)$", d.read(SETTINGS), re.MULTILINE)[:4]
@@ -321,7 +321,7 @@ def replace_a_member(reader: Reader) -> None:
     assert_serves(a, [a, b, d], "https")
 
 
-@check("Recover from a lost majority")
+@check("Disaster recovery")
 def recover_from_a_lost_majority(reader: Reader) -> None:
     a = reader.machine("a")
     for name in "bd":
