@@ -1,4 +1,4 @@
-"""Packages a program that is built already: make_release.py PROGRAM DIRECTORY. Started by scripts/release."""
+"""Packages a program that is built already: make_release.py PROGRAM DIRECTORY. Started by scripts/package."""
 import hashlib
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +23,7 @@ def make_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
     tree.add("LICENSE", (CHECKOUT / "LICENSE").read_bytes())
     tree.add("licenses.txt", licences)
     tree.add("README", (PACKAGING / "archive/README").read_text().format(
-        version=inputs.version, glibc=inputs.newest_symbol("GLIBC"), glibcxx=inputs.newest_symbol("GLIBCXX")))
+        version=inputs.version, requirements=inputs.requirements()))
     name = f"daymark-{inputs.version}-linux-{inputs.architecture}"
     return f"{name}.tar.gz", compress(tree.tar(inputs.time, name))
 
@@ -40,7 +40,7 @@ def make_chart(inputs: Inputs) -> tuple[str, bytes]:
 def main(program: Path, out: Path) -> None:
     inputs = Inputs(program)
     print(f"==> packaging Daymark {inputs.version} into {out}", file=sys.stderr)
-    linked = components.of_program()
+    linked = components.of_program(inputs)
     everything = linked + components.of_system(inputs)
     licences = components.licence_texts(everything)
     with ThreadPoolExecutor() as threads:
@@ -50,7 +50,6 @@ def main(program: Path, out: Path) -> None:
     files[f"daymark-{inputs.version}.cdx.json"] = components.cyclonedx(inputs, everything).encode()
     files[f"daymark-{inputs.version}-licenses.txt"] = licences.encode()
     files["SHA256SUMS"] = "".join(f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in sorted(files)).encode()
-    out.mkdir(parents=True, exist_ok=True)
     for name, content in files.items():
         (out / name).write_bytes(content)
         print(f"{len(content) / 1e6:6.1f} MB  {name}")

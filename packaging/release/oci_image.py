@@ -73,7 +73,7 @@ def configuration(inputs: Inputs, layer: bytes) -> dict[str, Any]:
             "Labels": {f"org.opencontainers.image.{name}": value for name, value in labels.items()},
         },
         "rootfs": {"type": "layers", "diff_ids": [digest(layer)]},
-        "history": [{"created": created, "created_by": "scripts/release"}],
+        "history": [{"created": created, "created_by": "scripts/package"}],
     }
 
 

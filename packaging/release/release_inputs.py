@@ -37,10 +37,14 @@ class Inputs:
         self.libraries = [Path(path) for path in re.findall(r"=> (/\S+)", loaded)]
         self.loader = Path(re.findall(r"^\s+(/\S+)", loaded, re.MULTILINE)[0])
 
-    def newest_symbol(self, family: str) -> str:
-        """The newest version of GLIBC or GLIBCXX that the program asks for."""
-        versions = re.findall(rf"\b{family}_([0-9.]+)", output("objdump", "-p", self.program_path))
-        return max(versions, key=lambda version: [int(part) for part in version.split(".")])
+    def requirements(self) -> str:
+        """The oldest system libraries that the program runs with. With the prebuilt RocksDB, it needs no libstdc++."""
+        headers = output("objdump", "-p", self.program_path)
+        needed = []
+        for family, name in [("GLIBC", "glibc "), ("GLIBCXX", "a libstdc++ with GLIBCXX_")]:
+            if versions := re.findall(rf"\b{family}_([0-9.]+)", headers):
+                needed.append(name + max(versions, key=lambda version: [int(part) for part in version.split(".")]))
+        return " and ".join(needed)
 
     def add_shared_files(self, tree: Tree, share: str, zsh_directory: str) -> None:
         """Adds completion, manual page, documents and the files for monitoring below the directory `share`."""

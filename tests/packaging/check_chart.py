@@ -1,4 +1,4 @@
-"""What the chart renders founds a cluster and survives lost volumes, and the steps of docs/guides/install.md scale and restore it."""
+"""What the chart renders founds a cluster and survives lost volumes, and the steps of docs/guides/helm.md scale and restore it."""
 import json
 import re
 import shutil

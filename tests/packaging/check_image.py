@@ -1,6 +1,5 @@
 """The image runs as its configuration says, and the archive runs on a system without glibc."""
 import json
-import os
 import shutil
 from pathlib import Path
 
@@ -31,8 +30,8 @@ def image() -> None:
     unpacked = sum(file.stat().st_size for file in root.rglob("*") if file.is_file() and not file.is_symlink())
     print(f"the image has {archive.stat().st_size / 1e6:.1f} MB, unpacked {unpacked / 1e6:.1f} MB")
     assert archive.stat().st_size < IMAGE_BYTES_MAX
-    # A program from elsewhere may not be optimised.
-    assert unpacked < IMAGE_BYTES_MAX or "DAYMARK_BIN" in os.environ
+    # Only scripts/release optimises all the code, and only its binary names a commit.
+    assert unpacked < IMAGE_BYTES_MAX or "Git SHA: Not provided" in run(root / "usr/bin/daymark", "--version")
     assert (root / "etc/ssl/certs/ca-certificates.crt").read_text().count("BEGIN CERTIFICATE") > 100
 
     bind(root, root)

@@ -212,7 +212,7 @@ def an_upgrade_keeps_the_quorum() -> None:
         ("rrd", restart, None),
         ("ddd", restart, None),
         ("r", restart, None),
-        # The repairs of docs/guides/install.md.
+        # The repairs of docs/guides/helm.md.
         ("drr", "clusterState=existing", None),
         ("drr", "replicas=4,clusterState=existing", None),
         ("drr", RESTORE, None),

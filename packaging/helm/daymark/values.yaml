@@ -1,4 +1,4 @@
-# docs/guides/install.md explains how to install, scale and restore, and how to replace a member.
+# docs/guides/helm.md explains how to install, scale and restore, and how to replace a member.
 # null removes a value. The chart refuses that for values without which it cannot work.
 
 image:

@@ -3,7 +3,7 @@
 //!
 //! The commands run as they are written, outside the checkout and without a network. Cargo is real: it finds the
 //! package, resolves and locks the dependencies, and installs. Only the compiler is a script, because RocksDB would take
-//! half an hour.
+//! half an hour. The build of `scripts/release` is checked in the same way.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -14,7 +14,7 @@ use std::{env, fs};
 /// Stands in for rustc. It notes its arguments, and makes each program, also a build script, one that does nothing.
 const COMPILER: &str = r#"#!/bin/sh
 case " $* " in *" --out-dir "*) ;; *) exec "$@" ;; esac
-echo "$CARGO_MANIFEST_DIR $*" >>"$0.log"
+echo "$CARGO_MANIFEST_DIR $* $ROCKSDB_LIB_DIR $JEMALLOC_OVERRIDE" >>"$0.log"
 for argument; do
     case $previous in
     --crate-name) name=$argument ;;
@@ -120,7 +120,36 @@ fn cargo_install_takes_the_readers_clone() {
             found.unwrap_or_else(|| panic!("`{command}` has not compiled {name}"))
         };
         assert!(unit("daymark").contains("opt-level=3") && unit("daymark_storage").contains("feature=\"rocksdb\""));
+        for name in ["daymark_member", "daymark_proxy", "daymark_benches"] {
+            assert!(unit(name).contains("opt-level=3"), "`{command}` has not optimised {name}");
+        }
         assert_eq!(reader.run("cargo uninstall daymark-server; ls cargo/bin"), "");
+    }
+}
+
+#[test]
+fn cargo_builds_a_release_optimised_and_from_source() {
+    let reader = Reader::new();
+    // The script sets its own wrapper, so the stand-in becomes the compiler itself.
+    let printed = reader.run(
+        r#"printf '#!/bin/sh\nexec "%s" rustc "$@"\n' "$RUSTC_WRAPPER" >stand-in && chmod +x stand-in
+        export RUSTC=$PWD/stand-in ROCKSDB_LIB_DIR=/unwanted JEMALLOC_OVERRIDE=/unwanted
+        unset RUSTC_WRAPPER CARGO_BUILD_BUILD_DIR
+        echo 'env.JEMALLOC_OVERRIDE = "/unwanted"' >clone/.cargo/local.toml
+        CARGO_TARGET_DIR=clone/target/inside clone/scripts/release --untested 2>&1 || true
+        clone/scripts/release --untested 2>&1 || true"#,
+    );
+    assert!(printed.contains("local.toml: set CARGO_TARGET_DIR"), "{printed}");
+    assert!(printed.contains("target-release/daymark is not Daymark"), "it did not reach the packaging: {printed}");
+    let compiled = fs::read_to_string(reader.path("compiler.log")).expect("the compiler has run");
+    assert!(!compiled.contains("/unwanted"), "the release would link a prebuilt library");
+    // Build scripts and macros are compiled without a target.
+    let units: Vec<_> = compiled.lines().filter(|line| line.contains(" --target ")).collect();
+    assert!(units.iter().any(|unit| unit.contains(" --crate-name daymark_tools ")));
+    for unit in units {
+        let level = if unit.contains(" --crate-name opentelemetry") { "opt-level=z" } else { "opt-level=3" };
+        assert!(unit.contains(level) && unit.contains("-Cprofile-use=") && !unit.contains("incremental="), "{unit}");
+        assert!(!unit.contains(" --crate-name daymark") || unit.contains("codegen-units=1 "), "{unit}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The files that `scripts/release` makes of the program under test: they are the same each time, and they install and
+//! The files that `scripts/package` makes of the program under test: they are the same each time, and they install and
 //! run. The checks that need a machine of their own are in `tests/packaging`.
 
 use std::{
@@ -8,10 +8,8 @@ use std::{
 };
 
 use daymark_tests::{process::Program, skip};
-use serde_json::Value;
 use tempfile::TempDir;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 const REMEDY: &str = "run ./test.sh --long packaging";
 const NAMESPACES: [&str; 6] = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
@@ -49,8 +47,8 @@ fn release(test: &str) -> Option<TempDir> {
     }
     let out = tempfile::tempdir().expect("a directory");
     let make = || {
-        let mut script = Command::new(checkout().join("scripts/release"));
-        output(script.args(["--untested", "--program"]).arg(Program::daymark().binary).arg("--out").arg(out.path()));
+        let mut script = Command::new(checkout().join("scripts/package"));
+        output(script.arg("--program").arg(Program::daymark().binary).arg("--out").arg(out.path()));
     };
     let Some(shared) = std::env::var_os("DAYMARK_SHARED_DIR").map(PathBuf::from) else {
         make();
@@ -133,15 +131,16 @@ fn lintian_finds_no_fault_in_the_package() {
     output(Command::new("sh").args(["-c", lintian]).current_dir(release.path()));
 }
 
-/// The second run has another checkout, program path, umask, time zone and locale, and newer files.
+/// The second run has sources without git, another program path, umask, time zone and locale, and newer files.
 #[test]
 fn two_releases_have_the_same_checksums() {
     let Some(first) = release("two_releases_have_the_same_checksums") else { return };
     let work = tempfile::tempdir().expect("a directory");
     let script = r#"umask 077; cp -r "$1" program; mkdir copy
-        export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$2" log -1 --format=%ct)} TZ=Asia/Tokyo LC_ALL=C
+        export TZ=Asia/Tokyo LC_ALL=C
         tar -c -C "$2" --exclude=./.git --exclude=./target --exclude=./dist . | tar -xm --no-same-permissions -C copy
-        copy/scripts/release --untested --program program --out second; cd second; sha256sum --check SHA256SUMS"#;
+        touch -d "@$(git -C "$2" log -1 --format=%ct || stat -c %Y "$2/Cargo.toml")" copy/Cargo.toml
+        copy/scripts/package --program program --out second; cd second; sha256sum --check SHA256SUMS"#;
     let mut bash = Command::new("bash");
     let program = fs::canonicalize(Program::daymark().binary).expect("it is there");
     output(bash.args(["-ec", script, "bash"]).arg(program).arg(checkout()).current_dir(work.path()));
@@ -153,27 +152,7 @@ fn two_releases_have_the_same_checksums() {
 #[test]
 fn components_are_those_of_the_program_with_their_licences() {
     let Some(release) = release("components_are_those_of_the_program_with_their_licences") else { return };
-    let read = |end: &str| fs::read_to_string(release.path().join(format!("daymark-{VERSION}{end}"))).expect("there");
-    let (list, texts): (Value, _) = (serde_json::from_str(&read(".cdx.json")).expect("JSON"), read("-licenses.txt"));
-    let field = |component: &Value, name: &str| component[name].as_str().expect("a text").to_owned();
-    let components = list["components"].as_array().expect("a list");
-    let components: Vec<_> = components.iter().map(|each| (field(each, "name"), field(each, "version"))).collect();
-    let names = |wanted: &str| components.iter().any(|(name, _)| name == wanted);
-    for name in ["RocksDB", "LZ4", "jemalloc", "AWS-LC", "openraft", "libc6", "ca-certificates"] {
-        assert!(names(name), "{name}");
-    }
-    assert!(!names("proptest") && !names("bindgen"), "these only test and build");
-    for (name, version) in &components {
-        assert!(texts.contains(&format!("\n{name} {version}\n")), "no text for {name}");
-    }
-    for holder in ["Yann Collet", "Jason Evans", "The LevelDB Authors"] {
-        assert!(texts.contains(holder), "{holder}");
-    }
-    // Panics name their source files, so the program itself tells of crates that are in it.
-    let mut grep = Command::new("grep");
-    let paths = output(grep.args(["-aoP", r"/registry/src/[^/]+/\K[\w.+-]+(?=/)"]).arg(Program::daymark().binary));
-    // Only a build with the features of the tests has logos: the generator of the API's code asks for more features of prost-reflect.
-    for directory in paths.lines().filter(|directory| !directory.starts_with("logos-")) {
-        assert!(components.iter().any(|(name, version)| directory == format!("{name}-{version}")), "{directory}");
-    }
+    let mut python = Command::new("python3");
+    python.arg("-B").arg(checkout().join("tests/packaging/check_components.py"));
+    output(python.arg(release.path()));
 }
