@@ -99,6 +99,9 @@ class Copy:
         self.env.pop("DAYMARK_BIN", None)
         # The tests have to find the bugs with the seeds that they have in CI.
         self.env.pop("DAYMARK_SEED", None)
+        if not options.optimised:
+            # CI runs the simulation optimised. The dev profile would have only one seed.
+            self.env["DAYMARK_SIM_SEEDS"] = "8"
 
     def reset(self) -> None:
         """Takes the last patch back. The files get the current time, so that Cargo compiles them again."""
