@@ -156,6 +156,20 @@ prepare_build() {
     use_prebuilt_rocksdb
     use_prebuilt_jemalloc
     configure_cargo
+    claim_target_dir
+}
+
+# target_owner: the checkout that last built into the target directory, if there was one.
+target_owner() { cat "$CARGO_TARGET_DIR/built-from" 2>/dev/null || true; }
+
+# claim_target_dir: Cargo compares only the times of files, so it would take another checkout's more recent build of
+# our crates for this one's. Those are compiled again; the libraries are kept.
+claim_target_dir() {
+    local checkout owner
+    checkout=$(realpath "$scripts_dir/..") owner=$(target_owner)
+    [ "$owner" != "$checkout" ] || return 0
+    [ -z "$owner" ] || rm -rf "$CARGO_TARGET_DIR"/{debug,release}/.fingerprint/daymark-*
+    mkdir -p "$CARGO_TARGET_DIR" && echo "$checkout" >"$CARGO_TARGET_DIR/built-from"
 }
 
 # toml_string TEXT

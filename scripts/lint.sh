@@ -66,7 +66,7 @@ check_manifests() {
     local log crate file
     rm -rf "$lint_dir/crates"
     log=$(cargo package --locked --workspace --exclude daymark-tests --exclude daymark-simulation \
-        --exclude daymark-system-tests --exclude daymark-fuzz \
+        --exclude daymark-system-tests --exclude daymark-test-support --exclude daymark-fuzz \
         --no-verify --allow-dirty --target-dir "$lint_dir/crates" 2>&1) || fail "$log"
     # The project has no address that a manifest could name.
     ! grep 'manifest has no' <<<"$log" | grep -v 'has no documentation, homepage or repository' ||

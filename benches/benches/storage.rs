@@ -1,6 +1,6 @@
 //! The store without a server: appending to the log, and the keyspace on RocksDB. No raft, no network.
 //!
-//! `scripts/cargo bench -p daymark-benches --bench storage [FILTER]`; its files are in TMPDIR, or /tmp.
+//! `cargo bench -p daymark-benches --bench storage [FILTER]`; its files are in TMPDIR, or /tmp.
 
 use std::hint::black_box;
 use std::path::Path;

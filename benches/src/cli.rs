@@ -197,7 +197,7 @@ pub fn run(args: &BenchArgs, target: Target) -> anyhow::Result<()> {
         Command::Floor(_) => {
             eprintln!(
                 "warning: this command has no effect; in a clone of Daymark, run \
-                 `scripts/cargo run --release --example floor -p daymark-benches -- --help`"
+                 `cargo run --release --example floor -p daymark-benches -- --help`"
             );
             Ok(())
         }

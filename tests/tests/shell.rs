@@ -260,6 +260,19 @@ fn plain_cargo_gets_the_settings_of_the_scripts() {
     assert!(printed.ends_with("env.ROCKSDB_LIB_DIR = \"/rocks\"\n"), "{printed}");
 }
 
+#[test]
+fn a_checkout_never_runs_the_build_of_another() {
+    let work = tempfile::tempdir().expect("a directory");
+    let script = r#"cd "$1"; cp "$scripts_dir/../rust-toolchain.toml" .; CARGO_TARGET_DIR=$1/target
+        for name in a b; do
+            mkdir -p $name/{scripts,src}; printf '[package]\nname = "daymark-x"\n[workspace]' >$name/Cargo.toml
+            echo "fn main() { print!(\"$name\") }" >$name/src/main.rs
+        done
+        for name in a b; do (cd $name; scripts_dir=$PWD/scripts claim_target_dir; cargo run --offline); done"#;
+    let done = run(script, &[work.path()]);
+    assert_eq!(done.stdout, b"ab", "{done:?}");
+}
+
 /// Otherwise the system tests would compile a library and all above it again, and test another program.
 #[test]
 fn the_system_tests_add_no_feature_to_the_program() {

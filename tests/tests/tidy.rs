@@ -55,7 +55,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("benches", &["client", "core", "api"]),
     ("testing", &["member", "client"]),
     // They run the program, so a change of the server does not compile them again.
-    ("tests", &["api", "tls", "client"]),
+    ("tests", &["api", "tls", "client", "test-support"]),
 ];
 
 /// Parts of the server, and what each may not use outside its tests: other parts, and crates of ours. What a
