@@ -2,29 +2,36 @@
 //! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
 //! `docs/development/testing.md` says how.
 
-pub mod bookmarks;
 mod client_0_1_0;
 mod client_0_2_0;
 mod client_0_3_0;
-pub mod contents;
-pub mod fixtures;
+mod client_0_4_0;
+mod messages;
+mod public_types;
 
-use std::{collections::BTreeSet, path::Path, process::Command};
-
-use self::{
-    contents::{contents, without_bookmarks},
-    fixtures::{FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0},
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
 };
-use daymark_client::{Client, Config, config::Tls};
+
+use daymark_client::{Client, Config, Error, config::Tls};
 use daymark_tests::{
-    changing::eventually,
+    cluster::Cluster,
+    command::{Run, daymark},
     pki::Authority,
     ports,
     process::{Program, Server, http_get},
+    proxy::Proxy,
+    released::{
+        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, after_restore, bookmarks, client_config,
+        contents,
+    },
+    wait::{CONDITION_MAX, Deadline},
     wire::runtime,
 };
 
-use crate::commands::fleet::daymark;
+/// Timeouts of a command that only catch hangs.
+const LONG_TIMEOUTS: [&str; 2] = ["--dial-timeout=60s", "--command-timeout=60s"];
 
 /// Lines of a fixture, without comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
@@ -43,11 +50,19 @@ fn assert_holds(access: &Config, expected: &str, what: &str) {
     assert_eq!(found.lines().count(), expected.lines().count(), "{what}");
 }
 
-/// The revision of a new write.
+/// The revision of a new write. On a busy machine an election may leave its outcome unknown, so the write is idempotent.
 fn put(access: &Config) -> i64 {
     runtime().block_on(async {
-        let kv = Client::new(access.clone()).expect("a valid endpoint").kv();
-        kv.put("new", "value").await.expect("put").header.expect("a header").revision
+        let client = Client::new(access.clone()).expect("a valid endpoint");
+        let deadline = Deadline::after(CONDITION_MAX);
+        loop {
+            match client.put("new", "value").if_absent().await {
+                Ok(written) => return written.revision,
+                Err(Error::Conflict(Some(entry))) => return entry.mod_revision,
+                Err(Error::OutcomeUnknown(reason)) => deadline.tick_async(|| reason).await,
+                Err(error) => panic!("put: {error}"),
+            }
+        }
     })
 }
 
@@ -68,7 +83,7 @@ fn data_directories_of_the_released_state_hold_the_same() {
         key: Some(authority.path("root.key")),
         ..Tls::default()
     };
-    let access = Config::new([&url]).with_tls(tls);
+    let access = client_config(&url).with_tls(tls);
     for name in ["stopped", "killed"] {
         let (_directory, data_dir) = V0_1_0.unpack(name);
         let expected = V0_1_0.fixture(&format!("{name}.txt"));
@@ -84,72 +99,56 @@ fn data_directories_of_the_released_state_hold_the_same() {
         server.restart();
         assert_holds(&access, &expected, &format!("{name}, at its third start"));
         assert_eq!(put(&access), 128, "{name}: it goes on behind the last revision");
-        has_all_metrics(&server);
+        assert_has_metrics(&V0_1_0.fixture("metrics.txt"), &[server.client_port()]);
     }
 }
 
 /// A member in format 3, with large values and bookmarks.
-#[test]
-fn a_lone_member_of_0_3_0_holds_the_same() {
-    let (_directory, data_dir) = V0_3_0.unpack("lone");
+fn lone_member_holds_the_same(release: &Release, next_revision: i64) {
+    let (_directory, data_dir) = release.unpack("lone");
     let mut server = Server::start_on(&Program::daymark(), &data_dir, &[]);
-    let (access, expected) = (Config::new([server.endpoint()]), V0_3_0.fixture("lone.txt"));
+    let access = client_config(&server.endpoint());
+    let expected = release.fixture("lone.txt");
     assert_holds(&access, &expected, "at its first start");
     server.kill();
     server.restart();
     assert_holds(&access, &expected, "after a crash");
-    assert_eq!(put(&access), 62);
+    assert_eq!(put(&access), next_revision);
 }
 
-/// After use: those with labels appear with their first value.
-fn has_all_metrics(server: &Server) {
-    let missing = missing_metrics(&V0_1_0, &[server.client_port()]);
-    assert!(missing.is_empty(), "metrics that have gone or changed their type: {missing:#?}");
+#[test]
+fn a_lone_member_of_0_3_0_holds_the_same() {
+    lone_member_holds_the_same(&V0_3_0, 62);
 }
 
-/// The metrics of a release that none of the members on these client ports has.
-fn missing_metrics(release: &Release, ports: &[u16]) -> Vec<String> {
-    let mut there = BTreeSet::new();
-    for port in ports {
-        let (status, text) = http_get(*port, "/metrics").expect("answered");
-        assert_eq!(status, 200);
-        there.extend(text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned));
+#[test]
+fn a_lone_member_of_0_4_0_holds_the_same() {
+    lone_member_holds_the_same(&V0_4_0, 63);
+}
+
+/// Waits until each recorded metric is served on one of these client ports. Those with labels appear with their first
+/// value.
+fn assert_has_metrics(recorded: &str, ports: &[u16]) {
+    let deadline = Deadline::after(CONDITION_MAX);
+    loop {
+        let responses = ports.iter().filter_map(|port| http_get(*port, "/metrics").ok());
+        let text: String = responses.filter(|(status, _)| *status == 200).map(|(_, text)| text).collect();
+        let there: BTreeSet<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
+        let missing: Vec<_> = lines(recorded).filter(|metric| !there.contains(metric)).collect();
+        if missing.is_empty() {
+            return;
+        }
+        deadline.tick(|| format!("metrics that have gone or changed their type: {missing:#?}"));
     }
-    lines(&release.fixture("metrics.txt")).filter(|metric| !there.contains(*metric)).map(str::to_owned).collect()
 }
 
 /// Some metrics need bookmarks, tenants, a replica, peers, a peer that does not answer, or a certificate.
-fn recorded_cluster_has_metrics(release: &Release) {
-    let reserved = FixedPorts::reserve();
-    let mut cluster = release.cluster(&reserved, &Program::daymark(), &["--metrics=extensive"]);
-    cluster.start_all();
-    let access = Config::new([cluster.endpoint(0)]);
-    assert_holds(&access, &release.fixture("cluster.txt"), "member 0");
-    put(&access);
+fn assert_cluster_has_metrics(mut cluster: Cluster, release: &Release) {
     cluster.terminate(2);
     let secure = Server::start_secure_too(&Program::daymark(), &["--auto-tls"]);
     let running = (0..cluster.size()).filter(|number| cluster.is_started(*number));
     let ports: Vec<_> = running.map(|number| cluster.client_port(number)).chain([secure.client_port()]).collect();
-    // The members take a moment to miss the stopped one.
-    let mut told = Vec::new();
-    eventually("each metric is there with its type", || {
-        let missing = missing_metrics(release, &ports);
-        if missing != told {
-            println!("missing: {missing:?}");
-            told = missing;
-        }
-        told.is_empty()
-    });
-}
-
-#[test]
-fn metrics_of_0_2_0_are_there() {
-    recorded_cluster_has_metrics(&V0_2_0);
-}
-
-#[test]
-fn metrics_of_0_3_0_are_there() {
-    recorded_cluster_has_metrics(&V0_3_0);
+    assert_has_metrics(&release.fixture("metrics.txt"), &ports);
 }
 
 /// Each is there for POST only, which a GET is told without having done anything.
@@ -166,7 +165,7 @@ fn routes_of_the_releases_are_there() {
 
 /// Runs a sub-command that has to succeed, and returns what it prints.
 fn run(arguments: &[&str]) -> String {
-    daymark(arguments, &[]).expect(0, &[]).stdout
+    daymark(arguments).run().expect(0, &[]).stdout
 }
 
 fn text(path: &Path) -> &str {
@@ -177,7 +176,7 @@ fn text(path: &Path) -> &str {
 fn assert_restores(restore: &[&str], data_dir: &Path, expected: &str) -> Server {
     run(&[restore, &["--data-dir", text(data_dir)]].concat());
     let server = Server::start_on(&Program::daymark(), data_dir, &[]);
-    assert_holds(&Config::new([server.endpoint()]), expected, &restore.join(" "));
+    assert_holds(&client_config(&server.endpoint()), expected, &restore.join(" "));
     server
 }
 
@@ -196,23 +195,34 @@ fn backups_of_0_2_0_are_restored() {
 
     let backup = |args: &[&str]| run(&[&["backup"], args, &[text(&place)]].concat());
     assert!(backup(&["verify", "--from"]).contains("of series 555728b9 restores; the backup has no hash"));
-    backup(&["run", "--once", "--keep=1000000h", "--endpoints", &server.endpoint(), "--to"]);
+    backup(
+        &[&["run", "--once", "--keep=1000000h"], &LONG_TIMEOUTS[..], &["--endpoints", &server.endpoint(), "--to"]]
+            .concat(),
+    );
     assert!(backup(&["verify", "--from"]).contains("the hash that the cluster had"));
     assert!(backup(&["list", "--from"]).contains("555728b9"), "the old series stays");
 }
 
-#[test]
-fn a_snapshot_of_0_3_0_is_restored_with_its_tenants() {
-    let (directory, file) = V0_3_0.unpack("backups/snapshot.db");
-    let expected = without_bookmarks(&V0_3_0.fixture("cluster.txt"));
+fn snapshot_is_restored_with_tenants(release: &Release) {
+    let (directory, file) = release.unpack("backups/snapshot.db");
+    let expected = after_restore(&release.fixture("cluster.txt"));
     assert_restores(&["snapshot", "restore", text(&file)], &directory.path().join("data"), &expected);
 }
 
-/// Between the two series of each backup, one tenant was branched, one renamed and one deleted.
 #[test]
-fn backups_of_0_3_0_are_restored_with_their_tenants() {
-    let (directory, backups) = V0_3_0.unpack("backups");
-    let expected = without_bookmarks(&V0_3_0.fixture("cluster.txt"));
+fn a_snapshot_of_0_3_0_is_restored_with_its_tenants() {
+    snapshot_is_restored_with_tenants(&V0_3_0);
+}
+
+#[test]
+fn a_snapshot_of_0_4_0_is_restored_with_its_tenants() {
+    snapshot_is_restored_with_tenants(&V0_4_0);
+}
+
+/// Between the two series of each backup, one tenant was branched, one renamed and one deleted.
+fn backups_are_restored_with_tenants(release: &Release) {
+    let (directory, backups) = release.unpack("backups");
+    let expected = after_restore(&release.fixture("cluster.txt"));
     let identity = backups.join("identity.txt");
     for (name, key) in [("plain", &[][..]), ("encrypted", &["--identity", text(&identity)])] {
         let place = backups.join(name);
@@ -220,65 +230,124 @@ fn backups_of_0_3_0_are_restored_with_their_tenants() {
         let restore = [&["backup", "restore", "--keep-revision"], &from[..]].concat();
         assert_restores(&restore, &directory.path().join(name), &expected);
         let verified = run(&[&["backup", "verify"], &from[..]].concat());
-        assert!(verified.contains("the hash that the cluster had"), "{verified}");
+        // If the backup has bundles, the hashes of the tenants are only in those.
+        let stores = 1 + expected.matches("== in tenant ").count();
+        assert_eq!(verified.matches("the hash that the cluster had").count(), stores, "{verified}");
     }
+}
+
+#[test]
+fn backups_of_0_3_0_are_restored_with_their_tenants() {
+    backups_are_restored_with_tenants(&V0_3_0);
+}
+
+#[test]
+fn backups_of_0_4_0_are_restored_with_their_bundles() {
+    backups_are_restored_with_tenants(&V0_4_0);
 }
 
 /// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every
 /// member has the recorded content and passes `check`, which gets its endpoint.
-fn cluster_goes_on(release: &Release, next_revision: i64, check: fn(&str)) {
-    let reserved = FixedPorts::reserve();
-    let mut cluster = release.cluster(&reserved, &Program::daymark(), &[]);
+fn cluster_goes_on(reserved: &FixedPorts, release: &Release, next_revision: i64, check: fn(&str)) -> Cluster {
+    let mut cluster = release.cluster(reserved, &Program::daymark(), &["--metrics=extensive"]);
     let expected = release.fixture("cluster.txt");
     for start in ["first", "second", "third"] {
         cluster.start_all();
         for number in 0..cluster.size() {
-            let access = Config::new([cluster.endpoint(number)]);
+            let access = client_config(&cluster.endpoint(number));
             assert_holds(&access, &expected, &format!("member {number} at its {start} start"));
             check(&cluster.endpoint(number));
         }
         match start {
             "first" => (0..cluster.size()).for_each(|number| _ = cluster.terminate(number)),
             "second" => (0..cluster.size()).for_each(|number| cluster.kill(number)),
-            _ => assert_eq!(put(&Config::new([cluster.endpoint(0)])), next_revision),
+            _ => assert_eq!(put(&client_config(&cluster.endpoint(0))), next_revision),
         }
     }
+    cluster
+}
+
+fn assert_has_replica(endpoint: &str) {
+    let listed = daymark(&["member", "list", "-w", "json", "--endpoints", endpoint]).args(LONG_TIMEOUTS).run();
+    let listed = listed.expect(0, &[]).json();
+    let members = listed["members"].as_array().expect("members");
+    let mut roles: Vec<_> = members.iter().map(|member| member["role"].as_str().expect("a role")).collect();
+    roles.sort_unstable();
+    assert_eq!(roles, ["replica", "voter", "voter", "voter"]);
 }
 
 #[test]
 fn a_cluster_of_0_1_0_goes_on() {
-    cluster_goes_on(&V0_1_0, 84, |_| ());
+    let reserved = FixedPorts::reserve();
+    cluster_goes_on(&reserved, &V0_1_0, 84, |_| ());
 }
 
 #[test]
-fn a_cluster_of_0_2_0_goes_on_with_its_bookmarks() {
-    cluster_goes_on(&V0_2_0, 60, |endpoint| {
+fn a_cluster_of_0_2_0_keeps_bookmarks_and_metrics() {
+    let reserved = FixedPorts::reserve();
+    let cluster = cluster_goes_on(&reserved, &V0_2_0, 60, |endpoint| {
         bookmarks::assert_lists_recorded(endpoint);
         bookmarks::assert_delivers_recorded(endpoint);
     });
+    assert_cluster_has_metrics(cluster, &V0_2_0);
 }
 
 #[test]
-fn a_cluster_of_0_3_0_goes_on_with_tenants_and_its_replica() {
-    cluster_goes_on(&V0_3_0, 62, |endpoint| {
-        let listed = daymark(&["member", "list", "-w", "json", "--endpoints", endpoint], &[]).expect(0, &[]).json();
-        let members = listed["members"].as_array().expect("members");
-        let mut roles: Vec<_> = members.iter().map(|member| member["role"].as_str().expect("a role")).collect();
-        roles.sort_unstable();
-        assert_eq!(roles, ["replica", "voter", "voter", "voter"]);
+fn a_cluster_of_0_3_0_keeps_tenants_replica_and_metrics() {
+    let reserved = FixedPorts::reserve();
+    assert_cluster_has_metrics(cluster_goes_on(&reserved, &V0_3_0, 62, assert_has_replica), &V0_3_0);
+}
+
+#[test]
+fn a_cluster_of_0_4_0_keeps_tenants_replica_and_metrics() {
+    let reserved = FixedPorts::reserve();
+    assert_cluster_has_metrics(cluster_goes_on(&reserved, &V0_4_0, 63, assert_has_replica), &V0_4_0);
+}
+
+/// One tenant has moved to another cell, and one is split. Revision 5 is from before both.
+#[test]
+fn a_fleet_of_0_4_0_serves_through_a_proxy() {
+    let reserved = FixedPorts::reserve();
+    let mut members = V0_4_0.fleet(&reserved, &Program::daymark(), &[]);
+    let directory = members.endpoint(0);
+    let start = |members: &mut Cluster, when: &str| {
+        members.start_all();
+        let proxy = Proxy::start(&Program::daymark(), &directory);
+        assert_holds(&client_config(&proxy.endpoint()), &V0_4_0.fixture("fleet.txt"), when);
+        proxy
+    };
+    start(&mut members, "at its first start");
+    (0..members.size()).for_each(|number| members.kill(number));
+    let proxy = start(&mut members, "after a crash");
+
+    runtime().block_on(async {
+        let client = Client::new(client_config(&proxy.endpoint())).expect("a valid endpoint");
+        // The home and the part of the split tenant count their revisions separately.
+        for (tenant, resource, next_revision) in [("moved", "pods", 10), ("split", "pods", 9), ("split", "leases", 8)] {
+            let kv = client.in_tenant(tenant).expect("a name").kv();
+            let written = kv.put(format!("/registry/{resource}/new"), "value").await.expect("put");
+            assert_eq!(written.header.expect("a header").revision, next_revision, "{resource} of {tenant}");
+        }
     });
+    // It exits with 1 if the directory and the cells disagree.
+    daymark(&["fleet", "status", "--endpoints", &directory]).args(LONG_TIMEOUTS).run().expect(0, &["c1", "c2"]);
+    assert_has_metrics(&V0_4_0.fixture("proxy-metrics.txt"), &[proxy.port]);
 }
 
 /// Flags of sub-commands, by their help.
 #[test]
 fn sub_commands_of_the_released_state_have_their_flags() {
-    for line in RELEASES.map(|release| release.fixture("commands.txt")).iter().flat_map(|text| lines(text)) {
+    let recorded = RELEASES.map(|release| release.fixture("commands.txt")).join("\n");
+    let mut commands = BTreeMap::<_, Vec<_>>::new();
+    for line in lines(&recorded) {
         let (command, flags) = line.split_once(": ").expect("a command and its flags");
-        let help = Command::new(Program::daymark().binary).args(command.split(' ')).arg("--help").output();
-        let help = String::from_utf8(help.expect("it runs").stdout).expect("UTF-8");
+        commands.entry(command).or_default().extend(flags.split(' '));
+    }
+    for (command, flags) in commands {
+        let help = run(&command.split(' ').chain(["--help"]).collect::<Vec<_>>());
         // Some may have a value, as in `--flag[=<VALUE>]`.
         let there: BTreeSet<_> = help.split(|c: char| c.is_whitespace() || c == ',' || c == '[').collect();
-        let missing: Vec<_> = flags.split(' ').filter(|flag| !there.contains(flag)).collect();
+        let missing: Vec<_> = flags.into_iter().filter(|flag| !there.contains(flag)).collect();
         assert!(missing.is_empty(), "daymark {command} has lost {missing:?}: {help}");
     }
 }

@@ -1,7 +1,9 @@
 //! Clusters in which members of the last release are replaced by those of today, one by one, while applications write,
 //! read, watch and hold leases. `tests/tools/install.sh` builds the released program from its sources.
 
+mod fleet;
 mod from_0_2_0;
+mod from_0_3_0;
 mod kubernetes;
 mod load;
 
@@ -16,20 +18,18 @@ use daymark_client::{
     watch::Update,
 };
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
+    command::{Outcome, Run, daymark},
     ctl::Etcdctl,
     etcd,
     pki::Authority,
-    process::Program,
+    process::{Program, Server},
+    released::{FixedPorts, LAST_RELEASE, Release, after_restore, contents},
+    wait::eventually,
     wire::runtime,
 };
 
 use self::load::{Load, Route};
-use crate::commands::fleet::{Outcome, daymark};
-use crate::released::{
-    contents::contents,
-    fixtures::{FixedPorts, Release, V0_3_0},
-};
 
 /// A member hashes passwords at a low priority. On a busy machine a hash of the default cost outlasts the call's
 /// timeout.
@@ -48,9 +48,8 @@ fn etcdctl(test: &str) -> Option<Etcdctl> {
 /// Runs a sub-command of today's program against one member. It has to succeed.
 #[track_caller]
 fn ask(cluster: &Cluster, member: usize, line: &str) -> Outcome {
-    let endpoints = format!("--endpoints={}", cluster.endpoint(member));
-    daymark(&[&line.split(' ').collect::<Vec<_>>()[..], &[&endpoints, "--command-timeout=30s"]].concat(), &[])
-        .expect(0, &[])
+    let connection = ["--endpoints", &cluster.endpoint(member), "--command-timeout=30s"];
+    daymark(&line.split(' ').collect::<Vec<_>>()).args(connection).run().expect(0, &[])
 }
 
 fn create_tenants(cluster: &Cluster, tenants: &[&str]) {
@@ -69,7 +68,7 @@ fn add_replica(cluster: &mut Cluster) {
     );
     // The replica asks any voter who takes part. A read through each waits until it knows.
     VOTERS.iter().for_each(|voter| _ = ask(cluster, *voter, "member list"));
-    cluster.restart(REPLICA);
+    cluster.start(REPLICA);
 }
 
 fn start_with_tls(program: &Program, authority: &Authority) -> Cluster {
@@ -77,7 +76,7 @@ fn start_with_tls(program: &Program, authority: &Authority) -> Cluster {
     let [ca, certificate, key] = ["ca.pem", "peer.pem", "peer.key"].map(|file| authority.file(file));
     let flags = ["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key];
     let extra = [&flags[..], &["--peer-client-cert-auth", CHEAP_HASHES]].concat();
-    Cluster::start(program, 3, &extra)
+    Cluster::builder(3).program(program).flags(&extra).start()
 }
 
 /// Every kind of command but compaction, which would take the load's history away. What is left of it is below `name`.
@@ -208,7 +207,7 @@ impl<'a> Upgrade<'a> {
     fn replace_voters(&mut self, order: Leader) {
         let mut left = VOTERS.to_vec();
         while !left.is_empty() {
-            let leader = self.cluster.wait_leader(self.ctl, &VOTERS);
+            let leader = self.cluster.ctl_leader(self.ctl, &VOTERS);
             let next = left.iter().position(|member| (*member == leader) == (order == Leader::First)).unwrap_or(0);
             println!("member {leader} leads");
             let member = left.remove(next);
@@ -220,7 +219,7 @@ impl<'a> Upgrade<'a> {
     fn replace(&mut self, member: usize, heir: usize) {
         println!("member {member} is upgraded");
         self.cluster.retire(self.ctl, member, heir);
-        self.cluster.restart(member);
+        self.cluster.start(member);
         // Through both kinds of members, as long as there are two.
         for asked in 0..self.cluster.size() {
             assert_usable(&self.cluster.endpoint(asked), self.tenants, &format!("after-{member}-through-{asked}"));
@@ -235,26 +234,27 @@ impl<'a> Upgrade<'a> {
 }
 
 /// The replica comes first, as with `daymark restart`, and so follows leaders of both versions.
-#[test]
-fn recorded_members_are_upgraded_under_load_leader_first() {
-    let test = "recorded_members_are_upgraded_under_load_leader_first";
-    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+fn upgrade_recorded_members(test: &str, release: &Release) {
+    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let reserved = FixedPorts::reserve();
-    let mut cluster = V0_3_0.cluster(&reserved, &released, &[CHEAP_HASHES]);
+    let mut cluster = release.cluster(&reserved, &released, &[CHEAP_HASHES]);
     cluster.start_all();
     let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
     upgrade.work_beside_replica("blue");
     upgrade.replace(REPLICA, VOTERS[0]);
     upgrade.replace_voters_behind_replica("toy", Leader::First);
     upgrade.finish();
-    assert_has_recorded(&cluster, &V0_3_0);
+    assert_has_recorded(&cluster, release);
+}
+
+#[test]
+fn recorded_members_are_upgraded_under_load_leader_first() {
+    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &LAST_RELEASE);
 }
 
 /// The replica stays old until all voters are new.
-#[test]
-fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
-    let test = "a_cluster_with_tls_is_upgraded_under_load_leader_last";
-    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+fn upgrade_with_tls(test: &str, release: &Release) {
+    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let authority = Authority::new();
     let mut cluster = start_with_tls(&released, &authority);
     create_tenants(&cluster, &TENANTS);
@@ -266,15 +266,18 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
     upgrade.finish();
 }
 
+#[test]
+fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
+    upgrade_with_tls("a_cluster_with_tls_is_upgraded_under_load_leader_last", &LAST_RELEASE);
+}
+
 /// The first use of a feature raises the format, for which the asked member needs the consent of all others. Here it
 /// is the only one of its version.
-#[test]
-fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
-    let test = "each_feature_can_begin_in_the_middle_of_an_upgrade";
-    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
+fn begin_each_feature(test: &str, release: &Release) {
+    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
     for (asked, others) in [(&released, &today), (&today, &released)] {
-        let mut cluster = Cluster::prepare(asked, 3, &[CHEAP_HASHES]);
+        let mut cluster = Cluster::builder(3).program(asked).flags(&[CHEAP_HASHES]).build();
         cluster.spawn(0);
         cluster.set_program(others);
         cluster.start_all();
@@ -297,8 +300,14 @@ fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
             top["members"].as_array().expect("members").iter().filter(|member| member["state"] == "counted").count()
                 == 4
         });
-        ask(&cluster, 0, "status").expect(0, &["Daymark 0.3.0", concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
+        ask(&cluster, 0, "status")
+            .expect(0, &[&format!("Daymark {}", release.version), concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
     }
+}
+
+#[test]
+fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
+    begin_each_feature("each_feature_can_begin_in_the_middle_of_an_upgrade", &LAST_RELEASE);
 }
 
 /// As where a lost member is replaced in the middle of an upgrade.
@@ -306,7 +315,7 @@ fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]
     let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
     for (first, second) in [(&released, &today), (&today, &released)] {
-        let mut cluster = Cluster::start(first, 1, &[CHEAP_HASHES]);
+        let mut cluster = Cluster::builder(1).program(first).flags(&[CHEAP_HASHES]).start();
         create_tenants(&cluster, tenants);
         assert_usable(&cluster.endpoint(0), tenants, "first");
         let done = cluster.ctl(&ctl, &[0], "compact 10");
@@ -314,12 +323,12 @@ fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]
         // A lone member releases its log before it stops, so the new member needs a snapshot. After a flush it would
         // do so only at its next periodic step, and keep the log if the new member was added before.
         cluster.terminate(0);
-        cluster.restart(0);
+        cluster.start(0);
         cluster.set_program(second);
         let joiner = cluster.prepare_joiner(&[0]);
         let (name, url) = (cluster.name(joiner).to_owned(), cluster.peer_url(joiner));
         cluster.change(&ctl, &[0], &format!("member add {name} --peer-urls={url}"));
-        cluster.restart(joiner);
+        cluster.start(joiner);
         // The log is written by a thread of its own.
         eventually("it has installed a snapshot", || cluster.log(joiner).contains("installed a snapshot"));
         assert_usable(&cluster.endpoint(joiner), tenants, "second");
@@ -329,5 +338,23 @@ fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]
 
 #[test]
 fn each_version_catches_up_by_a_snapshot_of_the_other() {
-    catch_up_by_snapshots("each_version_catches_up_by_a_snapshot_of_the_other", &V0_3_0, &["blue"]);
+    catch_up_by_snapshots("each_version_catches_up_by_a_snapshot_of_the_other", &LAST_RELEASE, &["blue"]);
+}
+
+/// This is the way back from an upgrade.
+#[test]
+fn the_last_release_restores_a_snapshot_of_today() {
+    let Some(released) = LAST_RELEASE.program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
+    let reserved = FixedPorts::reserve();
+    let mut cluster = LAST_RELEASE.cluster(&reserved, &Program::daymark(), &[CHEAP_HASHES]);
+    cluster.start_all();
+    assert_usable(&cluster.endpoint(0), &TENANTS, "today");
+    let expected = after_restore(&held(&cluster.endpoint(0), &LAST_RELEASE.fixture("cluster.txt")));
+    let file = cluster.home().join("snapshot.db");
+    cluster.command(0, "snapshot save").arg(&file).run().expect(0, &[]);
+
+    let data_dir = cluster.home().join("restored");
+    released.command().args(["snapshot", "restore"]).arg(&file).arg("--data-dir").arg(&data_dir).run().expect(0, &[]);
+    let server = Server::start_on(&released, &data_dir, &[]);
+    assert_eq!(held(&server.endpoint(), &expected), expected);
 }

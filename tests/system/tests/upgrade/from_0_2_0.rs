@@ -7,10 +7,12 @@ use std::{
 
 use daymark_client::{Client, Config, bookmark::BookmarkOptions};
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     pki::Authority,
     process::Program,
+    released::{FixedPorts, V0_2_0, bookmarks::assert_delivers_recorded},
     soak,
+    wait::eventually,
     wire::runtime,
 };
 
@@ -19,10 +21,6 @@ use super::{
     use_a_bookmark,
 };
 use crate::long_use::metric;
-use crate::released::{
-    bookmarks::assert_delivers_recorded,
-    fixtures::{FixedPorts, V0_2_0},
-};
 
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
@@ -54,7 +52,7 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
 fn a_cluster_in_long_use_is_upgraded_under_load() {
     let test = "a_cluster_in_long_use_is_upgraded_under_load";
     let (Some(released), Some(ctl)) = (V0_2_0.program_or_skip(test), etcdctl(test)) else { return };
-    let mut cluster = Cluster::start(&released, 3, &["--election-timeout=3000"]);
+    let mut cluster = Cluster::builder(3).program(&released).flags(&["--election-timeout=3000"]).start();
     let (endpoints, all) = ([0, 1, 2].map(|member| cluster.endpoint(member)), [0, 1, 2]);
     let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
@@ -77,7 +75,7 @@ fn a_cluster_in_long_use_is_upgraded_under_load() {
             go_on();
             assert!((0..member).all(|upgraded| metric(cluster.client_port(upgraded), "daymark_format_version") == 1.0));
             cluster.retire(&ctl, member, (member + 1) % all.len());
-            cluster.restart(member);
+            cluster.start(member);
         }
         eventually("the format is raised", || metric(cluster.client_port(0), "daymark_format_version") == 3.0);
         go_on();
@@ -99,17 +97,17 @@ fn a_cluster_in_long_use_is_upgraded_under_load() {
 #[test]
 fn bookmarks_work_in_the_middle_of_an_upgrade() {
     let Some(released) = V0_2_0.program_or_skip("bookmarks_work_in_the_middle_of_an_upgrade") else { return };
-    let mut cluster = Cluster::start(&released, 3, &[]);
+    let mut cluster = Cluster::builder(3).program(&released).start();
     cluster.set_program(&Program::daymark());
     cluster.terminate(0);
-    cluster.restart(0);
+    cluster.start(0);
     cluster.terminate(1);
     let refused = runtime().block_on(async {
         let bookmarks = Client::new(Config::new([cluster.endpoint(0)])).expect("an endpoint").bookmarks();
         bookmarks.create("one", "a", BookmarkOptions::default()).await.expect_err("one member is stopped")
     });
     assert!(refused.to_string().contains("the first bookmark needs all members to run"), "{refused}");
-    cluster.restart(1);
+    cluster.start(1);
     // Member 2 is still the released one. Each member takes each part once.
     for first in 0..3 {
         let endpoints = [0, 1, 2].map(|step| cluster.endpoint((first + step) % 3));
@@ -122,10 +120,10 @@ fn bookmarks_work_in_the_middle_of_an_upgrade() {
 #[test]
 fn a_bookmark_begins_in_the_past_only_after_the_upgrade() {
     let Some(released) = V0_2_0.program_or_skip("a_bookmark_begins_in_the_past_only_after_the_upgrade") else { return };
-    let mut cluster = Cluster::start(&released, 3, &[]);
+    let mut cluster = Cluster::builder(3).program(&released).start();
     cluster.set_program(&Program::daymark());
     cluster.terminate(0);
-    cluster.restart(0);
+    cluster.start(0);
     let endpoints = [0, 1, 2].map(|place| cluster.endpoint(place));
     let connect = || endpoints.clone().map(|endpoint| Client::new(Config::new([endpoint])).expect("an endpoint"));
     let written = runtime().block_on(async {
@@ -145,7 +143,7 @@ fn a_bookmark_begins_in_the_past_only_after_the_upgrade() {
     });
     for place in [1, 2] {
         cluster.terminate(place);
-        cluster.restart(place);
+        cluster.start(place);
     }
     runtime().block_on(async {
         let clients = connect();

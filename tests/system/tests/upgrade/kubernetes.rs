@@ -1,23 +1,25 @@
-//! The upgrade under `daymark bench kubernetes`. Its Pods and Nodes are values that 0.3.0 stores in another way.
+//! The upgrade under `daymark bench kubernetes`.
 
 use std::thread;
 
-use daymark_tests::{changing::Cluster, changing::eventually, process::Program};
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Run, daymark},
+    process::Program,
+    released::{LAST_RELEASE, Release},
+    wait::eventually,
+};
 use serde_json::Value;
 
 use super::{VOTERS, ask, assert_equal, etcdctl};
-use crate::commands::fleet::daymark;
-use crate::released::fixtures::V0_3_0;
 
 /// Each member is replaced within one run, in which an API server also lists everything and the store is compacted.
 const LOAD: &str = "bench kubernetes --nodes 2000 --stored-nodes 100 --duration 20";
 
 /// The load repeats no call and stays with its members, so it uses the two that go on.
-#[test]
-fn a_control_plane_has_no_failed_call() {
-    let test = "a_control_plane_has_no_failed_call";
-    let (Some(released), Some(ctl)) = (V0_3_0.program_or_skip(test), etcdctl(test)) else { return };
-    let mut cluster = Cluster::start(&released, 3, &[]);
+pub fn upgrade_under_control_plane(test: &str, release: &Release) {
+    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+    let mut cluster = Cluster::builder(3).program(&released).start();
     cluster.set_program(&Program::daymark());
     let revision = |cluster: &Cluster| {
         let status: Value = serde_json::from_str(&cluster.ctl(&ctl, &[0], "get none -w json").stdout).expect("JSON");
@@ -25,16 +27,21 @@ fn a_control_plane_has_no_failed_call() {
     };
     ask(&cluster, 0, &LOAD.replace("--duration 20", "--total 1"));
     // The leader comes last, as with `daymark restart`.
-    let leader = cluster.wait_leader(&ctl, &VOTERS);
+    let leader = cluster.ctl_leader(&ctl, &VOTERS);
     for member in [1, 2, 0].map(|place| (leader + place) % VOTERS.len()) {
         let others = [1, 2].map(|place| (member + place) % VOTERS.len());
-        let (line, before) = (format!("{LOAD} --endpoints {}", cluster.endpoints(&others)), revision(&cluster));
-        let load = thread::spawn(move || daymark(&line.split(' ').collect::<Vec<_>>(), &[]));
+        let (line, before) = (format!("{LOAD} --endpoints {}", cluster.endpoints_of(&others)), revision(&cluster));
+        let load = thread::spawn(move || daymark(&line.split(' ').collect::<Vec<_>>()).run());
         eventually("the load has begun", || revision(&cluster) > before + 500);
         cluster.retire(&ctl, member, others[0]);
-        cluster.restart(member);
+        cluster.start(member);
         assert!(!load.is_finished(), "the load has ended before member {member} was back");
         load.join().expect("no panic").expect(0, &["0 missing, 0 repeated"]);
     }
     assert_equal(&cluster, &ctl, &[]);
+}
+
+#[test]
+fn a_control_plane_has_no_failed_call() {
+    upgrade_under_control_plane("a_control_plane_has_no_failed_call", &LAST_RELEASE);
 }

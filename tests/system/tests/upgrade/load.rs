@@ -11,8 +11,8 @@ use std::{
 
 use daymark_client::{Client, Config, Result, kv::PutOptions, lease::Keeper};
 use daymark_tests::{
-    changing::eventually,
     registers::{Registers, Verdict},
+    wait::eventually,
     wire::runtime,
 };
 use tokio::sync::oneshot;

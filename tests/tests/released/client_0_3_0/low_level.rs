@@ -250,6 +250,7 @@ mod raw {
 mod tenant {
     use daymark_client::{
         ClientError, Result,
+        api::daymark::v1::TenantResponse,
         tenant::{
             CreateTenantRequest, FillChange, FillLease, FillTenantRequest, ListTenantsRequest, ListTenantsResponse,
             ListedTenant, Order, Tenant, TenantSettings, TenantUsage, Tenants, is_suspended, is_unknown,
@@ -304,6 +305,9 @@ mod tenant {
     fn traits()
     where
         Tenants: Clone + std::fmt::Debug,
+        Tenant: Clone + std::fmt::Debug + Default + Eq + std::hash::Hash,
+        CreateTenantRequest: Clone + std::fmt::Debug + Default + Eq + std::hash::Hash,
+        TenantResponse: Clone + std::fmt::Debug + Default + Eq + std::hash::Hash,
     {
     }
 }

@@ -1,19 +1,30 @@
 //! All that a store holds as text, in the form of the files in `fixtures/released`: keys now and in the past, leases,
-//! users, roles, bookmarks and tenants.
+//! users, roles, bookmarks, times of revisions, and tenants.
 
-use std::{fmt::Write, time::Duration};
+use std::fmt::Write;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use daymark_client::{
-    Client, KeyRange,
-    api::{authpb::permission::Type, mvccpb::KeyValue},
+    Client, Config, KeyRange,
+    api::{
+        authpb::permission::Type,
+        daymark::v1::{TimesRequest, TimesResponse},
+        mvccpb::KeyValue,
+    },
     bookmark::State,
     kv::GetOptions,
+    tenant::ListTenantsRequest,
 };
+use prost::Message;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
-const WAIT_MAX: Duration = Duration::from_secs(60);
+use crate::wait::WAIT_MAX;
+
+/// The settings of a client whose timeouts only catch hangs, and whose reads outlast an election.
+pub fn client_config(endpoint: &str) -> Config {
+    Config { connect_timeout: WAIT_MAX, request_timeout: Some(WAIT_MAX), read_retries: 20, ..Config::new([endpoint]) }
+}
 
 /// What the store behind `root` holds, in the sections that `expected` has. Those after `== in tenant NAME` describe
 /// that tenant.
@@ -26,29 +37,33 @@ pub async fn contents(root: &Client, expected: &str) -> String {
             continue;
         }
         let client = &selected;
-        let rows = match line {
-            "== tenants" => tenants(client).await,
-            "== now" => keys(client, 0).await,
-            "== leases" => leases(client).await,
-            "== users" => users(client).await,
-            "== roles" => roles(client).await,
-            "== bookmarks" => bookmarks(client).await,
-            "== bookmark events" => bookmark_events(client).await,
-            _ => {
-                let revision = line.strip_prefix("== at ").and_then(|revision| revision.parse().ok());
-                keys(client, revision.unwrap_or_else(|| panic!("what is {line:?}?"))).await
-            }
+        let number = |word: &str| word.parse::<i64>().unwrap_or_else(|_| panic!("no revision in {line:?}"));
+        let rows = match line.split(' ').skip(1).collect::<Vec<_>>()[..] {
+            ["tenants"] => tenants(client).await,
+            ["protected", "tenants"] => protected_tenants(client).await,
+            ["tenant", "defaults"] => tenant_defaults(client).await,
+            ["now"] => keys(client, 0).await,
+            ["at", revision] => keys(client, number(revision)).await,
+            ["below", prefix, "at", revision] => keys_below(client, prefix, number(revision)).await,
+            ["times", "from", first, "to", last] => times(client, number(first), number(last)).await,
+            ["leases"] => leases(client).await,
+            ["users"] => users(client).await,
+            ["roles"] => roles(client).await,
+            ["bookmarks"] => bookmarks(client).await,
+            ["bookmark", "events"] => bookmark_events(client).await,
+            _ => panic!("unknown section {line:?}"),
         };
         text.extend(rows.iter().map(|row| format!("{row}\n")));
     }
     text
 }
 
-/// What a restore makes of `recorded`. Backups and snapshots have no bookmarks.
-pub fn without_bookmarks(recorded: &str) -> String {
+/// What a restore makes of `recorded`. Backups and snapshots have neither bookmarks nor times of revisions.
+pub fn after_restore(recorded: &str) -> String {
     let section = |section: &str| match section.split_once('\n') {
         Some(("bookmarks", _)) => "== bookmarks\n".to_owned(),
         Some(("bookmark events", _)) | None => String::new(),
+        Some((title, _)) if title.starts_with("times ") => String::new(),
         Some(_) => format!("== {section}"),
     };
     recorded.split("== ").map(section).collect()
@@ -77,23 +92,47 @@ async fn tenants(client: &Client) -> Vec<String> {
     rows
 }
 
+async fn protected_tenants(client: &Client) -> Vec<String> {
+    let tenants = client.tenants().list().await.expect("listed").into_iter().filter_map(|listed| listed.tenant);
+    let protected = tenants.filter(|tenant| tenant.settings.as_ref().is_some_and(|settings| settings.protected));
+    protected.map(|tenant| tenant.name).collect()
+}
+
+async fn tenant_defaults(client: &Client) -> Vec<String> {
+    let listed = client.tenants().list_with(ListTenantsRequest::default()).await.expect("listed");
+    listed.defaults.iter().map(|defaults| format!("{defaults:?}")).collect()
+}
+
 async fn keys(client: &Client, revision: i64) -> Vec<String> {
     let options = GetOptions { revision, ..GetOptions::default() };
     let answer = client.kv().get_with(KeyRange::All, options).await.expect("read");
     let revision = answer.header.expect("a header").revision;
-    let row = |kv: &KeyValue| {
-        let (key, hash) = (kv.key.escape_ascii(), short_hash(&kv.value));
-        format!(
-            "{key} create {} mod {} version {} lease {:x} value {hash} {}",
-            kv.create_revision,
-            kv.mod_revision,
-            kv.version,
-            kv.lease,
-            kv.value.len()
-        )
-    };
     let head = format!("revision {revision} count {}", answer.count);
-    std::iter::once(head).chain(answer.kvs.iter().map(row)).collect()
+    std::iter::once(head).chain(answer.kvs.iter().map(key_row)).collect()
+}
+
+/// For a split tenant, which refuses a range over several parts.
+async fn keys_below(client: &Client, prefix: &str, revision: i64) -> Vec<String> {
+    let options = GetOptions { revision, ..GetOptions::default() };
+    let response = client.kv().get_with(KeyRange::prefix(prefix.to_owned()), options).await.expect("read");
+    response.kvs.iter().map(key_row).collect()
+}
+
+fn key_row(kv: &KeyValue) -> String {
+    let KeyValue { key, create_revision, mod_revision, version, lease, value } = kv;
+    format!(
+        "{} create {create_revision} mod {mod_revision} version {version} lease {lease:x} value {} {}",
+        key.escape_ascii(),
+        short_hash(value),
+        value.len()
+    )
+}
+
+async fn times(client: &Client, first: i64, last: i64) -> Vec<String> {
+    let request = TimesRequest { revisions: (first..=last).collect(), ..TimesRequest::default() };
+    let response = client.raw().read("/daymark.v1.History/Times", request.encode_to_vec().into()).await.expect("read");
+    let times = TimesResponse::decode(response).expect("a response").unix_seconds;
+    (first..).zip(times).map(|(revision, seconds)| format!("{revision} at {seconds}")).collect()
 }
 
 async fn leases(client: &Client) -> Vec<String> {

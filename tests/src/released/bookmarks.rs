@@ -1,37 +1,36 @@
 //! The bookmarks of the recorded cluster of 0.2.0, compared with `bookmarks.txt` and `behind-events.txt`.
 
-use std::{process::Command, time::Duration};
-
 use base64::{Engine, engine::general_purpose::STANDARD};
 use daymark_client::{
-    Client, Config,
+    Client,
     api::mvccpb::Event,
     bookmark::{State, must_list_again},
     watch::Update,
 };
-use daymark_tests::{process::Program, wire::runtime};
 use tokio::time::timeout;
 
-use super::fixtures::V0_2_0;
-
-const WAIT_MAX: Duration = Duration::from_secs(60);
+use super::{V0_2_0, client_config};
+use crate::{
+    command::{Run, daymark},
+    wait::WAIT_MAX,
+    wire::runtime,
+};
 
 /// The member lists the recorded bookmarks. Their lag is the recorded one only as long as nothing has been written.
 pub fn assert_lists_recorded(endpoint: &str) {
-    let mut list = Command::new(Program::daymark().binary);
-    let output = list.args(["bookmark", "list", "--endpoints", endpoint]).output().expect("it runs");
-    let (table, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let list = ["bookmark", "list", "--endpoints", endpoint, "--dial-timeout=60s", "--command-timeout=60s"];
+    let table = daymark(&list).run().expect(0, &[]).stdout;
     let columns = |line: &str| line.split_whitespace().take(4).collect::<Vec<_>>().join(" ") + "\n";
     // 0.2.0 has shown a lost bookmark as if it had caught up.
     let recorded = V0_2_0.fixture("bookmarks.txt").replace("lost jobs/* 35 0", "lost jobs/* 35 -");
-    assert_eq!(table.lines().map(columns).collect::<String>(), recorded, "{endpoint}: {errors}");
+    assert_eq!(table.lines().map(columns).collect::<String>(), recorded, "{endpoint}");
 }
 
 /// The bookmark `behind` delivers the recorded events, although their history is compacted, and `lost` stays lost.
 /// Acknowledges nothing.
 pub fn assert_delivers_recorded(endpoint: &str) {
     runtime().block_on(async {
-        let bookmarks = Client::new(Config::new([endpoint])).expect("a valid endpoint").bookmarks();
+        let bookmarks = Client::new(client_config(endpoint)).expect("a valid endpoint").bookmarks();
         let mut watcher = bookmarks.watch(&bookmarks.get("behind").await.expect("it is there"));
         let mut found = String::new();
         // The first update without events says that the consumer has caught up.
