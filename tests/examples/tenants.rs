@@ -1,5 +1,5 @@
 //! Measures what tenants cost, for `docs/benchmarks.md`. It starts its own members, on loopback. Build them first with
-//! `scripts/cargo build --release --workspace`; `./test.sh` installs the etcd that `memory` is compared with.
+//! `./run.sh`; `tests/tools/install.sh etcd` installs the etcd that `memory` is compared with.
 //!
 //! Arguments: any of `memory`, `idle`, `updates`, `busy`, `many`, `flood`, `lists`, `large`, `catch-up` and `files`. Without
 //! one, all run, in about a quarter of an hour.
@@ -15,10 +15,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
-use daymark_tests::caller::{self, Caller};
+use daymark_tests::caller::Caller;
 use daymark_tests::cluster::Cluster;
-use daymark_tests::process::{self, Program, Server};
-use daymark_tests::{etcd, wire::runtime};
+use daymark_tests::command::daymark;
+use daymark_tests::process::{Program, Server};
+use daymark_tests::wire::runtime;
+use daymark_tests::{caller, etcd, process};
 use futures_util::future::{LocalBoxFuture, join_all};
 use futures_util::{StreamExt, stream};
 use prost::Message;
@@ -108,7 +110,7 @@ async fn memory() {
     sleep(Duration::from_secs(15)).await;
     let (ours, disk) = (server.resident_bytes() as f64, size_of_files(&server.data_dir().join("member/db")));
     println!("1,000 tenants of 1,000 keys: {:.0} MiB of memory, {:.0} MiB of files", ours / MIB, disk / MIB);
-    let program = etcd::oracle_or_skip("memory").expect("./test.sh installs etcd");
+    let program = etcd::oracle_or_skip("memory").expect("run tests/tools/install.sh etcd");
     let (etcds, mut connected): (Vec<_>, _) = ((0..10).map(|_| Server::start(&program, &[])).collect(), Vec::new());
     for etcd in &etcds {
         let caller = Caller::connect(&etcd.endpoint()).await;
@@ -280,8 +282,8 @@ fn median(mut figures: Vec<f64>) -> f64 {
 
 /// 1,000 clients on one connection to three members: in one tenant with the default weight, and outside the tenants.
 async fn busy() {
-    let cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
-    let pids = [0, 1, 2].map(|place| cluster.pid(place).expect("it runs"));
+    let cluster = Cluster::builder(3).relays().start();
+    let pids = [0, 1, 2].map(|place| cluster.pid(place));
     let root = Caller::connect(&cluster.endpoints()[0]).await;
     create(&root, 1).await;
     let planes = |caller: Caller| Vec::from_iter((0..1000).map(|it| Plane::new(caller.clone(), format!("/{it}"))));
@@ -360,7 +362,8 @@ async fn beside_lists(program: &Program) -> (Duration, usize) {
 
 async fn lists() {
     let (ours, failed) = beside_lists(&Program::daymark()).await;
-    let (theirs, failed_there) = beside_lists(&etcd::oracle_or_skip("lists").expect("./test.sh installs etcd")).await;
+    let (theirs, failed_there) =
+        beside_lists(&etcd::oracle_or_skip("lists").expect("run tests/tools/install.sh etcd")).await;
     println!(
         "beside a flood of lists: p99 {ours:.1?} and {failed} failed calls, etcd {theirs:.1?} and {failed_there}; {:.3}",
         ours.div_duration_f64(theirs)
@@ -369,7 +372,7 @@ async fn lists() {
 
 /// The program, with the words of `line`.
 fn command(line: &str) -> Command {
-    let mut command = Program::daymark().command();
+    let mut command = daymark(&[]);
     command.args(line.split(' '));
     command
 }
@@ -384,7 +387,7 @@ fn timed(line: &str) -> Duration {
 /// A move into three members is 40,000 revisions of 512 B behind. Its time until the end of the switch is compared with
 /// that of a restore of the same revisions.
 async fn catch_up() {
-    let (old, new) = (Server::start(&Program::daymark(), &[]), Cluster::start(&Program::daymark(), 3, &[]).await);
+    let (old, new) = (Server::start(&Program::daymark(), &[]), Cluster::builder(3).relays().start());
     let (from, to) = (old.endpoint(), new.endpoints().join(","));
     let root = Caller::connect(&from).await;
     create(&root, 1).await;

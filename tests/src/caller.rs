@@ -12,9 +12,9 @@ use prost::Message;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
-    cluster::WAIT_MAX,
     connection::{Connection, status},
     pki::Authority,
+    wait::WAIT_MAX,
     wire::frame,
 };
 

@@ -65,6 +65,6 @@ impl Default for Certificates {
 
 fn run(folder: &Path, args: &str) {
     let out = Command::new("openssl").args(args.split_whitespace()).current_dir(folder).output();
-    let out = out.expect("the openssl command; ./test.sh installs it");
+    let out = out.expect("the openssl command; ./test.sh --system installs it");
     assert!(out.status.success(), "openssl {args}: {}", String::from_utf8_lossy(&out.stderr));
 }

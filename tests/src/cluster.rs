@@ -1,196 +1,261 @@
-//! Clusters of servers as child processes, each behind a relay of [`Links`]. Started with etcd's flags, so that they
-//! may be etcd's as well. Knows nothing of what clients do.
+//! A cluster of servers as child processes. The members get etcd's flags, so they may be etcd as well as Daymark.
 //!
-//! [`Members`] starts, stops and waits for the processes, also for clusters without these relays.
+//! This file has the members' settings and logs. [`Builder`] creates a cluster, `lifecycle` starts and stops its members,
+//! `membership` changes them, `status` queries them, and `commands` runs `daymark` and etcdctl against them.
 
-mod members;
+mod builder;
+mod commands;
+mod lifecycle;
+mod membership;
+mod status;
 
 use std::{
-    io::{Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpStream},
-    ops::{Deref, DerefMut},
-    path::PathBuf,
-    time::{Duration, Instant},
+    fs,
+    ops::{Index, IndexMut},
+    path::{Path, PathBuf},
+    thread,
 };
 
-pub(crate) use self::members::POLL;
-pub use self::members::{Member, Members, Status, WAIT_MAX, free_url, url};
-use crate::{links::Links, ports, process::Program};
+use daymark_client::{Client, Config};
+use tempfile::TempDir;
 
-/// What is answered to a removal and an addition that have been made already.
-const MADE_BEFORE: [&str; 2] = ["member not found", "Peer URLs already exists"];
+pub use self::{
+    builder::{Builder, Probe},
+    status::Status,
+};
+use crate::{
+    links::{Cut, Links},
+    ports,
+    process::{Process, Program},
+    wait::{WAIT_MAX, eventually},
+};
 
-/// Members that run, their links, and their files.
+/// Last bytes of a log that are shown when a test fails.
+const LOG_TAIL_BYTES: usize = 2500;
+const SHARED_MEMORY: &str = "/dev/shm";
+
+/// The members of one cluster, indexed by place: the order in which they were added. They are killed when this is
+/// dropped. A test that fails shows the ends of their logs and keeps their files, unless those are in memory.
+///
+/// | method | kills a running member | launches it | waits until it is healthy |
+/// |---|---|---|---|
+/// | [`spawn`](Self::spawn) | no | yes | no |
+/// | [`start`](Self::start) | no | yes | yes |
+/// | [`restart`](Self::restart) | yes | yes | yes |
+///
+/// These methods block the thread. A test whose tasks must run meanwhile uses the variants that end in `_async`.
 pub struct Cluster {
-    members: Members,
-    /// Directions between members, by place.
-    pub links: Links,
+    /// Flags for each command that [`ask`](Self::ask) runs, such as credentials.
+    pub command_flags: Vec<String>,
+    program: Program,
+    /// Flags for every member.
+    flags: Vec<String>,
+    /// `--initial-cluster-token`, for members that are given `--initial-cluster`.
+    token: String,
+    probe: Probe,
+    links: Option<Links>,
+    members: Vec<Member>,
+    home: TempDir,
+}
+
+/// One member. A change of a field counts from its next start on.
+pub struct Member {
+    /// `--name`.
+    pub name: String,
+    /// The URL on which it listens for clients.
+    pub client: String,
+    /// The URL on which it listens for peers.
+    pub peer: String,
+    /// The URL that it advertises to peers, if they reach it through a relay.
+    pub relay: Option<String>,
+    /// `--data-dir`.
+    pub data_dir: PathBuf,
+    /// `--initial-cluster`. Without it, neither the state nor the token is given.
+    pub initial_cluster: Option<String>,
+    /// `--initial-cluster-state`.
+    pub state: String,
+    /// Flags of its own, which come last. Of two flags with one name, the later one counts.
+    pub flags: Vec<String>,
+    process: Option<Process>,
+    is_paused: bool,
+}
+
+/// The URL of a port on the loopback interface.
+pub fn url(scheme: &str, port: u16) -> String {
+    format!("{scheme}://127.0.0.1:{port}")
+}
+
+/// A URL on the loopback interface on which nobody listens.
+pub fn free_url(scheme: &str) -> String {
+    url(scheme, ports::free())
 }
 
 impl Cluster {
-    /// Starts a new cluster of `size` members and waits until all are healthy. `extra` goes to each.
-    ///
-    /// # Panics
-    /// When it does not become healthy.
-    pub async fn start(program: &Program, size: usize, extra: &[&str]) -> Self {
-        Self::start_with_data_in(program, size, extra, &[]).await
+    /// Begins to describe a cluster of `size` initial members.
+    pub fn builder(size: usize) -> Builder {
+        Builder::new(size)
     }
 
-    /// The same with the data of some members elsewhere: place and directory.
-    ///
-    /// # Panics
-    /// When it does not become healthy.
-    pub async fn start_with_data_in(
-        program: &Program,
-        size: usize,
-        extra: &[&str],
-        elsewhere: &[(usize, PathBuf)],
-    ) -> Self {
-        let (mut members, links) = (Members::new(program, extra), Links::new());
-        members.token = Some("test".into());
-        for place in 0..size {
-            let (peer_port, relay_port) = (ports::free(), ports::free());
-            links.relay(relay_port, place, peer_port);
-            let member = members.add(&format!("m{place}"), free_url("http"), url("http", peer_port));
-            member.relay = Some(url("http", relay_port));
-            member.state = Some("new".into());
+    /// Another program for members that are started from now on.
+    pub fn set_program(&mut self, program: &Program) {
+        self.program = program.clone();
+    }
+
+    /// Replaces the common flags of members that are started from now on.
+    pub fn set_flags(&mut self, flags: &[&str]) {
+        self.flags = strings(flags);
+    }
+
+    /// Adds a common flag for members that are started from now on.
+    pub fn add_flag(&mut self, flag: &str) {
+        self.flags.push(flag.to_owned());
+    }
+
+    /// Another `--initial-cluster-token` for members that are started from now on.
+    pub fn set_token(&mut self, token: &str) {
+        self.token = token.into();
+    }
+
+    /// How many members there are.
+    pub fn size(&self) -> usize {
+        self.members.len()
+    }
+
+    /// `host:port` of each member, for clients.
+    pub fn endpoints(&self) -> Vec<String> {
+        (0..self.size()).map(|place| self.endpoint(place)).collect()
+    }
+
+    /// `host:port` of several members for clients, as a comma list.
+    pub fn endpoints_of(&self, members: &[usize]) -> String {
+        members.iter().map(|place| self.endpoint(*place)).collect::<Vec<_>>().join(",")
+    }
+
+    /// `host:port` of one member, for clients.
+    pub fn endpoint(&self, place: usize) -> String {
+        format!("127.0.0.1:{}", self.client_port(place))
+    }
+
+    /// Client port of a member.
+    pub fn client_port(&self, place: usize) -> u16 {
+        self[place].client.rsplit(':').next().and_then(|port| port.parse().ok()).expect("a URL that ends in a port")
+    }
+
+    /// A client of all members, without TLS or a user, whose calls may take [`WAIT_MAX`]. Needs a runtime.
+    pub fn client(&self) -> Client {
+        Client::new(Config { request_timeout: Some(WAIT_MAX), ..Config::new(self.endpoints()) })
+            .expect("valid endpoints")
+    }
+
+    /// Its name.
+    pub fn name(&self, place: usize) -> &str {
+        &self[place].name
+    }
+
+    /// The URL at which its peers reach it.
+    pub fn peer_url(&self, place: usize) -> String {
+        self[place].relay.as_ref().unwrap_or(&self[place].peer).clone()
+    }
+
+    /// Its data directory.
+    pub fn data_dir(&self, place: usize) -> PathBuf {
+        self[place].data_dir.clone()
+    }
+
+    /// The directory with the logs, and with the data directories that are not elsewhere.
+    pub fn home(&self) -> &Path {
+        self.home.path()
+    }
+
+    /// Throws away what a member that does not run has on disk.
+    pub fn wipe(&self, place: usize) {
+        fs::remove_dir_all(&self[place].data_dir).expect("remove its directory");
+    }
+
+    /// All flags with which a member is started.
+    pub fn flags(&self, place: usize) -> Vec<String> {
+        let member = &self[place];
+        let mut flags = vec![
+            format!("--name={}", member.name),
+            format!("--data-dir={}", member.data_dir.display()),
+            format!("--listen-client-urls={}", member.client),
+            format!("--advertise-client-urls={}", member.client),
+            format!("--listen-peer-urls={}", member.peer),
+            format!("--initial-advertise-peer-urls={}", self.peer_url(place)),
+        ];
+        if let Some(initial_cluster) = &member.initial_cluster {
+            flags.push(format!("--initial-cluster={initial_cluster}"));
+            flags.push(format!("--initial-cluster-state={}", member.state));
+            flags.push(format!("--initial-cluster-token={}", self.token));
         }
-        for (place, directory) in elsewhere {
-            members[*place].data_dir.clone_from(directory);
-        }
-        members.found();
-        (0..size).for_each(|place| members.spawn(place));
-        for place in 0..size {
-            members.wait_healthy(place, WAIT_MAX).await;
-            links.know(members.wait_status(place).await.id, place);
-        }
-        Self { members, links }
+        flags.extend(self.flags.iter().chain(&member.flags).cloned());
+        flags
     }
 
-    /// Starts a member that does not run; does not wait for it.
-    pub fn restart(&mut self, place: usize) {
-        self.spawn(place);
-    }
-
-    /// Whether the process is there.
-    ///
-    /// # Panics
-    /// When it has ended by itself.
-    pub fn runs(&mut self, place: usize) -> bool {
-        let is_started = self.is_started(place);
-        if is_started {
-            self.assert_alive(place);
-        }
-        is_started
-    }
-
-    /// Replaces a member that does not run: removed, its directory thrown away, added again under another id and
-    /// started.
-    ///
-    /// # Panics
-    /// When the others refuse for too long.
-    pub async fn replace(&mut self, place: usize) {
-        let asked = (0..self.size()).find(|other| *other != place && self.is_awake(*other)).expect("somebody to ask");
-        assert!(!self.is_started(place), "the member still runs");
-        let port = self.client_port(asked);
-        let url = self.peer_url(place);
-        let list = http_post(port, "/v3/cluster/member/list", "{}");
-        let list: serde_json::Value = serde_json::from_str(&list).expect("JSON");
-        let id = |list: &serde_json::Value| -> String {
-            let all = list["members"].as_array().expect("members");
-            let member = all.iter().find(|member| member["peerURLs"][0] == url[..]).expect("it is in the list");
-            member["ID"].as_str().expect("an id").to_owned()
-        };
-        change(port, "/v3/cluster/member/remove", &format!("{{\"ID\":\"{}\"}}", id(&list))).await;
-        self.wipe(place);
-        let added = change(port, "/v3/cluster/member/add", &format!("{{\"peerURLs\":[\"{url}\"]}}")).await;
-        self.links.know(id(&added).parse().expect("a number"), place);
-        self.members[place].state = Some("existing".into());
-        self.restart(place);
-    }
-
-    /// Adds a replica, starts it and waits until it is healthy; its place. Its flags name only the first member.
-    ///
-    /// # Panics
-    /// When the others refuse for too long.
-    pub async fn add_replica(&mut self, flags: &[&str]) -> usize {
-        let (place, peer_port, relay_port) = (self.size(), ports::free(), ports::free());
-        self.links.relay(relay_port, place, peer_port);
-        let member = self.members.add(&format!("m{place}"), free_url("http"), url("http", peer_port));
-        (member.relay, member.state) = (Some(url("http", relay_port)), Some("existing".into()));
-        member.flags = flags.iter().map(ToString::to_string).collect();
-        self.members[place].initial_cluster = Some(self.initial_cluster(&[0, place]));
-        let request = format!("{{\"peer_urls\":[\"{}\"]}}", self.peer_url(place));
-        change(self.client_port(0), "/v3/replica/add", &request).await;
-        self.spawn(place);
-        self.wait_healthy(place, WAIT_MAX).await;
-        self.links.know(self.wait_status(place).await.id, place);
-        place
+    /// The network between the members. Panics unless the cluster was built with [`Builder::relays`].
+    pub fn links(&self) -> &Links {
+        self.links.as_ref().expect("a cluster with relays")
     }
 
     /// Cuts a member off from all others, in both directions.
-    pub fn isolate(&self, place: usize, how: crate::links::Cut) {
+    pub fn isolate(&self, place: usize, how: Cut) {
         for other in (0..self.size()).filter(|other| *other != place) {
-            self.links.cut(place, other, how);
-            self.links.cut(other, place, how);
+            self.links().cut(place, other, how);
+            self.links().cut(other, place, how);
         }
     }
 
-    /// Hash of the keyspace at `revision`, and the revision it was compacted at.
-    pub fn hash_kv(&self, place: usize, revision: i64) -> String {
-        let body = format!("{{\"revision\":{revision}}}");
-        let answer = http_post(self.client_port(place), "/v3/maintenance/hashkv", &body);
-        let answer: serde_json::Value = serde_json::from_str(&answer).expect("JSON");
-        format!("{} compacted {}", answer["hash"], answer["compact_revision"])
+    /// What a member has written to standard error since its first start.
+    pub fn log(&self, place: usize) -> String {
+        String::from_utf8_lossy(&fs::read(self.log_path(place)).unwrap_or_default()).into_owned()
+    }
+
+    /// Last lines of a member's log.
+    pub fn log_tail(&self, place: usize) -> String {
+        let log = self.log(place);
+        String::from_utf8_lossy(&log.as_bytes()[log.len().saturating_sub(LOG_TAIL_BYTES)..]).into_owned()
+    }
+
+    /// Waits until the log of a member has a line with all of these words.
+    pub fn wait_logged(&self, place: usize, words: &[&str]) {
+        let has_line = |log: &str| log.lines().any(|line| words.iter().all(|word| line.contains(word)));
+        eventually(format!("a line with {words:?} of member {place}"), || has_line(&self.log(place)));
+    }
+
+    fn log_path(&self, place: usize) -> PathBuf {
+        self.home().join(format!("{}.log", self[place].name))
     }
 }
 
-impl Deref for Cluster {
-    type Target = Members;
+impl Index<usize> for Cluster {
+    type Output = Member;
 
-    fn deref(&self) -> &Members {
-        &self.members
+    fn index(&self, place: usize) -> &Member {
+        &self.members[place]
     }
 }
 
-impl DerefMut for Cluster {
-    fn deref_mut(&mut self) -> &mut Members {
-        &mut self.members
+impl IndexMut<usize> for Cluster {
+    fn index_mut(&mut self, place: usize) -> &mut Member {
+        &mut self.members[place]
     }
 }
 
-/// Asks for a change of members, again while it may be refused for a moment. The answer has the members that there are
-/// then.
-async fn change(port: u16, path: &str, body: &str) -> serde_json::Value {
-    let started = Instant::now();
-    let mut may_be_made = false;
-    loop {
-        let mut answer = http_post(port, path, body);
-        let is_made = MADE_BEFORE.iter().any(|text| answer.contains(text));
-        if is_made && may_be_made {
-            answer = http_post(port, "/v3/cluster/member/list", r#"{"linearizable":true}"#);
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        (0..self.size()).for_each(|place| self.kill(place));
+        if thread::panicking() {
+            for place in 0..self.size() {
+                eprintln!("--- end of the log of {} ---\n{}", self[place].name, self.log_tail(place));
+            }
+            if !self.home().starts_with(SHARED_MEMORY) {
+                self.home.disable_cleanup(true);
+                eprintln!("--- kept for inspection: {} ---", self.home().display());
+            }
         }
-        // The leader may be lost before it answers.
-        may_be_made |= !is_made;
-        let value: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
-        if value.get("members").is_some() {
-            return value;
-        }
-        assert!(started.elapsed() < WAIT_MAX, "{path} {body}: {answer}");
-        tokio::time::sleep(10 * POLL).await;
     }
 }
 
-fn http_post(port: u16, path: &str, body: &str) -> String {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).expect("a running member");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a time-out");
-    let length = body.len();
-    let head =
-        format!("POST {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
-    stream.write_all((head + body).as_bytes()).expect("send");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("receive");
-    let (_, body) = answer.split_once("\r\n\r\n").expect("an answer");
-    body.to_owned()
+fn strings(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(ToString::to_string).collect()
 }

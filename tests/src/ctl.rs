@@ -2,19 +2,21 @@
 //! servers that agree (ids, terms, sizes, durations).
 
 use std::{
-    io::{BufRead, BufReader, Read, Write},
+    io::{BufRead, BufReader, Write},
     path::PathBuf,
     process::{Child, ChildStdin, Command, Stdio},
     sync::{Arc, Mutex},
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use crate::process::clear_settings;
+use crate::{
+    command::{Outcome, collect, output_within},
+    process::clear_settings,
+};
 
 /// Longer than etcdctl's own limit of 5 s a command, which some commands do not have.
 const COMMAND_MAX: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(5);
 
 /// One installed etcdctl.
 #[derive(Clone, Debug)]
@@ -25,48 +27,21 @@ pub struct Etcdctl {
     pub version: &'static str,
 }
 
-/// What a command answered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    /// Exit code; `None` when a signal ended it.
-    pub code: Option<i32>,
-    /// Standard output.
-    pub stdout: String,
-    /// Standard error.
-    pub stderr: String,
-}
-
 impl Etcdctl {
     /// Runs one command to its end.
     ///
     /// # Panics
     /// When it does not end within a minute.
-    pub fn run(&self, endpoint: &str, args: &[String], stdin: &str) -> Answer {
-        let mut child = self.spawn(endpoint, args);
-        let mut input = child.stdin.take().expect("piped");
-        // A command that does not read its input may close it early.
-        let _ = input.write_all(stdin.as_bytes());
-        drop(input);
-        let stdout = collect(child.stdout.take().expect("piped"));
-        let stderr = collect(child.stderr.take().expect("piped"));
-        let started = Instant::now();
-        let status = loop {
-            if let Some(status) = child.try_wait().expect("wait for etcdctl") {
-                break status;
-            }
-            if started.elapsed() > COMMAND_MAX {
-                let _ = child.kill();
-                let _ = child.wait();
-                panic!("etcdctl {} {args:?} did not end", self.version);
-            }
-            thread::sleep(POLL);
-        };
-        Answer { code: status.code(), stdout: text(stdout), stderr: text(stderr) }
+    pub fn run(&self, endpoint: &str, args: &[String], stdin: &str) -> Outcome {
+        let output = output_within(&mut self.command(endpoint, args), stdin.as_bytes(), COMMAND_MAX);
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        Outcome { code: output.status.code(), stdout, stderr }
     }
 
     /// Starts a command that runs until it is stopped.
     pub fn start(&self, endpoint: &str, args: &[String]) -> Background {
-        let mut child = self.spawn(endpoint, args);
+        let child = self.command(endpoint, args).spawn();
+        let mut child = child.unwrap_or_else(|e| panic!("start {}: {e}", self.binary.display()));
         let lines = Arc::new(Mutex::new(String::new()));
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let stderr = collect(child.stderr.take().expect("piped"));
@@ -81,12 +56,12 @@ impl Etcdctl {
         Background { input: child.stdin.take(), child, lines, reader: Some(reader), stderr: Some(stderr) }
     }
 
-    fn spawn(&self, endpoint: &str, args: &[String]) -> Child {
+    fn command(&self, endpoint: &str, args: &[String]) -> Command {
         let mut command = Command::new(&self.binary);
         clear_settings(&mut command);
         command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoint}")).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.spawn().unwrap_or_else(|e| panic!("start {}: {e}", self.binary.display()))
+        command
     }
 }
 
@@ -122,13 +97,13 @@ impl Background {
     }
 
     /// Ends it at once. The answer has an exit code only if it had ended by itself.
-    pub fn stop(mut self) -> Answer {
+    pub fn stop(mut self) -> Outcome {
         let code = self.child.try_wait().expect("wait for etcdctl").and_then(|status| status.code());
         let _ = self.child.kill();
         let _ = self.child.wait();
         self.reader.take().expect("joined once").join().expect("the reader ends with the output");
         let stdout = std::mem::take(&mut *self.lines.lock().expect("no panic while held"));
-        Answer { code, stdout, stderr: text(self.stderr.take().expect("joined once")) }
+        Outcome { code, stdout, stderr: text(self.stderr.take().expect("joined once")) }
     }
 }
 
@@ -137,14 +112,6 @@ impl Drop for Background {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
-    thread::spawn(move || {
-        let mut bytes = Vec::new();
-        let _ = from.read_to_end(&mut bytes);
-        bytes
-    })
 }
 
 fn text(handle: JoinHandle<Vec<u8>>) -> String {

@@ -1,5 +1,5 @@
 //! Where the etcds are that answers are compared with, and the etcdctls that are run against them and Daymark.
-//! `test.sh` puts etcd 3.5.1 and 3.7.1 into cache directories; etcdctl 3.4 is Debian's package.
+//! `tests/tools/install.sh` puts etcd 3.5.1 and 3.7.1 into cache directories; etcdctl 3.4 is Debian's package.
 
 use std::{
     env,
@@ -13,8 +13,8 @@ use crate::{
 };
 
 const REMEDY_OLD: &str =
-    "run ./test.sh, which installs it, or set DAYMARK_ETCD_DIR to a directory with etcd and etcdctl 3.5.1";
-const REMEDY_NEW: &str = "run ./test.sh, which builds it";
+    "run ./test.sh --system, which installs it, or set DAYMARK_ETCD_DIR to a directory with etcd and etcdctl 3.5.1";
+const REMEDY_NEW: &str = "run ./test.sh --system, which builds it";
 
 /// The etcd 3.7.1 that Daymark must not be told from, or nothing after saying that `test` is skipped.
 pub fn oracle_or_skip(test: &str) -> Option<Program> {
@@ -89,7 +89,7 @@ pub fn tool(name: &str) -> PathBuf {
     tools_directory().join("etcd-3.7.1").join(name)
 }
 
-/// Where `test.sh` puts what the tests need: `DAYMARK_TOOLS_DIR`, by default `~/.cache/daymark-tools`.
+/// Where `tests/tools/install.sh` puts what the tests need: `DAYMARK_TOOLS_DIR`, by default `~/.cache/daymark-tools`.
 pub fn tools_directory() -> PathBuf {
     if let Some(directory) = env::var_os("DAYMARK_TOOLS_DIR") {
         return directory.into();

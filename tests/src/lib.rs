@@ -4,8 +4,8 @@
 
 pub mod caller;
 pub mod certificates;
-pub mod changing;
 pub mod cluster;
+pub mod command;
 pub mod connection;
 pub mod ctl;
 pub mod etcd;
@@ -23,17 +23,24 @@ pub mod pki;
 pub mod ports;
 pub mod powercut;
 pub mod process;
+pub mod proxy;
+pub mod random;
 pub mod registers;
+pub mod released;
 pub mod retry;
 pub mod script;
 pub mod skip;
 pub mod soak;
 pub mod syscalls;
 pub mod torrent;
+pub mod toy_checkout;
 pub mod tree;
+pub mod wait;
 pub mod wire;
 
 use std::path::PathBuf;
+
+pub use daymark_test_support::{seed, setting};
 
 /// The folder `tests` of the checkout that is tested. Cargo runs each test in its package's directory; a path that was
 /// compiled in could name another checkout with the same target directory.
@@ -41,20 +48,4 @@ pub fn package() -> PathBuf {
     let current = std::env::current_dir().expect("the package's directory");
     let checkout = current.ancestors().find(|folder| folder.join("test.sh").is_file());
     checkout.expect("tests run inside the checkout").join("tests")
-}
-
-/// A number out of the environment, or its default. Panics on nonsense: a mistyped setting must not weaken a test.
-pub fn setting(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-        Err(_) => default,
-    }
-}
-
-/// The seed of a generated test: `DAYMARK_SEED`, else a new one. Print it, so that a failure can be repeated.
-pub fn seed() -> u64 {
-    match setting("DAYMARK_SEED", 0) {
-        0 => rand::random(),
-        seed => seed,
-    }
 }

@@ -76,13 +76,15 @@ impl Nemesis {
                 self.next = Instant::now() + self.millis(NEXT_MILLIS);
             }
             for place in 0..cluster.size() {
-                cluster.runs(place);
+                if cluster.is_started(place) {
+                    cluster.assert_alive(place);
+                }
             }
             tokio::time::sleep(POLL).await;
         }
         self.look(cluster);
         self.undo_due(cluster, end + Duration::from_secs(3600));
-        cluster.links.heal_all();
+        cluster.links().heal_all();
     }
 
     fn millis(&mut self, range: std::ops::Range<u64>) -> Duration {
@@ -112,13 +114,13 @@ impl Nemesis {
         let Some(seen) = begin(cluster, &fault).await else { return };
         self.made += 1;
         let until = Instant::now() + self.millis(LASTS_MILLIS);
-        self.active.push(Active { fault, until, held_before: cluster.links.held(), seen });
+        self.active.push(Active { fault, until, held_before: cluster.links().held(), seen });
     }
 
     /// Whether cuts have met something.
     fn look(&mut self, cluster: &Cluster) {
         for active in self.active.iter_mut().filter(|active| !active.seen) {
-            active.seen = cluster.links.held() > active.held_before;
+            active.seen = cluster.links().held() > active.held_before;
         }
     }
 
@@ -141,12 +143,12 @@ async fn begin(cluster: &mut Cluster, fault: &Fault) -> Option<bool> {
             Some(true)
         }
         Fault::Terminate(place) if cluster.is_awake(*place) => {
-            cluster.terminate(*place).await;
+            cluster.terminate_async(*place).await;
             Some(true)
         }
         Fault::Pause(place) if cluster.is_awake(*place) => {
             cluster.pause(*place);
-            Some(is_stopped(cluster.pid(*place)?).await)
+            Some(is_stopped(cluster.pid(*place)).await)
         }
         Fault::Kill(_) | Fault::Terminate(_) | Fault::Pause(_) => None,
         Fault::Isolate(place, how) => {
@@ -154,15 +156,15 @@ async fn begin(cluster: &mut Cluster, fault: &Fault) -> Option<bool> {
             Some(false)
         }
         Fault::OneWay(from, to, how) => {
-            cluster.links.cut(*from, *to, *how);
+            cluster.links().cut(*from, *to, *how);
             Some(false)
         }
         Fault::Mute(place) => {
-            others(*place).into_iter().for_each(|other| cluster.links.cut(*place, other, Cut::Silent));
+            others(*place).into_iter().for_each(|other| cluster.links().cut(*place, other, Cut::Silent));
             Some(false)
         }
         Fault::Deaf(place) => {
-            others(*place).into_iter().for_each(|other| cluster.links.cut(other, *place, Cut::Silent));
+            others(*place).into_iter().for_each(|other| cluster.links().cut(other, *place, Cut::Silent));
             Some(false)
         }
     }
@@ -170,14 +172,14 @@ async fn begin(cluster: &mut Cluster, fault: &Fault) -> Option<bool> {
 
 fn undo(cluster: &mut Cluster, fault: &Fault) {
     match fault {
-        Fault::Kill(places) => places.iter().for_each(|place| cluster.restart(*place)),
-        Fault::Terminate(place) => cluster.restart(*place),
+        Fault::Kill(places) => places.iter().for_each(|place| cluster.spawn(*place)),
+        Fault::Terminate(place) => cluster.spawn(*place),
         Fault::Pause(place) => cluster.resume(*place),
-        Fault::OneWay(from, to, _) => cluster.links.heal(*from, *to),
+        Fault::OneWay(from, to, _) => cluster.links().heal(*from, *to),
         Fault::Isolate(place, _) | Fault::Mute(place) | Fault::Deaf(place) => {
             for other in (0..cluster.size()).filter(|other| other != place) {
-                cluster.links.heal(*place, other);
-                cluster.links.heal(other, *place);
+                cluster.links().heal(*place, other);
+                cluster.links().heal(other, *place);
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::ctl::Answer;
+use crate::command::Outcome;
 
 /// A difference between etcd and Daymark that is wanted.
 struct Difference {
@@ -72,16 +72,16 @@ const ERASED: &str = "#";
 pub type Names = Vec<(String, String)>;
 
 /// An answer without what may differ.
-pub fn answer(args: &[String], answer: &Answer, names: &Names) -> Answer {
+pub fn answer(args: &[String], answer: &Outcome, names: &Names) -> Outcome {
     let stderr: String =
         rename(&answer.stderr, names).lines().filter(|l| !is_client_log(l)).map(with_newline).collect();
     // etcdctl itself broke down: where in its memory is not the server's doing.
     let stderr = if stderr.starts_with("panic: ") { "panic\n".to_owned() } else { stderr };
-    Answer { code: answer.code, stdout: lines(args, &answer.stdout, names), stderr: cut_durations(&stderr) }
+    Outcome { code: answer.code, stdout: lines(args, &answer.stdout, names), stderr: cut_durations(&stderr) }
 }
 
 /// What a watch printed: its events in order, however they were spread over responses, and everything else it said.
-pub fn watch(args: &[String], answer: &Answer, names: &Names) -> Answer {
+pub fn watch(args: &[String], answer: &Outcome, names: &Names) -> Outcome {
     let mut events = Vec::new();
     let mut rest = Vec::new();
     for line in answer.stdout.lines() {
@@ -104,7 +104,7 @@ pub fn watch(args: &[String], answer: &Answer, names: &Names) -> Answer {
     rest.dedup_by(|a, b| a == b && a.starts_with("progress notify"));
     let mut stdout: String = events.iter().map(|e| format!("{e}\n")).collect();
     stdout.extend(rest.iter().map(|l| with_newline(l)));
-    self::answer(args, &Answer { stdout, code: None, stderr: answer.stderr.clone() }, names)
+    self::answer(args, &Outcome { stdout, code: None, stderr: answer.stderr.clone() }, names)
 }
 
 fn rename(text: &str, names: &Names) -> String {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     fn normal(command: &str, stdout: &str) -> String {
-        let given = Answer { code: Some(0), stdout: stdout.into(), stderr: String::new() };
+        let given = Outcome { code: Some(0), stdout: stdout.into(), stderr: String::new() };
         answer(&args(command), &given, &vec![("abc".into(), "<lease L>".into())]).stdout
     }
 
@@ -240,7 +240,7 @@ mod tests {
         let one = "{\"Header\":{\"revision\":3},\"Events\":[1,2]}\n";
         let two = "{\"Header\":{\"revision\":2},\"Events\":[1]}\n{\"Header\":{\"revision\":3},\"Events\":[2]}\n";
         let of = |text: &str| {
-            let given = Answer { code: None, stdout: text.into(), stderr: String::new() };
+            let given = Outcome { code: None, stdout: text.into(), stderr: String::new() };
             watch(&args("watch a"), &given, &Vec::new()).stdout
         };
         assert_eq!(of(one), of(two));

@@ -14,12 +14,13 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::ports;
+use crate::{
+    ports,
+    wait::{Deadline, WAIT_MAX},
+};
 
-/// How long a start may take on a slow machine before a test fails. Tests that measure have their own, tighter bound.
-const START_MAX: Duration = Duration::from_secs(60);
-/// The same for an end in order, for which requests under way are given seven seconds.
-pub(crate) const STOP_MAX: Duration = Duration::from_secs(30);
+/// How long a graceful stop may take on a slow machine. Requests under way are given seven seconds.
+pub(crate) const STOP_MAX: Duration = Duration::from_secs(daymark_test_support::size(240, 30));
 const POLL: Duration = Duration::from_millis(3);
 /// Last bytes of a log that are shown when a test fails.
 const LOG_TAIL_BYTES: usize = 1500;
@@ -47,7 +48,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// The Daymark under test: `DAYMARK_BIN`, else the release build beside the test binary.
+    /// The Daymark under test: `DAYMARK_BIN`, else the build beside the test binary.
     ///
     /// With `DAYMARK_DIALECT=etcd` (3.7) or `etcd-3.5` the binary is an etcd: so the tests themselves are tried out.
     ///
@@ -55,7 +56,7 @@ impl Program {
     /// When it has not been built.
     pub fn daymark() -> Self {
         let binary = std::env::var_os("DAYMARK_BIN").map_or_else(beside_the_tests, PathBuf::from);
-        let remedy = "run ./test.sh, or scripts/cargo build --release --workspace, or set DAYMARK_BIN";
+        let remedy = "run ./test.sh or cargo test --workspace, or set DAYMARK_BIN";
         assert!(binary.is_file(), "no server binary at {}: {remedy}", binary.display());
         let dialect = match std::env::var("DAYMARK_DIALECT").as_deref() {
             Err(_) | Ok("daymark") => Dialect::Daymark,
@@ -96,7 +97,7 @@ impl Program {
 
 fn beside_the_tests() -> PathBuf {
     let test = std::env::current_exe().expect("a running test has a path");
-    // <target>/release/deps/<test>
+    // <target>/<profile>/deps/<test>
     test.ancestors().nth(2).expect("test binaries are two levels below the profile's directory").join("daymark")
 }
 
@@ -259,24 +260,23 @@ impl Server {
         }
     }
 
-    /// Starts the process again, which must not be running; returns how long it took until it was healthy.
+    /// Kills the process if it runs, starts it, and waits until it is healthy. Returns how long the start took.
     ///
     /// # Panics
     /// When it ends instead, or does not become healthy.
     pub fn restart(&mut self) -> Duration {
-        assert!(self.child.is_none(), "the server still runs");
-        let started = Instant::now();
+        self.kill();
+        let deadline = Deadline::after(WAIT_MAX).every(POLL);
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).expect("open the log");
         let child = self.command().stdout(Stdio::null()).stderr(log).spawn();
         self.child = Some(child.unwrap_or_else(|e| panic!("start {}: {e}", self.program.binary.display())));
         loop {
             if self.serves() {
-                return started.elapsed();
+                return deadline.elapsed();
             }
             let ended = self.child.as_mut().expect("just started").try_wait().expect("wait for the server");
             assert!(ended.is_none(), "the server ended with {ended:?} instead of starting:\n{}", self.log_tail());
-            assert!(started.elapsed() < START_MAX, "not healthy after {START_MAX:?}:\n{}", self.log_tail());
-            thread::sleep(POLL);
+            deadline.tick(|| "the server is healthy");
         }
     }
 
@@ -484,9 +484,14 @@ pub fn clear_settings(command: &mut Command) {
 
 /// `GET path` over a new connection: status and body.
 pub fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
+    http_get_within(port, path, Duration::from_secs(5))
+}
+
+/// The same with another limit than five seconds for the response.
+pub fn http_get_within(port: u16, path: &str, limit: Duration) -> io::Result<(u16, String)> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(500))?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(limit))?;
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
@@ -494,6 +499,23 @@ pub fn http_get(port: u16, path: &str) -> io::Result<(u16, String)> {
     let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     Ok((status.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
+}
+
+/// `POST path` with JSON over a new connection: the body of the response.
+pub fn http_post(port: u16, path: &str, body: &str) -> String {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).expect("a running member");
+    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a time-out");
+    let length = body.len();
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+         content-type: application/json\r\ncontent-length: {length}\r\n\r\n"
+    );
+    stream.write_all((head + body).as_bytes()).expect("send");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("receive");
+    let (_, body) = answer.split_once("\r\n\r\n").expect("an answer");
+    body.to_owned()
 }
 
 pub(crate) fn is_healthy(port: u16) -> bool {

@@ -23,7 +23,6 @@ use daymark_client::{
     txn::{Compare, Is, Op, Txn},
     watch::{Update, WatchOptions},
 };
-use rand::RngExt;
 use tokio::{task::JoinHandle, time::timeout};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -346,7 +345,7 @@ fn connect(endpoint: &str, tenant: Option<&str>) -> Client {
 }
 
 fn any(clients: &[Client]) -> &Client {
-    &clients[rand::rng().random_range(0..clients.len())]
+    &clients[crate::random::below(clients.len())]
 }
 
 /// Counts up. The write asks for a lower value to be there: one of unknown outcome that comes late has no effect then.
@@ -376,7 +375,7 @@ async fn write(shared: Arc<Shared>, clients: Vec<Client>, n: usize) {
 
 async fn read(shared: Arc<Shared>, clients: Vec<Client>) {
     while !shared.is_over() {
-        let n = rand::rng().random_range(0..shared.registers.len());
+        let n = crate::random::below(shared.registers.len());
         let before = shared.before(n);
         match any(&clients).kv().get(register(n)).await {
             Ok(answer) => {

@@ -23,7 +23,8 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    ctl::{Answer, Background, Etcdctl},
+    command::Outcome,
+    ctl::{Background, Etcdctl},
     normalise::{self, Names},
     process::{Server, http_get},
 };
@@ -149,8 +150,8 @@ impl<'a> Side<'a> {
     }
 
     /// Runs a step; what it answered, ready to be compared.
-    fn run(&mut self, step: &Step) -> Answer {
-        let mut said = Answer { code: Some(0), stdout: String::new(), stderr: String::new() };
+    fn run(&mut self, step: &Step) -> Outcome {
+        let mut said = Outcome { code: Some(0), stdout: String::new(), stderr: String::new() };
         match step {
             Step::Run { only: Some(version), .. } if version != self.ctl.version => {}
             Step::Run { args, stdin, .. } => {
@@ -220,10 +221,10 @@ impl<'a> Side<'a> {
     }
 
     /// What the command `name` has printed so far, ready to be compared, and whether it has ended.
-    fn printed(&mut self, name: &str) -> (Answer, bool) {
+    fn printed(&mut self, name: &str) -> (Outcome, bool) {
         let (args, background) = self.background.get_mut(name).expect("started before");
         let has_ended = background.has_ended();
-        let printed = Answer { code: None, stdout: background.printed(), stderr: String::new() };
+        let printed = Outcome { code: None, stdout: background.printed(), stderr: String::new() };
         (normalise::watch(args, &printed, &self.names), has_ended)
     }
 
@@ -271,7 +272,7 @@ fn settle(name: &str, left: &mut Side, right: &mut Side) {
 
 /// Runs a script on both sides; the differences, each with its line number.
 pub fn differences(script: &Script, left: &mut Side, right: &mut Side) -> Vec<String> {
-    differences_by(script, left, right, Answer::eq)
+    differences_by(script, left, right, Outcome::eq)
 }
 
 /// Like [`differences`], but `agree` decides whether two answers count as the same.
@@ -279,7 +280,7 @@ pub fn differences_by(
     script: &Script,
     left: &mut Side,
     right: &mut Side,
-    agree: fn(&Answer, &Answer) -> bool,
+    agree: fn(&Outcome, &Outcome) -> bool,
 ) -> Vec<String> {
     let mut found = Vec::new();
     for (line, step) in &script.steps {

@@ -35,7 +35,7 @@ impl Injection {
         let mut strace = Command::new("strace");
         strace.args(["--follow-forks", "--output=/dev/null", &format!("--attach={pid}")]).args(arguments);
         let Ok(mut strace) = strace.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().map(Process) else {
-            skip::missing_tool(test, "strace", "run ./test.sh, which installs it");
+            skip::missing_tool(test, "strace", "run ./test.sh --system, which installs it");
             return None;
         };
         let mut lines = BufReader::new(strace.0.stderr.take().expect("piped")).lines();

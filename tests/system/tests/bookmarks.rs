@@ -26,7 +26,9 @@ use daymark_client::{
 };
 use daymark_tests::{
     cluster::Cluster,
+    command::{Run, daymark},
     process::{Program, Server, http_get},
+    wait::eventually_async,
 };
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -72,19 +74,11 @@ fn origin(owner: &str, id: i64) -> Origin {
     origin
 }
 
-async fn wait_until(what: &str, check: impl AsyncFn() -> bool) {
-    let begun = Instant::now();
-    while !check().await {
-        assert!(begun.elapsed() < WAIT_MAX, "{what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
 #[tokio::test]
 async fn a_thousand_consumers_resume_after_restart_and_compaction() {
     const CONSUMERS: usize = 1000;
     const ROUNDS: usize = 100;
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let config = Config { request_timeout: Some(WAIT_MAX), ..Config::new(cluster.endpoints()) };
     let client = Client::new(config.clone()).expect("endpoints");
     let bookmarks = client.bookmarks();
@@ -105,9 +99,9 @@ async fn a_thousand_consumers_resume_after_restart_and_compaction() {
     }
     compact_all(&client).await;
     (0..3).for_each(|place| cluster.kill(place));
-    (0..3).for_each(|place| cluster.restart(place));
+    (0..3).for_each(|place| cluster.spawn(place));
     for place in 0..3 {
-        cluster.wait_healthy(place, WAIT_MAX).await;
+        cluster.wait_healthy_async(place, WAIT_MAX).await;
     }
     let client = Client::new(config).expect("endpoints");
     compact_all(&client).await;
@@ -119,21 +113,21 @@ async fn a_thousand_consumers_resume_after_restart_and_compaction() {
 
 #[tokio::test]
 async fn a_member_serves_bookmarks_that_it_got_in_a_snapshot() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let client = Client::new(Config::new([cluster.endpoint(0)])).expect("an endpoint");
     let bookmark = client.bookmarks().create("one", "a", Default::default()).await.expect("created");
     let mut written = vec![put(&client, "a", "before").await];
     compact_all(&client).await;
     // A member releases its log when it stops.
     for place in 0..3 {
-        cluster.terminate(place).await;
-        cluster.restart(place);
-        cluster.wait_healthy(place, WAIT_MAX).await;
+        cluster.terminate_async(place).await;
+        cluster.spawn(place);
+        cluster.wait_healthy_async(place, WAIT_MAX).await;
     }
     cluster.kill(2);
     cluster.wait_leader().await;
     cluster.replace(2).await;
-    cluster.wait_healthy(2, WAIT_MAX).await;
+    cluster.wait_healthy_async(2, WAIT_MAX).await;
     let (_, metrics) =
         http_get(cluster.endpoint(2).rsplit_once(':').expect("a port").1.parse().expect("a port"), "/metrics")
             .expect("metrics");
@@ -153,7 +147,7 @@ async fn acknowledged_events_are_not_sent_again() {
     let first = put(&client, "a1", "").await;
     assert!(matches!(next(&mut watcher).await, Ok(Update::Events(events)) if revisions(&events) == [first]));
     watcher.acknowledge();
-    wait_until("advanced", async || bookmarks.get("one").await.expect("found").revision == first).await;
+    eventually_async("advanced", async || bookmarks.get("one").await.expect("found").revision == first).await;
     let later = [put(&client, "a2", "").await, put(&client, "a3", "").await];
     let found = bookmarks.create("one", KeyRange::prefix("a"), Default::default()).await.expect("found");
     assert_eq!((found.state(), found.id, found.lag.map(|lag| lag.revisions)), (State::Active, bookmark.id, Some(2)));
@@ -185,7 +179,7 @@ async fn a_consumer_resumes_under_the_alarm_nospace() {
     let mut watcher = bookmarks.watch(&found);
     assert_eq!(revisions(&missed(&mut watcher).await), written);
     watcher.acknowledge();
-    wait_until("advanced", async || bookmarks.get("one").await.expect("found").revision == written[1]).await;
+    eventually_async("advanced", async || bookmarks.get("one").await.expect("found").revision == written[1]).await;
 }
 
 #[tokio::test]
@@ -295,11 +289,10 @@ async fn only_the_owner_and_root_use_a_bookmark() {
 
 /// Runs `daymark bookmark`. Returns what it has printed, or its error.
 fn command(server: &Server, line: &str) -> Result<String, String> {
-    let mut command = Program::daymark().command();
-    command.arg("bookmark").args(line.split(' ')).env("ETCDCTL_ENDPOINTS", server.endpoint());
-    let ended = command.arg("--command-timeout=1m").output().expect("it runs");
-    let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    if ended.status.success() { Ok(text(ended.stdout)) } else { Err(text(ended.stderr)) }
+    let mut command = daymark(&["bookmark"]);
+    command.args(line.split(' ')).env("ETCDCTL_ENDPOINTS", server.endpoint());
+    let outcome = command.arg("--command-timeout=1m").run();
+    if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }
 }
 
 #[tokio::test]
@@ -308,8 +301,8 @@ async fn the_timeout_ends_a_watch_whose_output_is_not_read() {
     command(&server, "create scheduler jobs/ --prefix").expect("created");
     // More than a pipe holds.
     put(&client, "jobs/1", &"v".repeat(1_200_000)).await;
-    let mut watch = Program::daymark().command();
-    watch.args(["bookmark", "watch", "scheduler", "--command-timeout=2s"]).env("ETCDCTL_ENDPOINTS", server.endpoint());
+    let mut watch = daymark(&["bookmark", "watch", "scheduler", "--command-timeout=2s"]);
+    watch.env("ETCDCTL_ENDPOINTS", server.endpoint());
     let mut child = watch.stdout(Stdio::piped()).spawn().expect("it starts");
     let begun = Instant::now();
     while child.try_wait().expect("a child").is_none() && begun.elapsed() < WAIT_MAX {
@@ -317,44 +310,6 @@ async fn the_timeout_ends_a_watch_whose_output_is_not_read() {
     }
     let _ = child.kill();
     assert_eq!(child.wait().expect("it ends").code(), Some(1));
-}
-
-#[tokio::test]
-async fn the_command_line_resumes_and_shows_the_lag() {
-    let (server, client) = start();
-    let run = |line| command(&server, line).unwrap_or_else(|error| panic!("{line}: {error}"));
-    run("create scheduler jobs/ --prefix --max-lag-revisions 5");
-    put(&client, "jobs/1", "waiting").await;
-    client.kv().delete("jobs/1").await.expect("deleted");
-    compact_all(&client).await;
-    let listed = run("list");
-    assert!(
-        listed.lines().nth(1).is_some_and(|line| line.starts_with("scheduler  jobs/*  1         2 of 5")),
-        "{listed}"
-    );
-    let (_, metrics) = http_get(server.client_port(), "/metrics").expect("metrics");
-    assert!(metrics.contains("daymark_bookmark_lag_revisions{name=\"scheduler\"} 2\n"), "{metrics}");
-    assert_eq!(run("watch scheduler --peek"), "PUT\njobs/1\nwaiting\nDELETE\njobs/1\n\n");
-    assert_eq!(run("watch scheduler --until-caught-up"), "PUT\njobs/1\nwaiting\nDELETE\njobs/1\n\n");
-    assert_eq!(run("watch scheduler --until-caught-up"), "");
-    let skipped = put(&client, "jobs/2", "").await;
-    let advanced =
-        command(&server, &format!("advance scheduler {skipped} -w json --dial-timeout 9s")).expect("advanced");
-    let advanced: serde_json::Value = serde_json::from_str(&advanced).expect("JSON");
-    assert_eq!(advanced["bookmarks"][0]["revision"], skipped);
-    run("delete scheduler");
-    command(&server, &format!("create late jobs/ --prefix --start-revision {skipped}")).expect("created");
-    assert_eq!(run("watch late --peek"), "PUT\njobs/2\n\n");
-    for (line, error) in [
-        ("watch scheduler", "bookmark not found"),
-        ("create one a --start-revision 2", "has been compacted"),
-        ("create one b a", "range of a bookmark"),
-        ("create one\ttwo a", "name of a bookmark"),
-        ("create one a --max-lag-bytes=-1", "not negative"),
-        ("create one a --lease 7b", "lease not found"),
-    ] {
-        assert!(command(&server, line).is_err_and(|told| told.contains(error)), "{line}");
-    }
 }
 
 /// Posts JSON, and reads until the answer contains `expected`.

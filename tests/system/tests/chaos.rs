@@ -11,16 +11,8 @@ use std::{
 use daymark_api::etcdserverpb::HashKvRequest;
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    caller::Caller,
-    cluster::Cluster,
-    etcd,
-    neighbours::Neighbours,
-    nemesis::Nemesis,
-    powercut::LoopDisk,
-    process::{Process, Program},
-    registers::Registers,
-    seed, setting, skip,
-    syscalls::Injection,
+    caller::Caller, cluster::Cluster, etcd, neighbours::Neighbours, nemesis::Nemesis, powercut::LoopDisk,
+    process::Process, registers::Registers, seed, setting, skip, syscalls::Injection,
 };
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
@@ -34,7 +26,7 @@ const RUNS_MAX: usize = 3;
 /// Compares what clients were told with what there is, once everything is healed.
 async fn settle(cluster: &mut Cluster, registers: Registers, what: &str) {
     for place in 0..cluster.size() {
-        cluster.wait_healthy(place, HEAL_MAX).await;
+        cluster.wait_healthy_async(place, HEAL_MAX).await;
     }
     let verdict = registers.finish().await;
     let hashes: Vec<_> = (0..cluster.size()).map(|place| cluster.hash_kv(place, verdict.revision)).collect();
@@ -52,7 +44,7 @@ async fn settle(cluster: &mut Cluster, registers: Registers, what: &str) {
 async fn random_faults(members: usize, replicas: usize, seconds: u64) {
     let seed = seed();
     println!("seed {seed}, {seconds} s, {members} members, {replicas} replicas");
-    let mut cluster = Cluster::start(&Program::daymark(), members, &["--daymark-net-threads=3"]).await;
+    let mut cluster = Cluster::builder(members).relays().flags(&["--daymark-net-threads=3"]).start();
     for _ in 0..replicas {
         cluster.add_replica(&[]).await;
     }
@@ -99,7 +91,7 @@ async fn replicas_lose_nothing_either() {
 async fn a_tenant_loses_nothing_beside_busy_neighbours() {
     let (seed, seconds) = (seed(), setting("DAYMARK_CHAOS_SECONDS", 40) / 2);
     println!("seed {seed}, {seconds} s");
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--daymark-net-threads=3"]).await;
+    let mut cluster = Cluster::builder(3).relays().flags(&["--daymark-net-threads=3"]).start();
     let neighbours = Neighbours::around("checked", &cluster.endpoints()).await;
     let inside = Registers::start_in(Some("checked"), &cluster.endpoints(), REGISTERS).await;
     let outside = Registers::start(&cluster.endpoints(), 2).await;
@@ -134,13 +126,13 @@ async fn etcds_go_client_writes_nothing_twice() {
     const TEST: &str = "etcds_go_client_writes_nothing_twice";
     let seed = seed();
     println!("seed {seed}");
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let mut client = Command::new(etcd::tools_directory().join("client-go/checks"));
     client.arg("once").env("ENDPOINTS", cluster.endpoints().join(","));
     client.env("PUTS", setting("DAYMARK_CHAOS_PUTS", 20_000).to_string());
     client.env("SECONDS", (setting("DAYMARK_CHAOS_SECONDS", 40) / 5).to_string());
     let Ok(mut client) = client.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(Process) else {
-        return skip::missing_tool(TEST, "etcd's Go client", "run ./test.sh, which installs it");
+        return skip::missing_tool(TEST, "etcd's Go client", "run ./test.sh --system, which installs it");
     };
     let mut lines = BufReader::new(client.0.stdout.take().expect("piped")).lines().map_while(Result::ok);
     let sending = std::thread::spawn(move || (lines.next(), lines));
@@ -148,13 +140,13 @@ async fn etcds_go_client_writes_nothing_twice() {
         (Nemesis::new(seed), [700, 40, 2500].map(Duration::from_millis).into_iter().cycle());
     while !sending.is_finished() {
         let (leader, delay) = (cluster.wait_leader().await, delays.next().expect("a cycle"));
-        let slow = |place: usize| Injection::slow_syncs(TEST, cluster.pid(place % 3).expect("it runs"), delay);
+        let slow = |place: usize| Injection::slow_syncs(TEST, cluster.pid(place % 3), delay);
         let Some(slow_disks) = slow(leader).zip(slow(leader + 1)) else { return };
         tokio::time::sleep(2 * STEP).await;
         drop(slow_disks);
         nemesis.run(&mut cluster, STEP, || sending.is_finished()).await;
         for place in 0..3 {
-            cluster.wait_healthy(place, HEAL_MAX).await;
+            cluster.wait_healthy_async(place, HEAL_MAX).await;
         }
     }
     let (first, lines) = sending.join().expect("no panic");
@@ -167,13 +159,13 @@ async fn etcds_go_client_writes_nothing_twice() {
 /// As in an upgrade: one after the other is stopped in order and started again.
 #[tokio::test]
 async fn a_rolling_restart_loses_nothing() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let registers = Registers::start(&cluster.endpoints(), REGISTERS).await;
     for place in [0, 1, 2, 0, 1, 2] {
         tokio::time::sleep(STEP / 2).await;
-        cluster.terminate(place).await;
-        cluster.restart(place);
-        let took = cluster.wait_healthy(place, HEAL_MAX).await;
+        cluster.terminate_async(place).await;
+        cluster.spawn(place);
+        let took = cluster.wait_healthy_async(place, HEAL_MAX).await;
         println!("member {place} was back after {took:?}");
     }
     settle(&mut cluster, registers, "rolling restart").await;
@@ -182,7 +174,7 @@ async fn a_rolling_restart_loses_nothing() {
 /// A member whose disk is lost, once of a follower and once of the leader: removed, wiped, added.
 #[tokio::test]
 async fn a_wiped_member_is_replaced_under_load() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let registers = Registers::start(&cluster.endpoints(), REGISTERS).await;
     for leads in [false, true] {
         tokio::time::sleep(STEP).await;
@@ -192,7 +184,7 @@ async fn a_wiped_member_is_replaced_under_load() {
         cluster.kill(lost);
         cluster.wait_leader().await;
         cluster.replace(lost).await;
-        cluster.wait_healthy(lost, HEAL_MAX).await;
+        cluster.wait_healthy_async(lost, HEAL_MAX).await;
         assert_ne!(cluster.wait_status(lost).await.id, before, "ids are not used again");
     }
     settle(&mut cluster, registers, "replaced members").await;
@@ -203,7 +195,7 @@ async fn a_wiped_member_is_replaced_under_load() {
 async fn a_member_with_a_full_disk_harms_nobody() {
     let Some(disk) = LoopDisk::mount_or_skip("a_member_with_a_full_disk_harms_nobody", 768 << 20) else { return };
     let full = [(2, disk.root().join("data"))];
-    let mut cluster = Cluster::start_with_data_in(&Program::daymark(), 3, &[], &full).await;
+    let mut cluster = Cluster::builder(3).relays().data_dirs(&full).start();
     let registers = Registers::start(&cluster.endpoints(), REGISTERS).await;
     for _ in 0..2 {
         tokio::time::sleep(STEP).await;
@@ -219,7 +211,7 @@ async fn a_member_with_a_full_disk_harms_nobody() {
         assert!(meanwhile > 100, "only {meanwhile} calls were answered while one disk was full");
         std::fs::remove_file(ballast).expect("make room");
         cluster.assert_alive(2);
-        cluster.wait_healthy(2, HEAL_MAX).await;
+        cluster.wait_healthy_async(2, HEAL_MAX).await;
     }
     settle(&mut cluster, registers, "full disk").await;
 }
@@ -232,7 +224,7 @@ async fn a_leader_whose_disk_is_full_lets_a_member_lead_that_has_room() {
     let mount = |_| LoopDisk::mount_or_skip("a_leader_whose_disk_is_full_lets_a_member_lead", 768 << 20);
     let Some(disks) = (0..3).map(mount).collect::<Option<Vec<_>>>() else { return };
     let data: Vec<_> = disks.iter().map(|disk| disk.root().join("data")).enumerate().collect();
-    let mut cluster = Cluster::start_with_data_in(&Program::daymark(), 3, &[], &data).await;
+    let mut cluster = Cluster::builder(3).relays().data_dirs(&data).start();
     let full = cluster.wait_leader().await;
     let root = disks[full].root();
     let volume = statvfs(&root).expect("it is mounted");
@@ -255,5 +247,5 @@ async fn a_leader_whose_disk_is_full_lets_a_member_lead_that_has_room() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    assert!(cluster.runs(full));
+    assert!(cluster.is_running(full));
 }

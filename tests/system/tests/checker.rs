@@ -26,7 +26,7 @@ async fn wait_wrong(registers: &Registers) {
 
 /// What is found wrong with three members of which the last is behind a liar, or not, and is cut off for a while.
 async fn wrong_with(lie: Option<Lie>) -> Vec<String> {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let mut endpoints = cluster.endpoints();
     if let Some(lie) = lie {
         endpoints[2] = liar::start(&endpoints[2], lie).await;
@@ -39,9 +39,9 @@ async fn wrong_with(lie: Option<Lie>) -> Vec<String> {
         // What it has is old as soon as the others write again, perhaps after an election.
         wait_wrong(&registers).await;
     }
-    cluster.links.heal_all();
+    cluster.links().heal_all();
     for place in 0..3 {
-        cluster.wait_healthy(place, HEAL_MAX).await;
+        cluster.wait_healthy_async(place, HEAL_MAX).await;
     }
     tokio::time::sleep(LASTS).await;
     let verdict = registers.finish().await;

@@ -208,13 +208,14 @@ fn tool(path: &str) -> PathBuf {
     etcd::tools_directory().join(path)
 }
 
-const TEST_SH: &str = "run ./test.sh, which installs it";
+const SYSTEM: &str = "run ./test.sh --system, which installs it";
+const LONG: &str = "run ./test.sh --long clients, which installs it";
 
 fn etcdctl(test: &'static str, version: &str) {
     let Some(ctl) = etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == version) else { return };
     let environment = vec![("ETCDCTL", ctl.binary)];
     let command = vec![checks().join("etcdctl/checks.sh")];
-    client_passes(&Client { test, command, environment, stages: ETCDCTL, remedy: TEST_SH });
+    client_passes(&Client { test, command, environment, stages: ETCDCTL, remedy: SYSTEM });
 }
 
 #[test]
@@ -236,20 +237,20 @@ fn etcdctl_3_7_1() {
 fn go_clientv3() {
     let test = "go_clientv3";
     let command = vec![tool("client-go/checks")];
-    client_passes(&Client { test, command, environment: Vec::new(), stages: GO, remedy: TEST_SH });
+    client_passes(&Client { test, command, environment: Vec::new(), stages: GO, remedy: SYSTEM });
 }
 
 #[test]
 fn rust_etcd_client() {
     let command = vec![tool("client-rust/target/release/daymark-client-checks")];
     let test = "rust_etcd_client";
-    client_passes(&Client { test, command, environment: Vec::new(), stages: RUST, remedy: TEST_SH });
+    client_passes(&Client { test, command, environment: Vec::new(), stages: RUST, remedy: LONG });
 }
 
 fn python(test: &'static str, script: &str, stages: &'static [Stage]) {
     let command = vec!["python3".into(), checks().join("python").join(script)];
     let environment = vec![("PYTHONPATH", tool("client-python")), ("PYTHONDONTWRITEBYTECODE", "1".into())];
-    client_passes(&Client { test, command, environment, stages, remedy: TEST_SH });
+    client_passes(&Client { test, command, environment, stages, remedy: LONG });
 }
 
 #[test]
@@ -266,5 +267,5 @@ fn python_etcd3gw() {
 fn node_etcd3() {
     let command = vec!["node".into(), checks().join("node/checks.js")];
     let environment = vec![("NODE_PATH", tool("client-node/node_modules"))];
-    client_passes(&Client { test: "node_etcd3", command, environment, stages: NODE, remedy: TEST_SH });
+    client_passes(&Client { test: "node_etcd3", command, environment, stages: NODE, remedy: LONG });
 }

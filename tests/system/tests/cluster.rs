@@ -17,10 +17,12 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    changing::{Cluster, eventually},
-    ctl::{Answer, Etcdctl},
+    cluster::Cluster,
+    command::Outcome,
+    ctl::Etcdctl,
     etcd, ports,
     process::{Program, cpu_time, http_get},
+    wait::eventually,
     wire::{self, Call, runtime},
 };
 use rustix::process::Signal;
@@ -119,7 +121,7 @@ fn assert_all_there(cluster: &Cluster, ctl: &Etcdctl, numbers: &[usize], outcome
 }
 
 fn assert_same_hash(cluster: &Cluster, ctl: &Etcdctl, numbers: &[usize]) {
-    let revision = cluster.status(ctl, &numbers[..1])[0].1["header"]["revision"].as_i64().expect("a revision");
+    let revision = cluster.ctl_status(ctl, &numbers[..1])[0].1["header"]["revision"].as_i64().expect("a revision");
     let hashes: Vec<_> = numbers
         .iter()
         .map(|number| {
@@ -142,7 +144,7 @@ fn three_founders_have_etcds_ids() {
     let ports: Vec<_> = (0..3).map(|_| (ports::free(), ports::free())).collect();
     let flags = ["--initial-cluster-token", "of-the-test"];
     let list = |program: &Program| {
-        let mut cluster = Cluster::prepare_on(program, &ports, &flags);
+        let mut cluster = Cluster::builder(ports.len()).program(program).ports(&ports).flags(&flags).build();
         cluster.start_all();
         let all = [0, 1, 2];
         let mut list = Value::Null;
@@ -151,8 +153,8 @@ fn three_founders_have_etcds_ids() {
             list = cluster.ctl_json(&ctl, &all, "member list");
             members(&list).iter().all(|(_, name, _, clients, _)| !name.is_empty() && !clients.is_empty())
         });
-        let leader = cluster.wait_leader(&ctl, &all);
-        let status = cluster.status(&ctl, &all);
+        let leader = cluster.ctl_leader(&ctl, &all);
+        let status = cluster.ctl_status(&ctl, &all);
         assert_eq!(status.len(), 3);
         assert!(status.iter().all(|(_, status)| status["errors"].is_null()), "{status:?}");
         for number in all {
@@ -174,7 +176,7 @@ fn a_founder_has_its_name_before_it_starts_as_with_etcd() {
     let (Some(ctl), Some(oracle)) = (etcdctl(test), etcd::oracle_or_skip(test)) else { return };
     let ports: Vec<_> = (0..3).map(|_| (ports::free(), ports::free())).collect();
     let lists = |program: &Program| {
-        let mut cluster = Cluster::prepare_on(program, &ports, &[]);
+        let mut cluster = Cluster::builder(ports.len()).program(program).ports(&ports).build();
         (0..2).for_each(|number| cluster.spawn(number));
         (0..2).for_each(|number| cluster.wait_healthy(number));
         let list_of_started = |cluster: &Cluster, count: usize| {
@@ -188,7 +190,7 @@ fn a_founder_has_its_name_before_it_starts_as_with_etcd() {
         let two = list_of_started(&cluster, 2);
         let founders = cluster.initial_cluster(&[0, 1, 2]);
         cluster.found_anew(2, &founders, "existing");
-        cluster.restart(2);
+        cluster.start(2);
         [two, list_of_started(&cluster, 3)]
     };
     let (etcds, ours) = (lists(&oracle), lists(&Program::daymark()));
@@ -200,7 +202,7 @@ fn a_founder_has_its_name_before_it_starts_as_with_etcd() {
 fn what_is_written_through_one_member_is_read_through_all_and_a_lost_leader_is_replaced() {
     let Some(ctl) = etcdctl("a_lost_leader_is_replaced") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     for writer in all {
         let put = cluster.ctl(&ctl, &[writer], &format!("put through/{writer} {writer}"));
         assert_eq!(put.code, Some(0), "{}", put.stderr);
@@ -209,15 +211,15 @@ fn what_is_written_through_one_member_is_read_through_all_and_a_lost_leader_is_r
             assert_eq!(got.stdout.trim(), writer.to_string(), "through member {reader}: {}", got.stderr);
         }
     }
-    let leader = cluster.wait_leader(&ctl, &all);
+    let leader = cluster.ctl_leader(&ctl, &all);
     let rest: Vec<_> = all.into_iter().filter(|number| *number != leader).collect();
     cluster.kill(leader);
     let begun = Instant::now();
     eventually("a write without the old leader", || cluster.ctl(&ctl, &rest, "put after 1").code == Some(0));
     println!("written {:?} after the leader was killed", begun.elapsed());
-    let new = cluster.wait_leader(&ctl, &rest);
+    let new = cluster.ctl_leader(&ctl, &rest);
     assert_ne!(new, leader);
-    cluster.restart(leader);
+    cluster.start(leader);
     let got = cluster.ctl(&ctl, &[leader], "get after --print-value-only");
     assert_eq!(got.stdout.trim(), "1", "{}", got.stderr);
     assert_same_hash(&cluster, &ctl, &all);
@@ -236,8 +238,8 @@ fn what_is_written_through_one_member_is_read_through_all_and_a_lost_leader_is_r
 #[test]
 fn a_dead_member_costs_the_leader_no_time() {
     let Some(ctl) = etcdctl("a_dead_member_costs_the_leader_no_time") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    let leader = cluster.wait_leader(&ctl, &[0, 1, 2]);
+    let mut cluster = Cluster::builder(3).start();
+    let leader = cluster.ctl_leader(&ctl, &[0, 1, 2]);
     cluster.kill((leader + 1) % 3);
     assert_eq!(cluster.ctl(&ctl, &[leader], "put owed 1").code, Some(0));
     let pid = cluster.pid(leader);
@@ -253,8 +255,8 @@ fn a_dead_member_costs_the_leader_no_time() {
 fn five_founders_go_on_without_two_of_them() {
     let Some(ctl) = etcdctl("five_founders_go_on_without_two_of_them") else { return };
     let all = [0, 1, 2, 3, 4];
-    let mut cluster = Cluster::start(&Program::daymark(), 5, &[]);
-    let leader = cluster.wait_leader(&ctl, &all);
+    let mut cluster = Cluster::builder(5).start();
+    let leader = cluster.ctl_leader(&ctl, &all);
     let lost = [leader, (leader + 1) % 5];
     let rest: Vec<_> = all.into_iter().filter(|number| !lost.contains(number)).collect();
     lost.iter().for_each(|number| cluster.kill(*number));
@@ -270,8 +272,8 @@ fn what_one_member_is_told_all_know() {
     let Some(ctl) = etcdctl("what_one_member_is_told_all_know") else { return };
     let all = [0, 1, 2];
     // Passwords at their full price take long on a machine that has much to do.
-    let cluster = Cluster::start(&Program::daymark(), 3, &["--bcrypt-cost", "4"]);
-    let leader = cluster.wait_leader(&ctl, &all);
+    let cluster = Cluster::builder(3).flags(&["--bcrypt-cost", "4"]).start();
+    let leader = cluster.ctl_leader(&ctl, &all);
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let run = |asked: usize, line: &str| {
         let answer = cluster.ctl(&ctl, &[asked], line);
@@ -290,7 +292,7 @@ fn what_one_member_is_told_all_know() {
     eventually("the last event", || watch.has_said(&format!("seen/{number}\n{number}\n")));
     drop(watch);
 
-    let revision = cluster.status(&ctl, &[one])[0].1["header"]["revision"].as_i64().expect("a revision");
+    let revision = cluster.ctl_status(&ctl, &[one])[0].1["header"]["revision"].as_i64().expect("a revision");
     run(one, &format!("compact {revision}"));
     for asked in all {
         let old = cluster.ctl(&ctl, &[asked], "get seen/0 --rev=2");
@@ -322,18 +324,18 @@ fn what_one_member_is_told_all_know() {
 fn a_member_comes_back_at_another_address() {
     let Some(ctl) = etcdctl("a_member_comes_back_at_another_address") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     let id = cluster.member_id(&ctl, 2);
     cluster.terminate(2);
     let url = cluster.move_peer(2);
     cluster.change(&ctl, &[0, 1], &format!("member update {id:x} --peer-urls={url}"));
     assert_eq!(cluster.ctl(&ctl, &[0, 1], "put k v").code, Some(0));
-    cluster.restart(2);
+    cluster.start(2);
     assert_eq!(cluster.ctl(&ctl, &[2], "get k --print-value-only").stdout.trim(), "v");
     // It can be elected there, too.
     let id = format!("{id:x}");
     assert_eq!(cluster.ctl(&ctl, &all, &format!("move-leader {id}")).code, Some(0));
-    assert_eq!(cluster.wait_leader(&ctl, &all), 2);
+    assert_eq!(cluster.ctl_leader(&ctl, &all), 2);
     assert_same_hash(&cluster, &ctl, &all);
 }
 
@@ -342,9 +344,9 @@ fn a_member_comes_back_at_another_address() {
 fn without_a_quorum_nothing_is_promised() {
     let Some(ctl) = etcdctl("without_a_quorum_nothing_is_promised") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     assert_eq!(cluster.ctl(&ctl, &all, "put k v").code, Some(0));
-    let leader = cluster.wait_leader(&ctl, &all);
+    let leader = cluster.ctl_leader(&ctl, &all);
     let rest: Vec<_> = all.into_iter().filter(|number| *number != leader).collect();
     rest.iter().for_each(|number| cluster.kill(*number));
     let left = leader;
@@ -355,7 +357,7 @@ fn without_a_quorum_nothing_is_promised() {
     });
     let metrics = http_get(cluster.client_port(left), "/metrics").expect("metrics").1;
     assert!(metrics.contains("\netcd_server_has_leader 0"));
-    let status = cluster.status(&ctl, &[left]);
+    let status = cluster.ctl_status(&ctl, &[left]);
     assert_eq!(status[0].1["errors"][0], "etcdserver: no leader", "{status:?}");
     let stale = cluster.ctl(&ctl, &[left], "get k --consistency=s --print-value-only");
     assert_eq!(stale.stdout.trim(), "v");
@@ -381,11 +383,11 @@ fn without_a_quorum_nothing_is_promised() {
 #[test]
 fn members_that_were_just_added_find_each_other_after_all_were_killed() {
     let Some(ctl) = etcdctl("members_that_were_just_added") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     let mut present = vec![0];
     for _ in 0..2 {
         let number = add(&mut cluster, &ctl, &present, false);
-        cluster.restart(number);
+        cluster.start(number);
         present.push(number);
     }
     assert_eq!(cluster.ctl(&ctl, &present, "put k v").code, Some(0));
@@ -402,23 +404,23 @@ fn members_that_were_just_added_find_each_other_after_all_were_killed() {
 fn one_member_goes_on_alone_when_all_others_are_lost() {
     let Some(ctl) = etcdctl("one_member_goes_on_alone") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     assert_eq!(cluster.ctl(&ctl, &all, "put k v").code, Some(0));
     let id = cluster.member_id(&ctl, 0);
     // That write need not be on its disk. Without one of the others each has to be.
     cluster.kill(1);
     eventually("a write without member 1", || cluster.ctl(&ctl, &[0, 2], "put k v").code == Some(0));
     all.iter().for_each(|number| cluster.kill(*number));
-    cluster.set_extra(&["--force-new-cluster"]);
-    cluster.restart(0);
+    cluster.set_flags(&["--force-new-cluster"]);
+    cluster.start(0);
     assert_eq!(cluster.ctl(&ctl, &[0], "get k --print-value-only").stdout.trim(), "v");
     let list = members(&cluster.ctl_json(&ctl, &[0], "member list"));
     assert_eq!(list.iter().map(|member| member.0).collect::<Vec<_>>(), [id]);
     assert_eq!(cluster.ctl(&ctl, &[0], "put k w").code, Some(0));
 
     cluster.kill(0);
-    cluster.set_extra(&[]);
-    cluster.restart(0);
+    cluster.set_flags(&[]);
+    cluster.start(0);
     // One of the others comes back: it is told that it was removed, and stops.
     cluster.spawn(1);
     let ended = cluster.wait_end(1);
@@ -427,7 +429,7 @@ fn one_member_goes_on_alone_when_all_others_are_lost() {
     cluster.found_anew(1, &cluster.initial_cluster(&[0, 1]), "existing");
     let url = cluster.peer_url(1);
     cluster.change(&ctl, &[0], &format!("member add m1 --peer-urls={url}"));
-    cluster.restart(1);
+    cluster.start(1);
     assert_eq!(cluster.ctl(&ctl, &[1], "get k --print-value-only").stdout.trim(), "w");
     assert_same_hash(&cluster, &ctl, &[0, 1]);
 }
@@ -436,7 +438,7 @@ fn one_member_goes_on_alone_when_all_others_are_lost() {
 #[test]
 fn a_cluster_grows_and_shrinks_under_load() {
     let Some(ctl) = etcdctl("a_cluster_grows_and_shrinks_under_load") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     let load = Load::start(vec![cluster.endpoint(0)]);
     let mut present = vec![0];
     for step in 1..5 {
@@ -455,7 +457,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
             list.len() == present.len() && list.iter().all(|(_, name, _, _, learner)| !name.is_empty() && !learner)
         });
     }
-    cluster.wait_leader(&ctl, &present);
+    cluster.ctl_leader(&ctl, &present);
     // The first two go, one of them perhaps the leader.
     for gone in [0, 1] {
         let id = cluster.member_id(&ctl, gone);
@@ -467,7 +469,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         assert!(ended.success(), "{ended:?}");
         assert!(cluster.log(gone).contains("removed from the cluster"), "its last words say why");
     }
-    cluster.wait_leader(&ctl, &present);
+    cluster.ctl_leader(&ctl, &present);
     let outcomes = load.end();
     assert_all_there(&cluster, &ctl, &present, &outcomes);
     let list = members(&cluster.ctl_json(&ctl, &present, "member list"));
@@ -515,8 +517,8 @@ fn changes_are_refused_in_etcds_words() {
 /// How each change ends: with what etcdctl says last if it fails.
 fn last_words(ctl: &Etcdctl, program: &Program) -> Vec<(&'static str, String)> {
     let all = [0, 1, 2];
-    let cluster = Cluster::start(program, 3, &[]);
-    let leader = cluster.wait_leader(ctl, &all);
+    let cluster = Cluster::builder(3).program(program).start();
+    let leader = cluster.ctl_leader(ctl, &all);
     let follower = (leader + 1) % 3;
     let ids: Vec<_> = all.iter().map(|number| format!("{:x}", cluster.member_id(ctl, *number))).collect();
     // Both want members that have been up for five seconds, and connected as long.
@@ -569,7 +571,7 @@ fn last_words(ctl: &Etcdctl, program: &Program) -> Vec<(&'static str, String)> {
 #[test]
 fn a_learner_serves_what_may_be_old_and_nothing_else() {
     let Some(ctl) = etcdctl("a_learner_serves_what_may_be_old") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     assert_eq!(cluster.ctl(&ctl, &[0], "put k v").code, Some(0));
     let learner = add(&mut cluster, &ctl, &[0], true);
     cluster.spawn(learner);
@@ -584,7 +586,7 @@ fn a_learner_serves_what_may_be_old_and_nothing_else() {
     let health = Call::at("grpc.health.v1.Health.Check", Bytes::new());
     let health = format!("{:?}", runtime().block_on(wire::call(&cluster.endpoint(learner), &health)));
     assert!(health.contains(unsupported), "{health}");
-    let status = &cluster.status(&ctl, &[learner])[0].1;
+    let status = &cluster.ctl_status(&ctl, &[learner])[0].1;
     assert_eq!(status["isLearner"], true, "{status}");
     assert_eq!(status["leader"].as_u64(), Some(cluster.member_id(&ctl, 0)), "{status}");
     let metrics = http_get(cluster.client_port(learner), "/metrics").expect("metrics").1;
@@ -607,11 +609,11 @@ fn a_learner_serves_what_may_be_old_and_nothing_else() {
 fn a_slow_learner_is_not_promoted_behind_the_back_of_who_asked() {
     let Some(ctl) = etcdctl("a_slow_learner_is_not_promoted") else { return };
     let founders = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     let learner = add(&mut cluster, &ctl, &founders, true);
     cluster.spawn(learner);
     let id = listed_id(&cluster, &ctl, &founders, learner);
-    let follower = (cluster.wait_leader(&ctl, &founders) + 1) % 3;
+    let follower = (cluster.ctl_leader(&ctl, &founders) + 1) % 3;
     let put = |keys: std::ops::Range<u64>| {
         runtime().block_on(async {
             let kv = Client::new(Config::new([cluster.endpoint(follower)])).expect("a client").kv();
@@ -633,7 +635,7 @@ fn a_slow_learner_is_not_promoted_behind_the_back_of_who_asked() {
     cluster.signal(learner, Signal::STOP);
     put(1700..1850);
     let promote = || cluster.ctl(&ctl, &[follower], &format!("member promote {id:x} --command-timeout=2s"));
-    let is_behind = |answer: &Answer| answer.stderr.contains("can only promote a learner member which is in sync");
+    let is_behind = |answer: &Outcome| answer.stderr.contains("can only promote a learner member which is in sync");
     for _ in 0..3 {
         let answer = promote();
         assert!(is_behind(&answer), "{} {}", answer.stdout, answer.stderr);
@@ -648,8 +650,8 @@ fn a_slow_learner_is_not_promoted_behind_the_back_of_who_asked() {
 fn leases_are_kept_through_any_member_and_survive_their_leader() {
     let Some(ctl) = etcdctl("leases_survive_their_leader") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    let leader = cluster.wait_leader(&ctl, &all);
+    let mut cluster = Cluster::builder(3).start();
+    let leader = cluster.ctl_leader(&ctl, &all);
     let follower = (leader + 1) % 3;
     let granted = cluster.ctl_json(&ctl, &[follower], "lease grant 6");
     let id = format!("{:x}", granted["ID"].as_u64().expect("an id"));
@@ -666,7 +668,7 @@ fn leases_are_kept_through_any_member_and_survive_their_leader() {
     assert_eq!(unknown["ttl"], -1, "{unknown}");
 
     // There may have been another election.
-    let leader = cluster.wait_leader(&ctl, &all);
+    let leader = cluster.ctl_leader(&ctl, &all);
     let kept_at = Instant::now();
     cluster.kill(leader);
     let rest: Vec<_> = all.into_iter().filter(|number| *number != leader).collect();
@@ -689,13 +691,13 @@ fn leases_are_kept_through_any_member_and_survive_their_leader() {
 fn leadership_moves_when_asked_for_and_when_the_leader_is_stopped() {
     let Some(ctl) = etcdctl("leadership_moves") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    let leader = cluster.wait_leader(&ctl, &all);
+    let mut cluster = Cluster::builder(3).start();
+    let leader = cluster.ctl_leader(&ctl, &all);
     let next = (leader + 1) % 3;
     let id = cluster.member_id(&ctl, next);
     let asked = cluster.ctl(&ctl, &all, &format!("move-leader {id:x}"));
     assert_eq!(asked.code, Some(0), "{}", asked.stderr);
-    assert_eq!(cluster.wait_leader(&ctl, &all), next);
+    assert_eq!(cluster.ctl_leader(&ctl, &all), next);
     let unknown = cluster.ctl(&ctl, &all, "move-leader 1234");
     assert!(unknown.stderr.contains("bad leader transferee"), "{}", unknown.stderr);
 
@@ -705,10 +707,10 @@ fn leadership_moves_when_asked_for_and_when_the_leader_is_stopped() {
     assert!(stopping.elapsed() >= Duration::from_millis(250), "it has not lingered");
     let rest: Vec<_> = all.into_iter().filter(|number| *number != next).collect();
     let begun = Instant::now();
-    cluster.wait_leader(&ctl, &rest);
+    cluster.ctl_leader(&ctl, &rest);
     assert_eq!(cluster.ctl(&ctl, &rest, "put k v").code, Some(0));
     println!("another leader {:?} after the end of the one before", begun.elapsed());
-    cluster.restart(next);
+    cluster.start(next);
     assert_same_hash(&cluster, &ctl, &all);
 }
 
@@ -723,8 +725,8 @@ fn a_leader_that_is_removed_hands_over_at_once() {
 /// Whether the others take each write long before an election time-out is over.
 fn hands_over_when_removed(ctl: &Etcdctl) -> bool {
     let all = [0, 1, 2];
-    let cluster = Cluster::start(&Program::daymark(), 3, &["--heartbeat-interval=100", "--election-timeout=5000"]);
-    let leader = cluster.wait_leader(ctl, &all);
+    let cluster = Cluster::builder(3).flags(&["--heartbeat-interval=100", "--election-timeout=5000"]).start();
+    let leader = cluster.ctl_leader(ctl, &all);
     let id = cluster.member_id(ctl, leader);
     cluster.change(ctl, &[leader], &format!("member remove {id:x}"));
     let (removed, mut longest) = (Instant::now(), Duration::ZERO);
@@ -743,7 +745,7 @@ fn hands_over_when_removed(ctl: &Etcdctl) -> bool {
 fn whoever_does_not_belong_to_the_cluster_is_refused_and_the_cluster_goes_on() {
     let Some(ctl) = etcdctl("whoever_does_not_belong") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     let goes_on = |cluster: &Cluster, what: &str| {
         let put = cluster.ctl(&ctl, &all, "put k v");
         assert_eq!(put.code, Some(0), "{what}: {}", put.stderr);
@@ -779,7 +781,7 @@ fn whoever_does_not_belong_to_the_cluster_is_refused_and_the_cluster_goes_on() {
     let (old, ..) = list.iter().find(|(_, _, peers, _, _)| *peers == url).expect("it is in the list");
     cluster.change(&ctl, &rest, &format!("member remove {old:x}"));
     cluster.change(&ctl, &rest, &format!("member add m2 --peer-urls={url}"));
-    cluster.restart(2);
+    cluster.start(2);
     assert_ne!(cluster.member_id(&ctl, 2), *old, "ids are not used again");
     goes_on(&cluster, "a replaced member");
     assert_same_hash(&cluster, &ctl, &all);
@@ -798,7 +800,7 @@ fn whoever_does_not_belong_to_the_cluster_is_refused_and_the_cluster_goes_on() {
     cluster.kill(2);
     cluster.wipe(2);
     std::fs::rename(&kept, cluster.data_dir(2)).expect("put it back");
-    cluster.restart(2);
+    cluster.start(2);
     goes_on(&cluster, "back with its own directory, whatever the flags say");
     assert_same_hash(&cluster, &ctl, &all);
 }
@@ -828,7 +830,7 @@ fn wait_start(cluster: &Cluster, number: usize, starts: usize) {
 fn a_joiner_that_is_removed_before_it_was_reached_stops() {
     let Some(ctl) = etcdctl("a_joiner_that_is_removed_before_it_was_reached_stops") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     let (number, id) = add_unreachable(&mut cluster, &ctl, &all);
     cluster.change(&ctl, &all, &format!("member remove {id:x}"));
     for _ in 0..2 {
@@ -843,7 +845,7 @@ fn a_joiner_that_is_removed_before_it_was_reached_stops() {
 #[test]
 fn a_joiner_that_is_started_again_without_its_flags_founds_no_cluster() {
     let Some(ctl) = etcdctl("a_joiner_that_is_started_again_without_its_flags") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     let (number, _) = add_unreachable(&mut cluster, &ctl, &[0]);
     cluster.kill(number);
     cluster.forget_founding(number);
@@ -856,7 +858,7 @@ fn a_joiner_that_is_started_again_without_its_flags_founds_no_cluster() {
 /// Until they have a leader, those that are left know only what their states hold on the disk.
 #[test]
 fn a_founder_that_has_lost_its_directory_is_refused_after_all_were_killed() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     // Who has started is on the disks a moment later, and later still if they are slow. No member reports when.
     thread::sleep(Duration::from_secs(12));
     (0..3).for_each(|number| cluster.kill(number));
@@ -876,7 +878,7 @@ fn a_founder_that_has_lost_its_directory_is_refused_after_all_were_killed() {
 /// It would say that there are none.
 #[test]
 fn who_does_not_know_the_members_again_is_not_believed() {
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     cluster.spawn(1);
     wait_start(&cluster, 1, 1);
     let segment = cluster.data_dir(1).join("member/wal/0000000000000001.wal");

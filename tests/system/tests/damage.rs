@@ -15,10 +15,7 @@ use std::{
 };
 
 use daymark_client::{Client, Config, KeyRange, kv::GetOptions};
-use daymark_tests::{
-    cluster::{Members, WAIT_MAX, free_url},
-    process::Program,
-};
+use daymark_tests::{cluster::Cluster, wait::WAIT_MAX};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const POLL: Duration = Duration::from_millis(20);
@@ -29,7 +26,7 @@ type Keys = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
 
 /// A cluster, and what it has acknowledged.
 struct Store {
-    members: Members,
+    members: Cluster,
     /// The revision and the keys after each call of [`Store::write`].
     states: Vec<(i64, Keys)>,
     random: StdRng,
@@ -49,11 +46,7 @@ enum Outcome {
 impl Store {
     async fn start(size: usize, seed: u64, flags: &[&str]) -> Self {
         let times = ["--heartbeat-interval=50", "--election-timeout=500"];
-        let mut members = Members::in_memory(&Program::daymark(), &[&times, flags].concat());
-        for place in 0..size {
-            members.add(&format!("m{place}"), free_url("http"), free_url("http"));
-        }
-        members.found();
+        let members = Cluster::builder(size).in_memory().flags(&times).flags(flags).build();
         let mut store = Self { members, states: Vec::new(), random: StdRng::seed_from_u64(seed) };
         store.run(0..size).await;
         store
@@ -63,14 +56,14 @@ impl Store {
     async fn run(&mut self, places: impl Iterator<Item = usize> + Clone) {
         places.clone().for_each(|place| self.members.spawn(place));
         for place in places {
-            self.members.wait_healthy(place, WAIT_MAX).await;
+            self.members.wait_healthy_async(place, WAIT_MAX).await;
         }
     }
 
     /// Stops all members in order, which flushes their states.
     async fn stop(&mut self) {
         for place in 0..self.members.size() {
-            self.members.terminate(place).await;
+            self.members.terminate_async(place).await;
         }
     }
 
@@ -165,13 +158,5 @@ impl Load {
             task.await.expect("no call has failed");
         }
         self.calls.load(Ordering::Relaxed)
-    }
-}
-
-async fn until(what: &str, mut check: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !check() {
-        assert!(begun.elapsed() < WAIT_MAX, "waited in vain for {what}");
-        tokio::time::sleep(POLL).await;
     }
 }

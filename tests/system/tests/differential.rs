@@ -338,7 +338,7 @@ const NOT_ASKED: &[(&str, &str)] = &[
     ),
     (
         "daymark: only a proxy may call for others: see --daymark-proxy-names",
-        "Daymark's own: etcd has no fleets; tests/tests/fleet",
+        "Daymark's own: etcd has no fleets; tests/system/tests/fleet",
     ),
     ("context canceled", "told to a client that has cancelled, which reads no more"),
 ];

@@ -5,11 +5,12 @@ use std::os::unix::process::ExitStatusExt;
 
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     etcd,
     names::{NameServer, Service},
     ports,
     process::{Program, Server},
+    wait::eventually,
     wire::runtime,
 };
 
@@ -20,7 +21,7 @@ const WAITING: &str = "waiting for peers from discovery service";
 fn strangers(count: usize, service: &Server) -> Cluster {
     let endpoint = service.endpoint();
     let flags = ["--discovery-token", TOKEN, "--discovery-endpoints", endpoint.as_str()];
-    let mut cluster = Cluster::prepare(&Program::daymark(), count, &flags);
+    let mut cluster = Cluster::builder(count).flags(&flags).build();
     (0..count).for_each(|number| cluster.found_anew(number, "", "new"));
     cluster
 }
@@ -75,7 +76,7 @@ fn three_find_each_other_through(program: &Program) {
 
     service.kill();
     cluster.terminate(1);
-    cluster.restart(1);
+    cluster.start(1);
     assert_eq!(members(&cluster, 1).0, ids, "it is back without the discovery service");
 }
 
@@ -109,7 +110,8 @@ const IN_DNS: [&str; 4] = ["--discovery-srv", "example.org", "--discovery-srv-na
 
 /// Members that know nothing but that domain, not started.
 fn strangers_in_dns(program: &Program, names: &NameServer, ports: &[(u16, u16)]) -> Cluster {
-    let mut cluster = Cluster::prepare_on(&names.known_to(program), ports, &IN_DNS);
+    let mut cluster =
+        Cluster::builder(ports.len()).program(&names.known_to(program)).ports(ports).flags(&IN_DNS).build();
     (0..ports.len()).for_each(|number| cluster.found_anew(number, "", "new"));
     cluster
 }
@@ -130,7 +132,7 @@ fn three_find_each_other_by_dns(program: &Program, names: &NameServer, ports: &[
     assert_eq!(called, ["m0", "m1", "m2"], "each has said its name");
     names.set(Vec::new());
     cluster.terminate(1);
-    cluster.restart(1);
+    cluster.start(1);
     assert_eq!(members(&cluster, 1).0, ids, "it is back without the records");
     ids
 }

@@ -56,7 +56,7 @@ fn etcds_own_tests_pass() {
         PACKAGES.map(|package| suite.join(package)).into_iter().chain(["etcd", "etcdctl", "etcdutl"].map(etcd::tool))
     {
         if !tool.exists() {
-            return skip::missing_tool(test, &tool.display().to_string(), "run ./test.sh, which installs it");
+            return skip::missing_tool(test, &tool.display().to_string(), "run ./test.sh --system, which installs it");
         }
     }
     if !may_run_apart() {
@@ -83,7 +83,7 @@ fn etcds_own_tests_pass() {
     for &number in &failed {
         let name = &tests[number].name;
         println!("\n=== {name}, to be repeated alone, with the logs of its members, by:");
-        println!("EXPECT_DEBUG=1 DAYMARK_ETCD_TESTS={name} ./test.sh -p daymark-tests etcd_tests::");
+        println!("EXPECT_DEBUG=1 DAYMARK_ETCD_TESTS={name} ./test.sh --system etcd_tests::");
         println!("{}", place.last_words(number));
     }
     let names: Vec<_> = failed.iter().map(|&number| tests[number].name.as_str()).collect();

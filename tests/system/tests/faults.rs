@@ -11,12 +11,12 @@ use std::{
 use daymark_client::{Client, Config};
 use daymark_storage::disk::{Disk, OpenMode, RealDisk};
 use daymark_tests::{
-    changing::eventually,
     history::History,
     powercut::LoopDisk,
     process::{Dialect, Ended, Program, Server, http_get},
     seed, setting,
     tree::Tree,
+    wait::eventually,
     wire::runtime,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};

@@ -13,12 +13,14 @@ use std::process::Command;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
-use daymark_tests::caller::{Caller, Refusal};
+use daymark_tests::caller::Refusal;
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::ports;
 use daymark_tests::process::{Program, Server};
+use daymark_tests::proxy::Proxy;
 use serde_json::Value;
 
-use crate::restore::running::{Running, daymark, run};
+use crate::restore::running::run;
 
 /// The flags of a cell without TLS.
 const CELL_FLAGS: [&str; 2] = ["--daymark-proxy-names=*", "--bcrypt-cost=4"];
@@ -35,11 +37,6 @@ struct Fleet {
     directory: Server,
     cells: Vec<Server>,
     operator: Operator,
-}
-
-struct Proxy {
-    process: Running,
-    port: u16,
 }
 
 impl Operator {
@@ -111,17 +108,6 @@ impl Deref for Fleet {
 
     fn deref(&self) -> &Operator {
         &self.operator
-    }
-}
-
-impl Proxy {
-    fn endpoint(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
-    }
-
-    /// A new connection whose calls name this tenant.
-    async fn tenant(&self, name: &str) -> Caller {
-        Caller::connect(&self.endpoint()).await.tenant(name)
     }
 }
 

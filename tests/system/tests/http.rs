@@ -9,9 +9,10 @@ use std::{
 };
 
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     etcd, ports,
     process::{Program, Server, http_get},
+    wait::eventually,
 };
 use tokio_tungstenite::tungstenite::{self, Message, client::IntoClientRequest};
 
@@ -315,7 +316,8 @@ fn a_member_that_waits_for_the_others_answers_probes_as_etcds() {
 /// What a lone founder of three says on its URL for metrics.
 fn answers_of_one_of_three(program: &Program) -> Vec<Answer> {
     let endpoint = format!("127.0.0.1:{}", ports::free());
-    let mut cluster = Cluster::prepare(program, 3, &["--listen-metrics-urls", &format!("http://{endpoint}")]);
+    let mut cluster =
+        Cluster::builder(3).program(program).flags(&["--listen-metrics-urls", &format!("http://{endpoint}")]).build();
     cluster.spawn(0);
     eventually("it listens", || TcpStream::connect(&endpoint).is_ok());
     let get = |path: &str| ask_at(&endpoint, &Request::new("GET", path, ""));

@@ -8,8 +8,8 @@ use std::{
 
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    changing::eventually,
     process::{Program, Server},
+    wait::eventually,
     wire::runtime,
 };
 

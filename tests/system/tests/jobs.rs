@@ -6,10 +6,9 @@ use std::process::{Command, Stdio};
 use daymark_tests::{
     package,
     process::{Program, clear_settings},
+    released::LAST_RELEASE,
     skip,
 };
-
-use crate::released::fixtures::V0_3_0;
 
 /// The exit code of the script on a machine that does not let it make namespaces and mounts.
 const UNABLE: i32 = 77;
@@ -22,7 +21,7 @@ fn each_job_of_the_manual_works_as_written() {
     // -B: no compiled copies in the source tree.
     script.arg("-B").arg(package().join("jobs/run_jobs.py")).arg("--daymark").arg(Program::daymark().binary);
     // Without the released program, the job "Upgrade" replaces today's by itself.
-    let released = V0_3_0.binary();
+    let released = LAST_RELEASE.binary();
     if released.is_file() {
         script.arg("--released").arg(released);
     } else {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use daymark_client::{Client, Config, kv::PutOptions, txn::Op, txn::Txn};
-use daymark_tests::{changing::Cluster, ctl::Etcdctl, etcd, process::Program, setting, wire::runtime};
+use daymark_tests::{cluster::Cluster, ctl::Etcdctl, etcd, setting, wire::runtime};
 use futures_util::{StreamExt, stream};
 use tokio::{sync::oneshot, time::MissedTickBehavior};
 
@@ -157,16 +157,16 @@ fn a_member_comes_back_and_another_joins_beside_many_keys_under_load() {
     let window = Duration::from_secs(if is_measured { 20 } else { 3 });
     // Measured with what users have; else nobody is to be elected only because the machine was held up.
     let election = format!("--election-timeout={}", if is_measured { 1000 } else { 5000 });
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--quota-backend-bytes=8589934592", &election]);
+    let mut cluster = Cluster::builder(3).flags(&["--quota-backend-bytes=8589934592", &election]).start();
     let present = [0, 1, 2];
-    let leader = cluster.wait_leader(&ctl, &present);
+    let leader = cluster.ctl_leader(&ctl, &present);
     let follower = (leader + 1) % 3;
     let begun = Instant::now();
     fill(&cluster.endpoint(leader), keys);
     println!("{keys} keys of {VALUE_BYTES} bytes written in {:.1?}", begun.elapsed());
 
     cluster.kill(follower);
-    let back = cluster.restart(follower);
+    let back = cluster.start(follower);
     println!("a follower that was killed serves {back:.2?} after its start");
     // Flushed, so that the log is released, and with it what a new member would need of it. A member that flushes
     // because its list of members has settled keeps a short log; after that it takes a flush of something new.
@@ -177,7 +177,7 @@ fn a_member_comes_back_and_another_joins_beside_many_keys_under_load() {
         }
     }
 
-    let leader = cluster.wait_leader(&ctl, &present);
+    let leader = cluster.ctl_leader(&ctl, &present);
     let load = Load::start(&cluster.endpoint(leader), if is_measured { WRITES_PER_TICK } else { 1 });
     thread::sleep(Duration::from_secs(2));
     let from = Instant::now();
@@ -189,7 +189,7 @@ fn a_member_comes_back_and_another_joins_beside_many_keys_under_load() {
     let from = Instant::now();
     cluster.spawn(joiner);
     while !cluster.is_healthy(joiner) {
-        assert!(cluster.runs(joiner), "it has ended: {}", cluster.log(joiner));
+        assert!(cluster.is_running(joiner), "it has ended: {}", cluster.log(joiner));
         assert!(from.elapsed() < JOIN_MAX, "it has not caught up: {}", cluster.log(joiner));
         thread::sleep(Duration::from_millis(20));
     }
@@ -199,7 +199,7 @@ fn a_member_comes_back_and_another_joins_beside_many_keys_under_load() {
     thread::sleep(window / 4);
     load.end();
     assert!(cluster.log(joiner).contains("installed a snapshot"), "it was not sent the log");
-    assert_eq!(cluster.wait_leader(&ctl, &[0, 1, 2, joiner]), leader, "the leader has stayed");
+    assert_eq!(cluster.ctl_leader(&ctl, &[0, 1, 2, joiner]), leader, "the leader has stayed");
     let count = cluster.ctl(&ctl, &[joiner], "get keys/ --prefix --count-only --write-out=fields").stdout;
     assert!(count.contains(&format!("\"Count\" : {keys}")), "{count}");
     if is_measured {

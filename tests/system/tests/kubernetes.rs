@@ -79,7 +79,7 @@ fn kubernetes_finds_its_store_as_it_wants_it() {
     let test = "kubernetes_finds_its_store_as_it_wants_it";
     let folder = etcd::tools_directory().join("kubernetes");
     if !folder.join("built-from").exists() {
-        return skip::missing_tool(test, &folder.display().to_string(), "run ./test.sh, which installs it");
+        return skip::missing_tool(test, &folder.display().to_string(), "run ./test.sh --system, which installs it");
     }
     let server = Program::daymark().binary;
     let failures: Vec<String> = thread::scope(|scope| {

@@ -3,9 +3,9 @@
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::{
-    changing::{Cluster, eventually},
-    cluster::free_url,
+    cluster::{Cluster, free_url},
     process::{Program, Server},
+    wait::eventually,
     wire::runtime,
 };
 use serde_json::Value;
@@ -49,7 +49,7 @@ fn wait_current(cluster: &mut Cluster, members: &[usize]) {
 
 #[test]
 fn a_trial_start_tells_a_member_from_a_removed_one() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--strict-reconfig-check=false"]);
+    let mut cluster = Cluster::builder(3).flags(&["--strict-reconfig-check=false"]).start();
     let id = id_of(&cluster, 2);
     cluster.terminate(2);
     assert_eq!(start_on_trial(&mut cluster, 2), [CONNECTED]);
@@ -62,7 +62,7 @@ fn a_trial_start_tells_a_member_from_a_removed_one() {
 
 #[test]
 fn only_the_stranger_logs_a_mismatch_of_cluster_ids() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     (0..3).for_each(|member| cluster.kill(member));
     cluster.set_token("another");
     [0, 1].into_iter().for_each(|member| cluster.wipe(member));
@@ -78,13 +78,13 @@ fn only_the_stranger_logs_a_mismatch_of_cluster_ids() {
 
 #[test]
 fn a_stranger_at_a_learners_address_is_no_mismatch() {
-    let [mut cluster, stranger] = ["one", "other"]
-        .map(|token| Cluster::start(&Program::daymark(), 1, &[&format!("--initial-cluster-token={token}")]));
+    let [mut cluster, stranger] =
+        ["one", "other"].map(|token| Cluster::builder(1).flags(&[&format!("--initial-cluster-token={token}")]).start());
     let urls = [stranger.peer_url(0)];
     runtime().block_on(async { client(&cluster, 0).cluster().member_add(&urls, true).await }).expect("added");
     cluster.terminate(0);
     let earlier = cluster.log(0).len();
-    cluster.restart(0);
+    cluster.start(0);
     eventually("it has met the stranger", || cluster.log(0)[earlier..].contains("belongs to another cluster"));
     cluster.terminate(0);
     assert_eq!(verdicts(&cluster.log(0)), [""; 0]);
@@ -92,7 +92,7 @@ fn a_stranger_at_a_learners_address_is_no_mismatch() {
 
 #[test]
 fn a_member_logs_that_another_id_has_its_peer_url() {
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &["--strict-reconfig-check=false"]);
+    let mut cluster = Cluster::builder(1).flags(&["--strict-reconfig-check=false"]).start();
     let (first, second) = (id_of(&cluster, 0), cluster.prepare_joiner(&[0]));
     let add = |cluster: &Cluster, asked: usize, added: usize, is_learner: bool| {
         let urls = [cluster.peer_url(added)];
@@ -101,7 +101,7 @@ fn a_member_logs_that_another_id_has_its_peer_url() {
             .expect("added");
     };
     add(&cluster, 0, second, false);
-    cluster.restart(second);
+    cluster.start(second);
     cluster.wait_logged(0, &["a new member has its vote"]);
     runtime().block_on(async { client(&cluster, 0).cluster().member_remove(first).await }).expect("removed");
     cluster.wait_end(0);
@@ -115,7 +115,7 @@ fn a_member_logs_that_another_id_has_its_peer_url() {
 
 #[test]
 fn an_outdated_address_is_no_mismatch_of_member_ids() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     [1, 2].into_iter().for_each(|member| cluster.kill(member));
     // Member 2 returns at the address that member 1 had.
     cluster[2].peer = cluster.peer_url(1);
@@ -129,9 +129,9 @@ fn an_outdated_address_is_no_mismatch_of_member_ids() {
 
 #[test]
 fn each_member_logs_what_changes_in_the_cluster() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--bcrypt-cost=4", "--strict-reconfig-check=false"]);
+    let mut cluster = Cluster::builder(3).flags(&["--bcrypt-cost=4", "--strict-reconfig-check=false"]).start();
     let (leader, id, revision, learner) = runtime().block_on(async {
-        let leader = (*cluster).wait_leader().await;
+        let leader = cluster.wait_leader().await;
         let client = Client::new(Config::new([cluster.endpoint(leader)])).expect("a client");
         let header = client.kv().put("key", "value").await.expect("a put").header.expect("a header");
         client.kv().compact(header.revision, false).await.expect("compacted");

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use daymark_client::watch::{Update, WatchOptions};
 use daymark_client::{Client, Config, KeyRange};
-use daymark_tests::changing::{Cluster, eventually};
+use daymark_tests::cluster::Cluster;
 use daymark_tests::powercut::LoopDisk;
 use daymark_tests::process::{Program, Server, http_get};
-use daymark_tests::{cluster, etcd, soak, wire::runtime};
+use daymark_tests::wait::eventually;
+use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, soak};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use crate::{faults::fill, waiting::daymark_with};
@@ -61,8 +63,10 @@ fn a_soak_fits_where_it_fits_into_etcd() {
     let Some(etcd) = etcd::oracle_or_skip("a_soak_fits_where_it_fits_into_etcd") else { return };
     let soak = |program: &Program, quota_bytes: u64, passes: u64| {
         // No election may fail a call of the load.
-        let cluster =
-            Cluster::start(program, 3, &[&format!("--quota-backend-bytes={quota_bytes}"), "--election-timeout=3000"]);
+        let cluster = Cluster::builder(3)
+            .program(program)
+            .flags(&[&format!("--quota-backend-bytes={quota_bytes}"), "--election-timeout=3000"])
+            .start();
         let endpoints = [0, 1, 2].map(|member| cluster.endpoint(member));
         let figures =
             runtime().block_on(soak::run(&endpoints, QUOTA_BYTES, &|written| written >= passes * QUOTA_BYTES));
@@ -165,7 +169,7 @@ async fn a_follower_waits_while_its_volume_is_full() {
     let Some(disk) = LoopDisk::mount_or_skip("a_follower_waits_while_its_volume_is_full", 512 << 20) else { return };
     let data = [(2, disk.root().join("data"))];
     let flags = ["--election-timeout=3000", "--unsafe-no-fsync"];
-    let mut cluster = cluster::Cluster::start_with_data_in(&Program::daymark(), 3, &flags, &data).await;
+    let mut cluster = Cluster::builder(3).relays().flags(&flags).data_dirs(&data).start();
     let (ballast, begun) = (fill(&disk), Instant::now());
     while cluster.wait_leader().await == 2 {
         assert!(begun.elapsed() < WAIT_MAX, "it still leads");
@@ -178,7 +182,7 @@ async fn a_follower_waits_while_its_volume_is_full() {
     }
     cluster.assert_alive(2);
     fs::remove_file(ballast).expect("make room");
-    cluster.wait_healthy(2, WAIT_MAX).await;
+    cluster.wait_healthy_async(2, WAIT_MAX).await;
     let last = client(&cluster.endpoint(2)).kv().get("k9").await.expect("it has caught up");
     assert!(last.kvs[0].mod_revision == revision && last.kvs[0].value == noise(119, 1_000_000));
 }

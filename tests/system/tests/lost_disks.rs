@@ -9,13 +9,7 @@ use std::{
     process::Command,
 };
 
-use daymark_tests::{
-    changing::{Cluster, eventually},
-    ctl::Etcdctl,
-    etcd,
-    process::Program,
-    tree::Tree,
-};
+use daymark_tests::{cluster::Cluster, ctl::Etcdctl, etcd, tree::Tree, wait::eventually};
 
 const SUPERBLOCK_BYTES: usize = 32 << 10;
 /// Where its second copy is, and how long each is.
@@ -90,7 +84,7 @@ type Damage = fn(&Path);
 fn a_member_without_its_superblock_is_refused_and_replaced_as_its_refusal_says() {
     let Some(ctl) = etcdctl("a_member_without_its_superblock_is_refused") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     put(&cluster, &ctl, &all, "before");
     cluster.kill(2);
     let kept = cluster.data_dir(2).with_extension("kept");
@@ -118,7 +112,7 @@ fn a_member_without_its_superblock_is_refused_and_replaced_as_its_refusal_says()
     cluster.change(&ctl, &[0, 1], &format!("member add m2 --peer-urls={url}"));
     let everybody = cluster.initial_cluster(&all);
     cluster.found_anew(2, &everybody, "existing");
-    cluster.restart(2);
+    cluster.start(2);
     put(&cluster, &ctl, &[2], "again");
     expect_same(&cluster, &ctl, &all, "again");
 }
@@ -127,7 +121,7 @@ fn a_member_without_its_superblock_is_refused_and_replaced_as_its_refusal_says()
 fn one_lost_copy_of_the_superblock_is_mended_from_the_other() {
     let Some(ctl) = etcdctl("one_lost_copy_of_the_superblock") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     let damages: [Damage; 4] = [
         |path| overwrite(path, 0, &[0; COPY_BYTES]),
         |path| overwrite(path, SECOND_AT, &[0xa5; COPY_BYTES]),
@@ -137,11 +131,11 @@ fn one_lost_copy_of_the_superblock_is_mended_from_the_other() {
     for (number, damage) in damages.into_iter().enumerate() {
         cluster.kill(2);
         damage(&superblock(&cluster, 2));
-        cluster.restart(2);
+        cluster.start(2);
         let told = cluster.log(2).matches("one copy of the superblock is damaged").count();
         assert!(told > number, "damage {number}: it is told");
         // A vote since the start is in one copy a moment before it is in the other.
-        eventually(&format!("damage {number}: the repair of both copies"), || {
+        eventually(format!("damage {number}: the repair of both copies"), || {
             let bytes = fs::read(superblock(&cluster, 2)).expect("it is there");
             let second = SECOND_AT as usize;
             bytes.starts_with(b"DMRKSUPR") && bytes.get(second..second + COPY_BYTES) == bytes.get(..COPY_BYTES)
@@ -156,10 +150,10 @@ fn one_lost_copy_of_the_superblock_is_mended_from_the_other() {
 fn a_superblock_that_is_older_than_the_log_is_refused() {
     let Some(ctl) = etcdctl("a_superblock_that_is_older_than_the_log_is_refused") else { return };
     let all = [0, 1, 2];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).start();
     put(&cluster, &ctl, &all, "before");
     let old = fs::read(superblock(&cluster, 2)).expect("it is there");
-    let leader = cluster.wait_leader(&ctl, &all);
+    let leader = cluster.ctl_leader(&ctl, &all);
     let next = format!("{:x}", cluster.member_id(&ctl, (leader + 1) % 3));
     assert_eq!(cluster.ctl(&ctl, &all, &format!("move-leader {next}")).code, Some(0));
     put(&cluster, &ctl, &all, "after");
@@ -174,9 +168,9 @@ fn a_superblock_that_is_older_than_the_log_is_refused() {
     }
     // Opening it has begun an epoch in the old one: with the newest one it is what it was.
     fs::write(superblock(&cluster, 2), newest).expect("put the newest back");
-    cluster.wait_leader(&ctl, &[0, 1]);
+    cluster.ctl_leader(&ctl, &[0, 1]);
     put(&cluster, &ctl, &[0, 1], "meanwhile");
-    cluster.restart(2);
+    cluster.start(2);
     expect_same(&cluster, &ctl, &all, "meanwhile");
 }
 
@@ -187,19 +181,19 @@ fn a_member_that_is_put_back_from_an_older_copy_is_noticed_and_caught_up() {
     let Some(ctl) = etcdctl("a_member_that_is_put_back_from_an_older_copy") else { return };
     let all = [0, 1, 2];
     // Nobody is to be elected only because the machine was held up.
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--election-timeout=5000"]);
-    let leader = cluster.wait_leader(&ctl, &all);
+    let mut cluster = Cluster::builder(3).flags(&["--election-timeout=5000"]).start();
+    let leader = cluster.ctl_leader(&ctl, &all);
     let (back, other) = ((leader + 1) % 3, (leader + 2) % 3);
     put(&cluster, &ctl, &all, "early");
     cluster.terminate(back);
     let old = cluster.data_dir(back).with_extension("old");
     copy(&cluster.data_dir(back), &old);
-    cluster.restart(back);
+    cluster.start(back);
     for number in 0..20 {
         put(&cluster, &ctl, &[back], &format!("late-{number}"));
     }
     expect_same(&cluster, &ctl, &all, "late-19");
-    let term = cluster.status(&ctl, &[leader])[0].1["raftTerm"].clone();
+    let term = cluster.ctl_status(&ctl, &[leader])[0].1["raftTerm"].clone();
     cluster.kill(back);
     cluster.wipe(back);
     fs::rename(&old, cluster.data_dir(back)).expect("put the old one back");
@@ -212,6 +206,6 @@ fn a_member_that_is_put_back_from_an_older_copy_is_noticed_and_caught_up() {
     let log = cluster.log(leader);
     assert_eq!(log.matches(lost).count(), 1, "once");
     assert!(log.lines().any(|line| line.contains(lost) && line.contains("older copy of its data directory")), "{log}");
-    assert_eq!(cluster.wait_leader(&ctl, &all), leader);
-    assert_eq!(cluster.status(&ctl, &[leader])[0].1["raftTerm"], term, "nobody was elected");
+    assert_eq!(cluster.ctl_leader(&ctl, &all), leader);
+    assert_eq!(cluster.ctl_status(&ctl, &[leader])[0].1["raftTerm"], term, "nobody was elected");
 }

@@ -28,6 +28,7 @@ mod jobs;
 mod joins;
 mod kubernetes;
 mod log_lines;
+mod long_history;
 mod long_use;
 mod lost_disks;
 mod maintenance;
@@ -40,6 +41,7 @@ mod packaging;
 mod partitions;
 mod pauses;
 mod peer_tls;
+mod pip;
 mod replicas;
 mod restore;
 mod robustness;
@@ -60,3 +62,9 @@ mod top;
 mod traces;
 mod upgrade;
 mod waiting;
+
+// The sources of the client tests' links, because the crate `daymark-testing` would compile the server for them.
+#[path = "../../../testing/src/link.rs"]
+mod link;
+#[path = "../../../testing/src/relay.rs"]
+mod relay;

@@ -15,8 +15,9 @@ use daymark_api::etcdserverpb::{
 use daymark_api::mvccpb::KeyValue;
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    changing::Cluster,
-    ctl::{Answer, Etcdctl},
+    cluster::Cluster,
+    command::Outcome,
+    ctl::Etcdctl,
     etcd,
     process::{Program, Server, http_get},
     wire::runtime,
@@ -44,7 +45,7 @@ async fn everything(kv: &mut Kv, revision: i64) -> Result<Vec<KeyValue>, String>
     kv.range(range).await.map(|answer| answer.into_inner().kvs).map_err(|status| status.message().to_owned())
 }
 
-fn run(ctl: &Etcdctl, server: &Server, command: &str) -> Answer {
+fn run(ctl: &Etcdctl, server: &Server, command: &str) -> Outcome {
     let args: Vec<_> = command.split(' ').map(str::to_owned).collect();
     let answer = ctl.run(&server.endpoint(), &args, "");
     assert_eq!(answer.code, Some(0), "{command}: {answer:?}");
@@ -243,9 +244,9 @@ fn a_full_member_is_emptied_as_operators_are_used_to() {
 /// Members may have different limits. Whoever is asked looks at his own before, and each at his own afterwards.
 #[test]
 fn a_full_member_raises_its_alarm_whoever_was_asked() {
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     [1, 2].into_iter().for_each(|number| cluster.spawn(number));
-    cluster.set_extra(&["--quota-backend-bytes=65536"]);
+    cluster.set_flags(&["--quota-backend-bytes=65536"]);
     cluster.start_all();
     cluster.wait_healthy(1);
     let (full, asked) = (cluster.endpoint(0), cluster.endpoint(1));

@@ -9,14 +9,12 @@ use std::{
 };
 
 use daymark_tests::{
-    changing::eventually,
-    cluster::{Members, WAIT_MAX, free_url, url},
+    cluster::{Cluster, free_url, url},
     names::NameServer,
     ports,
     process::Program,
+    wait::{WAIT_MAX, eventually},
 };
-
-use crate::commands::fleet::{Outcome, daymark};
 
 /// A port at which attempts to connect get no answer, because the queue of its listener is full.
 struct DeadPort {
@@ -35,11 +33,12 @@ impl DeadPort {
 }
 
 /// Members that do not run yet. `advertised` gets the place of each and the URL on which it listens.
-fn plan(program: &Program, size: usize, mut advertised: impl FnMut(usize, &str) -> String) -> Members {
-    let mut members = Members::in_memory(program, &[]);
+fn plan(program: &Program, size: usize, mut advertised: impl FnMut(usize, &str) -> String) -> Cluster {
+    let mut members =
+        Cluster::builder(size).program(program).in_memory().command_flags(&["--command-timeout=30s"]).build();
     let mut founders = Vec::new();
     for place in 0..size {
-        let member = members.add(&format!("m{place}"), free_url("http"), free_url("http"));
+        let member = &mut members[place];
         let urls = advertised(place, &member.peer);
         founders.extend(urls.split(',').map(|url| format!("m{place}={url}")));
         member.relay = Some(urls);
@@ -48,23 +47,14 @@ fn plan(program: &Program, size: usize, mut advertised: impl FnMut(usize, &str) 
     members
 }
 
-fn run(members: &mut Members) {
-    (0..members.size()).for_each(|place| members.spawn(place));
-    (0..members.size()).for_each(|place| members.block_until_healthy(place));
-}
-
-fn ask(members: &Members, place: usize, arguments: &[&str]) -> Outcome {
-    daymark(&[arguments, &["--endpoints", &members.endpoint(place), "--command-timeout=30s"]].concat(), &[])
-}
-
 /// Members sort their URLs, so `localhost` comes after the dead one.
 #[test]
 fn members_use_the_second_url_if_the_first_is_silent() {
     let dead = [(); 3].map(|()| DeadPort::new());
     let both = |place: usize, own: &str| format!("{},{}", dead[place].url, own.replace("127.0.0.1", "localhost"));
     let mut members = plan(&Program::daymark(), 3, both);
-    run(&mut members);
-    ask(&members, 2, &["put", "key", "value"]).expect(0, &[]);
+    members.start_all();
+    members.ask(2, "put key value").expect(0, &[]);
 }
 
 /// Of two members, each is needed. The firewall drops attempts first, and then rejects them.
@@ -73,14 +63,14 @@ fn a_member_behind_a_firewall_takes_part() {
     let dead = DeadPort::new();
     for wall in [dead.url.clone(), free_url("http")] {
         let mut members = plan(&Program::daymark(), 2, |place, own| if place == 1 { wall.clone() } else { own.into() });
-        run(&mut members);
+        members.start_all();
         for place in 0..2 {
             members.kill(place);
             members.spawn(place);
-            (0..2).for_each(|place| members.block_until_healthy(place));
-            ask(&members, place, &["put", "key", "value"]).expect(0, &[]);
+            (0..2).for_each(|place| members.wait_healthy(place));
+            members.ask(place, "put key value").expect(0, &[]);
         }
-        eventually("status names the firewall", || ask(&members, 0, &["status"]).says("m0 cannot connect to m1"));
+        eventually("status names the firewall", || members.ask(0, "status").says("m0 cannot connect to m1"));
     }
 }
 
@@ -92,8 +82,8 @@ fn members_find_each_other_with_a_slow_name_server() {
     let named = |place, own: &str| own.replace("127.0.0.1", &format!("m{place}.daymark.test"));
     let program = names.known_to(&Program::daymark());
     let mut members = plan(&program, 2, named);
-    run(&mut members);
-    ask(&members, 1, &["put", "key", "value"]).expect(0, &[]);
+    members.start_all();
+    members.ask(1, "put key value").expect(0, &[]);
     let listed = program.command().args(["member", "list", "--endpoints", &named(0, &members.endpoint(0))]).output();
     assert!(listed.as_ref().is_ok_and(|listed| listed.status.success()), "{listed:?}");
 }

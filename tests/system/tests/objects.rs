@@ -5,41 +5,44 @@ use std::time::{Duration, Instant};
 use daymark_client::kv::{GetOptions, PutOptions};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, Config, KeyRange};
+use daymark_tests::command::{Run, daymark};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::syscalls::Injection;
+use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
 use futures_util::future::{join_all, join3};
 use serde_json::Value;
 
-use crate::commands::fleet::Fleet;
+use crate::commands::lettered;
 
 #[test]
 fn a_control_plane_is_played_twice_on_one_store() {
-    let (fleet, dir) = (Fleet::running(1), tempfile::tempdir().expect("a directory"));
+    let (cluster, dir) = (lettered(1).start(), tempfile::tempdir().expect("a directory"));
     let file = dir.path().join("report.json");
     let load =
         format!("bench kubernetes --nodes 20 --rate 211 --clients 8 --conns 2 --duration 4 --json {}", file.display());
     for _ in 0..2 {
-        fleet.ask(0, &load).expect(0, &["0 missing, 0 repeated"]);
+        cluster.ask(0, &load).expect(0, &["0 missing, 0 repeated"]);
         let report: Value = serde_json::from_slice(&std::fs::read(&file).expect("a report")).expect("JSON");
         for kind in ["lease", "node", "pod", "event", "revision", "compaction", "cache fill"] {
             assert!(report["kinds"][kind]["succeeded"].as_u64() > Some(0), "{kind}: {report}");
         }
         assert!(report["watch"]["events"].as_u64() > report["succeeded"].as_u64(), "three API servers get them");
     }
-    fleet.ask(0, "bench kubernetes --nodes 5 --stored-nodes 6").expect(1, &["--stored-nodes must not exceed --nodes"]);
-    fleet.ask(0, "put /registry/pods/real value").expect(0, &[]);
-    fleet.ask(0, &load).expect(1, &["the store has other keys"]);
+    cluster
+        .ask(0, "bench kubernetes --nodes 5 --stored-nodes 6")
+        .expect(1, &["--stored-nodes must not exceed --nodes"]);
+    cluster.ask(0, "put /registry/pods/real value").expect(0, &[]);
+    cluster.ask(0, &load).expect(1, &["the store has other keys"]);
 }
 
 /// Watchers get these values with the events, and other members may have them inline.
 #[test]
 fn the_values_of_pods_count_towards_the_limit_of_a_delete() {
-    let fleet = Fleet::running(1);
-    fleet.ask(0, "tenant create blue --open --allow-unprotected").expect(0, &[]);
-    fleet.ask(0, "bench put --tenant=blue --total=4000 --val-size=12000 --clients=20").expect(0, &[]);
-    let deleted =
-        crate::commands::fleet::daymark(&[fleet.arguments(0, "del --tenant=blue --prefix"), vec![""]].concat(), &[]);
+    let cluster = lettered(1).start();
+    cluster.ask(0, "tenant create blue --open --allow-unprotected").expect(0, &[]);
+    cluster.ask(0, "bench put --tenant=blue --total=4000 --val-size=12000 --clients=20").expect(0, &[]);
+    let deleted = daymark(&[cluster.arguments(0, "del --tenant=blue --prefix"), vec![""]].concat()).run();
     deleted.expect(1, &["narrower"]);
 }
 
@@ -54,7 +57,7 @@ fn reads_and_writes_wait_for_the_disk_side_by_side() {
     runtime().block_on(async {
         let kv = connect(&server);
         kv.put("first", value(0)).await.expect("a put");
-        daymark_tests::changing::eventually("the format has risen", || server.log().contains("raised the format"));
+        eventually("the format has risen", || server.log().contains("raised the format"));
         for number in 0..2 * CALLS {
             kv.put(key(number), value(number)).await.expect("a put");
         }

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_api::etcdserverpb as pb;
-use daymark_tests::caller::{self, Caller};
-use daymark_tests::cluster::{Members, WAIT_MAX, free_url};
-use daymark_tests::process::{self, Program};
+use daymark_tests::caller::Caller;
+use daymark_tests::cluster::Cluster;
 use daymark_tests::torrent::{Pace, Tally, Torrent};
 use daymark_tests::wire::{frame, runtime};
-use daymark_tests::{retry, setting, skip};
+use daymark_tests::{caller, process, random, retry, setting, skip};
 use prost::Message;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::task::spawn_blocking;
@@ -39,7 +38,7 @@ fn torrent<M: Message>(path: &'static str, requests: impl IntoIterator<Item = M>
 
 /// A put of 256 bytes. Successive numbers have keys that lie far apart.
 fn put(number: usize) -> pb::PutRequest {
-    let value = (0..256).map(|_| rand::random::<u8>()).collect();
+    let value = random::bytes(256).into();
     pb::PutRequest { value, ..caller::put(&format!("{:08}", number * 7919 % KEYS), "") }
 }
 
@@ -74,13 +73,9 @@ fn check(test: &str, load: impl Fn() -> Arc<Torrent>, clients: usize) {
     };
     retry::timing(test, || {
         runtime().block_on(async {
-            let mut cluster = Members::new(&Program::daymark(), &[]);
-            (0..3).for_each(|member| _ = cluster.add(&format!("m{member}"), free_url("http"), free_url("http")));
-            cluster.found();
-            (0..3).for_each(|member| cluster.spawn(member));
+            let cluster = Cluster::builder(3).start();
             for member in 0..3 {
-                cluster.wait_healthy(member, WAIT_MAX).await;
-                let pid = cluster.pid(member).expect("it runs").to_string();
+                let pid = cluster.pid(member).to_string();
                 run(Command::new("taskset").args(["-a", "-c", "-p", &of_members.to_string(), &pid]));
             }
             overload(&cluster, of_load, test, &load(), clients).await
@@ -94,7 +89,7 @@ fn run(command: &mut Command) {
 }
 
 /// Runs a load on `core`, with four connections to each member.
-async fn pour(cluster: &Members, core: usize, load: &Arc<Torrent>, pace: Pace, seconds: u64) -> Tally {
+async fn pour(cluster: &Cluster, core: usize, load: &Arc<Torrent>, pace: Pace, seconds: u64) -> Tally {
     let (load, endpoints) = (load.clone(), [(); 4].map(|()| cluster.endpoints()).concat());
     let run = move || {
         let mut cores = CpuSet::new();
@@ -129,7 +124,7 @@ async fn renew(caller: &Caller) -> String {
 
 /// Returns what was too slow, and panics at anything else.
 async fn overload(
-    cluster: &Members,
+    cluster: &Cluster,
     core: usize,
     what: &str,
     load: &Arc<Torrent>,
@@ -148,7 +143,7 @@ async fn overload(
     let mut memory = 0;
     let watch_memory = async {
         loop {
-            let resident = (0..3).map(|member| process::resident_bytes(cluster.pid(member).expect("it runs")));
+            let resident = (0..3).map(|member| process::resident_bytes(cluster.pid(member)));
             memory = resident.fold(memory, u64::max);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

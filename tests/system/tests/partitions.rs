@@ -9,7 +9,7 @@ use daymark_api::etcdserverpb::{
     lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
 };
 use daymark_client::{Client, Config, KeyRange};
-use daymark_tests::{cluster::Cluster, links::Cut, pace::Pace, process::Program, process::resident_bytes, retry};
+use daymark_tests::{cluster::Cluster, links::Cut, pace::Pace, process::resident_bytes, retry};
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 use tonic::{
@@ -95,8 +95,8 @@ pub async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
     wait_other_leader(cluster, other, id).await;
     patient(&cluster.endpoint(other)).kv().put("meanwhile", "v").await.expect("written");
 
-    cluster.links.heal_all();
-    cluster.wait_healthy(place, WAIT_TIMEOUT).await;
+    cluster.links().heal_all();
+    cluster.wait_healthy_async(place, WAIT_TIMEOUT).await;
     // Who wants no leader has waited, and misses nothing.
     let answer = timeout(WAIT_TIMEOUT, does_not.message()).await.expect("in time").expect("it stands").expect("events");
     let keys: Vec<_> = answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key[..]).collect();
@@ -105,7 +105,7 @@ pub async fn expect_streams_end(cluster: &mut Cluster, place: usize, how: Cut) {
 
 #[tokio::test]
 async fn streams_that_want_a_leader_end_on_a_member_that_is_cut_off() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     for how in [Cut::Silent, Cut::Loud] {
         let leader = cluster.wait_leader().await;
         expect_streams_end(&mut cluster, (leader + 1) % 3, how).await;
@@ -117,15 +117,15 @@ async fn streams_that_want_a_leader_end_on_a_member_that_is_cut_off() {
 /// The old leader goes on sending heartbeats by turns, so the follower never misses it for long.
 #[tokio::test]
 async fn streams_end_on_a_follower_that_is_cut_off_with_the_leader() {
-    let cluster = Cluster::start(&Program::daymark(), 5, &[]).await;
+    let cluster = Cluster::builder(5).relays().start();
     let leader = cluster.wait_leader().await;
     let minority = [leader, (leader + 1) % 5];
     let mut wants = watch(&cluster.endpoint(minority[1]), true).await;
     for (inside, outside) in
         minority.into_iter().flat_map(|inside| (2..5).map(move |step| (inside, (leader + step) % 5)))
     {
-        cluster.links.cut(inside, outside, Cut::Silent);
-        cluster.links.cut(outside, inside, Cut::Silent);
+        cluster.links().cut(inside, outside, Cut::Silent);
+        cluster.links().cut(outside, inside, Cut::Silent);
     }
     let end = timeout(3 * NOTICED_MAX, wants.message()).await.expect("it ends in time").expect_err("with an error");
     assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: no leader"));
@@ -140,7 +140,7 @@ async fn renew(leases: &mut LeaseClient<Channel>, id: i64) -> i64 {
 
 #[tokio::test]
 async fn a_renewal_under_way_to_a_leader_that_dies_is_answered_by_the_next_one() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let leader = cluster.wait_leader().await;
     let endpoint = cluster.endpoint((leader + 1) % 3);
     let id = patient(&endpoint).lease().grant(600, 0).await.expect("granted").id;
@@ -161,7 +161,7 @@ const GIVEN_UP_AFTER: Duration = Duration::from_secs(2);
 
 #[tokio::test]
 async fn a_write_that_was_given_up_while_there_was_no_leader_does_not_replace_a_newer_one() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let away = (cluster.wait_leader().await + 1) % 3;
     let client = |place, request_timeout| {
         let config = Config { request_timeout: Some(request_timeout), ..Config::new([cluster.endpoint(place)]) };
@@ -181,8 +181,8 @@ async fn a_write_that_was_given_up_while_there_was_no_leader_does_not_replace_a_
     let given_up = tokio::join!(kv.put("k", "old"), kv.delete(KeyRange::prefix("k")), leases.revoke(lease));
     assert!(matches!(given_up, (Err(_), Err(_), Err(_))), "nobody takes them: {given_up:?}");
     others.kv().put("k", "new").await.expect("written");
-    cluster.links.heal_all();
-    cluster.wait_healthy(away, WAIT_TIMEOUT).await;
+    cluster.links().heal_all();
+    cluster.wait_healthy_async(away, WAIT_TIMEOUT).await;
     // What was written through the same member before has been done by then.
     healed.kv().put("after", "").await.expect("written");
     for kv in all {
@@ -213,7 +213,7 @@ async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), Stri
     let (pace, started) = (Pace::of(&std::env::temp_dir()), Instant::now());
     let leader = cluster.wait_leader().await;
     let away = (leader + 1) % 3;
-    let (endpoint, pid) = (cluster.endpoint(leader), cluster.pid(leader).expect("it runs"));
+    let (endpoint, pid) = (cluster.endpoint(leader), cluster.pid(leader));
     // Twice, so that caches are as full as they get.
     fill(&endpoint, pid).await;
     let before = fill(&endpoint, pid).await;
@@ -222,7 +222,7 @@ async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), Stri
     let term = cluster.wait_status(leader).await.term;
     cluster.resume(away);
     let begun = Instant::now();
-    cluster.wait_healthy(away, WAIT_TIMEOUT).await;
+    cluster.wait_healthy_async(away, WAIT_TIMEOUT).await;
     println!("caught up after {:?}", begun.elapsed());
     let status = cluster.wait_status(leader).await;
     println!("{} MiB with everybody there, {} MiB while one is stopped", before >> 20, during >> 20);
@@ -240,6 +240,6 @@ async fn write_beside_a_stopped_member(cluster: &mut Cluster) -> Result<(), Stri
 #[tokio::test]
 async fn what_waits_for_a_member_that_does_not_answer_is_bounded() {
     let budget = "--daymark-memory-budget-bytes=134217728";
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[budget]).await;
+    let mut cluster = Cluster::builder(3).relays().flags(&[budget]).start();
     retry::timing_async(&retry::this_test(), async || write_beside_a_stopped_member(&mut cluster).await).await;
 }

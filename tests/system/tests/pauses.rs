@@ -57,17 +57,17 @@ async fn pause_of(cluster: &mut Cluster, loss: Loss) -> Duration {
         Loss::Kill => cluster.kill(leader),
         Loss::Pause => cluster.pause(leader),
         Loss::Isolate => cluster.isolate(leader, Cut::Silent),
-        Loss::Terminate => cluster.terminate(leader).await,
+        Loss::Terminate => cluster.terminate_async(leader).await,
     }
     let pause = longest_gap(&answers, lost).await;
     writers.iter().for_each(tokio::task::JoinHandle::abort);
     match loss {
-        Loss::Kill | Loss::Terminate => cluster.restart(leader),
+        Loss::Kill | Loss::Terminate => cluster.spawn(leader),
         Loss::Pause => cluster.resume(leader),
-        Loss::Isolate => cluster.links.heal_all(),
+        Loss::Isolate => cluster.links().heal_all(),
     }
     for place in 0..cluster.size() {
-        cluster.wait_healthy(place, HEAL_MAX).await;
+        cluster.wait_healthy_async(place, HEAL_MAX).await;
     }
     pause
 }
@@ -113,7 +113,7 @@ async fn writes_go_on_soon_after_a_leader_is_lost() {
     let rounds = setting("DAYMARK_PAUSE_ROUNDS", 2) as usize;
     let is_measured = rounds >= 10;
     let daymark = Program::daymark();
-    let mut cluster = Cluster::start(&daymark, 3, &[]).await;
+    let mut cluster = Cluster::builder(3).program(&daymark).relays().start();
     let mut ours = Vec::new();
     for loss in LOSSES {
         let most = match (loss, is_measured) {
@@ -146,7 +146,7 @@ async fn writes_go_on_soon_after_a_leader_is_lost() {
     let Some(oracle) = etcd::any_oracle_or_skip(TEST) else {
         return;
     };
-    let mut cluster = Cluster::start(&oracle, 3, &[]).await;
+    let mut cluster = Cluster::builder(3).program(&oracle).relays().start();
     for (loss, ours) in ours {
         let theirs = pauses(&mut cluster, &oracle, loss, rounds).await;
         for hundredths in [50, 99] {

@@ -7,11 +7,11 @@ use std::{
 };
 
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     ctl::Etcdctl,
     etcd,
     pki::{self, Authority},
-    process::Program,
+    wait::eventually,
 };
 
 /// How many seconds a certificate lives that expires during a test. The next one is for a machine on which a member
@@ -57,7 +57,7 @@ fn says(log: &str, words: &[&str]) -> bool {
 fn expect_refused(cluster: &mut Cluster, ctl: &Etcdctl, flags: &[String], refusing: &[&str], refused: &[&str]) {
     cluster.kill(2);
     let before = [0, 1, 2].map(|number| cluster.log(number).len());
-    cluster.set_extra(&texts(flags));
+    cluster.set_flags(&texts(flags));
     cluster.spawn(2);
     let mut written = 0;
     eventually("it is refused, and both sides say why", || {
@@ -79,7 +79,7 @@ fn members_let_in_only_members_and_certificates_rotate_under_them() {
     authority.issue("client", "client");
     other.issue("one", "member");
     let good = among_members(&authority, "one", BY_NAME);
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &texts(&good));
+    let mut cluster = Cluster::builder(3).flags(&texts(&good)).start();
     put(&cluster, &ctl, "before");
 
     // It trusts them, they do not trust it.
@@ -97,17 +97,17 @@ fn members_let_in_only_members_and_certificates_rotate_under_them() {
 
     // Another certificate in the same files: a member that comes back uses it, the others look at it.
     cluster.kill(2);
-    cluster.set_extra(&texts(&good));
+    cluster.set_flags(&texts(&good));
     for ending in ["key", "pem"] {
         let fresh = std::fs::read(authority.path(&format!("two.{ending}"))).expect("issued above");
         pki::replace(&authority.path(&format!("one.{ending}")), fresh);
     }
-    cluster.restart(2);
+    cluster.start(2);
     assert_eq!(cluster.ctl(&ctl, &[2], "put after rotation").code, Some(0));
     // All connections anew, with what is in the files now, on members that have run all the time.
     cluster.kill(1);
     assert_eq!(cluster.ctl(&ctl, &[0], "put without one").code, Some(0));
-    cluster.restart(1);
+    cluster.start(1);
     let there = cluster.ctl(&ctl, &[1], "get after");
     assert!(there.stdout.contains("rotation"), "{}", there.stdout);
     eventually("a running member notices the change", || {
@@ -124,24 +124,24 @@ fn members_without_a_name_that_is_allowed_are_refused() {
         parameters.subject_alt_names.retain(|name| matches!(name, rcgen::SanType::IpAddress(_)));
     });
     let good = among_members(&authority, "good", BY_HOST);
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &texts(&good));
+    let mut cluster = Cluster::builder(3).flags(&texts(&good)).start();
     let refusing = ["client certificate authentication failed", "--peer-cert-allowed-hostname"];
     let refused = ["refuses this member's certificate", "--peer-cert-allowed-hostname"];
     expect_refused(&mut cluster, &ctl, &among_members(&authority, "nameless", BY_HOST), &refusing, &refused);
     cluster.kill(2);
-    cluster.set_extra(&texts(&good));
-    cluster.restart(2);
+    cluster.set_flags(&texts(&good));
+    cluster.start(2);
 }
 
 #[test]
 fn a_member_whose_certificate_has_expired_is_refused_until_it_is_renewed() {
     let Some(ctl) = etcdctl("a_member_whose_certificate_has_expired") else { return };
     let authority = Authority::new();
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &["--peer-cert-file"]);
+    let mut cluster = Cluster::builder(3).flags(&["--peer-cert-file"]).build();
     for number in 0..3 {
         let file = format!("m{number}");
         authority.issue(&file, "member");
-        cluster.set_extra(&texts(&among_members(&authority, &file, BY_NAME)));
+        cluster.set_flags(&texts(&among_members(&authority, &file, BY_NAME)));
         cluster.spawn(number);
     }
     (0..3).for_each(|number| cluster.wait_healthy(number));
@@ -192,14 +192,14 @@ fn members_may_share_a_certificate_that_is_its_own_authority() {
     let Some(ctl) = etcdctl("members_may_share_a_certificate_that_is_its_own_authority") else { return };
     let authority = Authority::new();
     authority.make_self_signed("ca", "member");
-    let cluster = Cluster::start(&Program::daymark(), 3, &texts(&among_members(&authority, "ca", BY_NAME)));
+    let cluster = Cluster::builder(3).flags(&texts(&among_members(&authority, "ca", BY_NAME))).start();
     put(&cluster, &ctl, "shared");
 }
 
 #[test]
 fn members_with_certificates_they_made_themselves_encrypt() {
     let Some(ctl) = etcdctl("members_with_certificates_they_made_themselves_encrypt") else { return };
-    let cluster = Cluster::start(&Program::daymark(), 3, &["--peer-auto-tls"]);
+    let cluster = Cluster::builder(3).flags(&["--peer-auto-tls"]).start();
     assert_eq!(cluster.ctl(&ctl, &[1], "put auto tls").code, Some(0));
     assert!(cluster.log(0).contains("serving peer traffic securely"));
 }
@@ -210,15 +210,15 @@ fn members_go_from_http_to_https_one_by_one() {
     let Some(ctl) = etcdctl("members_go_from_http_to_https_one_by_one") else { return };
     let authority = Authority::new();
     authority.issue("one", "member");
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    cluster.set_extra(&texts(&among_members(&authority, "one", BY_NAME)));
+    let mut cluster = Cluster::builder(3).start();
+    cluster.set_flags(&texts(&among_members(&authority, "one", BY_NAME)));
     for number in 0..3 {
         let asked = (number + 1) % 3;
         let id = cluster.member_id(&ctl, number);
         let url = cluster.secure_peer(number);
         cluster.change(&ctl, &[asked], &format!("member update {id:x} --peer-urls={url}"));
         cluster.kill(number);
-        cluster.restart(number);
+        cluster.start(number);
         // The next restart must not cost the majority: all three take part, whoever leads.
         for (member, text) in [(0, "a"), (1, "b"), (2, "c")] {
             let key = format!("{number}-{text}");

@@ -10,62 +10,53 @@ use daymark_client::{
     watch::{Update, WatchOptions},
 };
 use daymark_tests::{
-    changing,
-    cluster::{Cluster, Members, WAIT_MAX, free_url},
+    cluster::{Builder, Cluster, free_url},
+    command::{Run, daymark},
     etcd,
     links::Cut,
     process::{Program, http_get},
     registers::Registers,
+    released::V0_2_0,
+    wait::{WAIT_MAX, eventually_async},
 };
 use tokio::time::{sleep, timeout};
 
-use crate::commands::fleet::{Outcome, daymark};
 use crate::partitions::{expect_streams_end, patient, watch};
-use crate::released::fixtures::V0_2_0;
 
-fn ask(members: &Members, place: usize, line: &str) -> Outcome {
-    let endpoints = format!("--endpoints={}", members.endpoint(place));
-    daymark(&[&line.split(' ').collect::<Vec<_>>()[..], &[&endpoints, "--command-timeout=30s"]].concat(), &[])
+fn voters(size: usize) -> Builder {
+    Cluster::builder(size).command_flags(&["--command-timeout=30s"])
 }
 
 /// The role of each member, in the order of their names.
-fn roles(members: &Members, place: usize) -> Vec<String> {
-    let list = ask(members, place, "member list -w json").expect(0, &[]).json();
+fn roles(members: &Cluster, place: usize) -> Vec<String> {
+    let list = members.ask(place, "member list -w json").expect(0, &[]).json();
     let role = |member: &serde_json::Value| member["role"].as_str().expect("a role").to_owned();
     list["members"].as_array().expect("members").iter().map(role).collect()
 }
 
 /// The sum of the series whose name and labels begin like this.
-fn sum(members: &Members, place: usize, series: &str) -> f64 {
+fn sum(members: &Cluster, place: usize, series: &str) -> f64 {
     let (_, metrics) = http_get(members.client_port(place), "/metrics").expect("metrics");
     let values = metrics.lines().filter(|line| line.starts_with(series)).filter_map(|line| line.rsplit(' ').next());
     values.map(|value| value.parse::<f64>().expect("a number")).sum()
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < WAIT_MAX, "{what} did not happen");
-        sleep(Duration::from_millis(50)).await;
-    }
-}
-
 #[tokio::test]
 async fn a_replica_serves_every_call_and_a_learner_does_not() {
     let Some(ctl) = etcd::etcdctls("a_replica_serves_every_call_and_a_learner_does_not").pop() else { return };
-    let mut cluster = changing::Cluster::start(&Program::daymark(), 1, &["--bcrypt-cost=4"]);
+    let mut cluster = voters(1).flags(&["--bcrypt-cost=4"]).start();
     // The settings that the command prints leave other replicas out.
     for role in ["replica", "replica", "learner"] {
         let place = cluster.prepare_joiner(&[0]);
         let line = format!("member add m{place} --peer-urls {} --{role} -w json", cluster.peer_url(place));
-        let added = ask(&cluster, 0, &line).expect(0, &[]).json();
+        let added = cluster.ask(0, &line).expect(0, &[]).json();
         assert_eq!(added["environment"]["ETCD_INITIAL_CLUSTER"].as_str(), cluster[place].initial_cluster.as_deref());
         cluster.spawn(place);
         cluster.wait_logged(place, &["ready to serve client requests"]);
     }
     assert_eq!(roles(&cluster, 0), ["voter", "replica", "replica", "learner"]);
     let line = format!("member add more --peer-urls {} --learner", free_url("http"));
-    ask(&cluster, 0, &line).expect(1, &["too many learner members"]);
+    cluster.ask(0, &line).expect(1, &["too many learner members"]);
     assert!(cluster.ctl(&ctl, &[3], "put k v").stderr.contains("rpc not supported for learner"));
     assert_eq!([1, 3].map(|place| http_get(cluster.client_port(place), "/readyz").expect("an answer").0), [200, 503]);
 
@@ -101,15 +92,18 @@ async fn a_replica_serves_every_call_and_a_learner_does_not() {
         let answer = cluster.ctl(&ctl, &[1], line);
         assert_eq!(answer.code, Some(0), "{line}: {}", answer.stderr);
     }
-    ask(&cluster, 1, "member demote m3").expect(1, &["user"]);
-    ask(&cluster, 1, "member demote m3 --user=root:secret").expect(0, &["Demoted m3"]);
-    until("the former learner serves", || cluster.ctl(&ctl, &[3], "--user root:secret put k v").code == Some(0)).await;
-    ask(&cluster, 1, "member demote m0 --user=root:secret").expect(1, &["the last voter cannot become a replica"]);
+    cluster.ask(1, "member demote m3").expect(1, &["user"]);
+    cluster.ask(1, "member demote m3 --user=root:secret").expect(0, &["Demoted m3"]);
+    eventually_async("the former learner serves", async || {
+        cluster.ctl(&ctl, &[3], "--user root:secret put k v").code == Some(0)
+    })
+    .await;
+    cluster.ask(1, "member demote m0 --user=root:secret").expect(1, &["the last voter cannot become a replica"]);
 }
 
 #[tokio::test]
 async fn replicas_make_no_quorum_and_say_so() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = voters(3).relays().start();
     let replicas = [cluster.add_replica(&[]).await, cluster.add_replica(&[]).await];
     let leader = cluster.wait_leader().await;
     patient(&cluster.endpoint(replicas[0])).kv().put("key", "old").await.expect("written");
@@ -128,36 +122,36 @@ async fn replicas_make_no_quorum_and_say_so() {
     assert_eq!(stale.kvs[0].value, "old");
     assert!(!cluster.is_healthy(replicas[0]));
     // The leader's heartbeats would keep this near zero.
-    until("the lag grows", || sum(&cluster, replicas[0], "daymark_replica_lag_seconds") > 7.0).await;
+    eventually_async("the lag grows", async || sum(&cluster, replicas[0], "daymark_replica_lag_seconds") > 7.0).await;
 }
 
 #[tokio::test]
 async fn a_replica_that_is_cut_off_is_honest_and_comes_back() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = voters(3).relays().start();
     let replica = cluster.add_replica(&[]).await;
     expect_streams_end(&mut cluster, replica, Cut::Silent).await;
 
     cluster.isolate(replica, Cut::Loud);
     patient(&cluster.endpoint(0)).kv().put("missed", "v").await.expect("written");
-    until("status tells the lag", || ask(&cluster, 0, "status").says("replica m3 is cut off")).await;
-    let status = ask(&cluster, 0, "status -w json").json();
+    eventually_async("status tells the lag", async || cluster.ask(0, "status").says("replica m3 is cut off")).await;
+    let status = cluster.ask(0, "status -w json").json();
     let row =
         status["members"].as_array().expect("members").iter().find(|member| member["name"] == "m3").expect("listed");
     assert!(row["role"] == "replica" && row["lag_seconds"].as_f64() > Some(1.0), "{row}");
     let leader = cluster.wait_leader().await;
     assert!(sum(&cluster, leader, "daymark_replica_missing_entries") >= 1.0);
-    cluster.links.heal_all();
-    until("all is well", || ask(&cluster, 0, "status").code == Some(0)).await;
+    cluster.links().heal_all();
+    eventually_async("all is well", async || cluster.ask(0, "status").code == Some(0)).await;
 }
 
 #[tokio::test]
 async fn roles_change_under_load_without_a_new_copy() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = voters(3).relays().start();
     let replica = cluster.add_replica(&[]).await;
     let registers = Registers::start(&cluster.endpoints(), 4).await;
     let run = async |cluster: &Cluster, line: String| {
         let endpoints = format!("--endpoints={}", cluster.endpoint(replica));
-        let running = move || daymark(&[&line.split(' ').collect::<Vec<_>>()[..], &[&endpoints]].concat(), &[]);
+        let running = move || daymark(&[&line.split(' ').collect::<Vec<_>>()[..], &[&endpoints]].concat()).run();
         tokio::task::spawn_blocking(running).await.expect("no panic").expect(0, &[]);
     };
     run(&cluster, format!("member promote m{replica}")).await;
@@ -169,9 +163,9 @@ async fn roles_change_under_load_without_a_new_copy() {
     assert_ne!(cluster.wait_leader().await, leader);
 
     // The role is in its data.
-    cluster.terminate(leader).await;
-    cluster.restart(leader);
-    cluster.wait_healthy(leader, WAIT_MAX).await;
+    cluster.terminate_async(leader).await;
+    cluster.spawn(leader);
+    cluster.wait_healthy_async(leader, WAIT_MAX).await;
     assert_eq!(sum(&cluster, leader, "daymark_member_is_replica"), 1.0);
     run(&cluster, format!("member promote m{leader}")).await;
     assert_eq!(roles(&cluster, replica), ["voter"; 4]);
@@ -182,21 +176,24 @@ async fn roles_change_under_load_without_a_new_copy() {
 
 #[tokio::test]
 async fn only_the_leaders_quota_raises_the_alarm() {
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &["--quota-backend-bytes=1000000"]).await;
+    let mut cluster = voters(1).relays().flags(&["--quota-backend-bytes=1000000"]).start();
     let (small, same) = (cluster.add_replica(&["--quota-backend-bytes=1000"]).await, cluster.add_replica(&[]).await);
     let put = async |place, bytes| patient(&cluster.endpoint(place)).kv().put("key", vec![1; bytes]).await;
     put(0, 2000).await.expect("it fits");
     assert!(put(small, 1).await.expect_err("refused").to_string().contains("database space exceeded"));
-    until("it has applied the put", || sum(&cluster, small, "etcd_mvcc_db_total_size_in_bytes") > 1000.0).await;
+    eventually_async("it has applied the put", async || {
+        sum(&cluster, small, "etcd_mvcc_db_total_size_in_bytes") > 1000.0
+    })
+    .await;
     // A voter would have raised the alarm with the refusal.
     put(same, 2000).await.expect("the others go on");
     put(same, 1_000_000).await.expect_err("it fits nowhere");
-    until("the leader raises the alarm", || ask(&cluster, 0, "alarm list").says("NOSPACE")).await;
+    eventually_async("the leader raises the alarm", async || cluster.ask(0, "alarm list").says("NOSPACE")).await;
 }
 
 #[tokio::test]
 async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]).await;
+    let mut cluster = voters(1).relays().start();
     let replica = cluster.add_replica(&[]).await;
     let ids = [cluster.wait_status(0).await.id, cluster.wait_status(replica).await.id];
     let config = Config { request_timeout: Some(WAIT_MAX), ..Config::new([cluster.endpoint(0)]) };
@@ -210,7 +207,10 @@ async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
     for _ in 0..4 {
         assert_eq!(served_by().await, ids);
     }
-    until("the replica has the watcher", || sum(&cluster, replica, "etcd_debugging_mvcc_watcher_total") == 1.0).await;
+    eventually_async("the replica has the watcher", async || {
+        sum(&cluster, replica, "etcd_debugging_mvcc_watcher_total") == 1.0
+    })
+    .await;
 
     cluster.kill(replica);
     assert_eq!(served_by().await, [ids[0]; 2]);
@@ -222,7 +222,7 @@ async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
             events += more.len();
         }
     }
-    cluster.restart(replica);
+    cluster.spawn(replica);
     let begun = Instant::now();
     while served_by().await != ids {
         assert!(begun.elapsed() < WAIT_MAX, "the reads do not return");
@@ -232,13 +232,13 @@ async fn the_client_reads_and_watches_at_replicas_while_they_answer() {
 
 #[tokio::test]
 async fn a_replica_stops_when_another_founds_a_new_cluster() {
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]).await;
+    let mut cluster = voters(1).relays().start();
     let (founder, other) = (cluster.add_replica(&[]).await, cluster.add_replica(&[]).await);
-    cluster.wait_healthy(founder, WAIT_MAX).await;
+    cluster.wait_healthy_async(founder, WAIT_MAX).await;
     cluster.kill(0);
-    cluster.terminate(founder).await;
+    cluster.terminate_async(founder).await;
     cluster[founder].flags.push("--force-new-cluster".into());
-    cluster.restart(founder);
+    cluster.spawn(founder);
     assert_eq!(cluster.wait_end(other).code(), Some(0));
     assert!(cluster.log_tail(other).contains("removed"), "{}", cluster.log_tail(other));
 }
@@ -246,22 +246,23 @@ async fn a_replica_stops_when_another_founds_a_new_cluster() {
 /// The second restore gives the same cluster id as the first one, after which the replica has joined again.
 #[tokio::test]
 async fn a_replica_stops_when_its_voters_are_restored() {
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]).await;
+    let mut cluster = voters(1).token("before-the-restore").relays().start();
     let file = cluster.home().join("backup.db").display().to_string();
-    ask(&cluster, 0, &format!("snapshot save {file}")).expect(0, &[]);
+    cluster.ask(0, &format!("snapshot save {file}")).expect(0, &[]);
     for _ in 0..2 {
         let replica = cluster.add_replica(&[]).await;
         cluster.kill(0);
         cluster.wipe(0);
         let (data, url) = (cluster.data_dir(0).display().to_string(), cluster.peer_url(0));
         let member = ["--name=m0", "--initial-cluster", &format!("m0={url}"), "--initial-advertise-peer-urls", &url];
-        daymark(&[&["snapshot", "restore", &file, "--data-dir", &data], &member[..]].concat(), &[]).expect(0, &[]);
-        cluster.restart(0);
-        cluster.wait_healthy(0, WAIT_MAX).await;
+        daymark(&[&["snapshot", "restore", &file, "--data-dir", &data], &member[..]].concat()).run().expect(0, &[]);
+        cluster.spawn(0);
+        cluster.wait_healthy_async(0, WAIT_MAX).await;
         assert_eq!(cluster.wait_end(replica).code(), Some(1), "a supervisor has to try again");
         assert!(cluster.log_tail(replica).contains("a cluster without this replica"), "{}", cluster.log_tail(replica));
         let (data, url) = (cluster.data_dir(replica).display().to_string(), cluster.peer_url(replica));
-        ask(&cluster, 0, &format!("member ensure-replica --peer-urls {url} --data-dir {data}"))
+        cluster
+            .ask(0, &format!("member ensure-replica --peer-urls {url} --data-dir {data}"))
             .expect(1, &["does not have", "empty"]);
     }
 }
@@ -269,18 +270,18 @@ async fn a_replica_stops_when_its_voters_are_restored() {
 #[test]
 fn a_cluster_with_members_of_0_2_0_refuses_a_replica() {
     let Some(released) = V0_2_0.program_or_skip("a_cluster_with_members_of_0_2_0_refuses_a_replica") else { return };
-    let mut cluster = changing::Cluster::prepare(&released, 2, &[]);
+    let mut cluster = voters(2).program(&released).build();
     cluster.spawn(0);
     cluster.set_program(&Program::daymark());
     cluster.start_all();
     cluster.wait_healthy(0);
     let add = format!("member add east --peer-urls {} --replica", free_url("http"));
-    ask(&cluster, 0, &add).expect(1, &["upgrade all members to Daymark 0.3.0"]);
+    cluster.ask(0, &add).expect(1, &["upgrade all members to Daymark 0.3.0"]);
     for line in [&add[..], "member demote m1"] {
-        ask(&cluster, 1, line).expect(1, &["the first replica needs all members to run, in version 0.3.0"]);
+        cluster.ask(1, line).expect(1, &["the first replica needs all members to run, in version 0.3.0"]);
     }
     assert_eq!(roles(&cluster, 0), ["voter"; 2]);
     cluster.terminate(0);
-    cluster.restart(0);
-    ask(&cluster, 1, &add).expect(0, &["Added east"]);
+    cluster.start(0);
+    cluster.ask(1, &add).expect(0, &["Added east"]);
 }

@@ -24,6 +24,7 @@ use daymark_api::etcdserverpb::{
 };
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_tests::{
+    command::daymark,
     etcd,
     process::{Program, Server},
     wire::runtime,
@@ -36,19 +37,19 @@ async fn channel(server: &Server) -> Channel {
     endpoint.connect().await.expect("the server listens")
 }
 
-fn daymark(args: &[&str]) -> Output {
-    Command::new(Program::daymark().binary).arg("snapshot").args(args).output().expect("daymark runs")
+fn snapshot_command(args: &[&str]) -> Output {
+    daymark(&["snapshot"]).args(args).output().expect("daymark runs")
 }
 
 fn succeeds(args: &[&str]) -> String {
-    let output = daymark(args);
+    let output = snapshot_command(args);
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// What is said of a refusal, which must be one.
 fn fails(args: &[&str]) -> String {
-    let output = daymark(args);
+    let output = snapshot_command(args);
     assert_eq!(output.status.code(), Some(1), "{args:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -258,8 +259,8 @@ fn a_backup_is_of_the_store_that_the_environment_names() {
     let dir = tempfile::tempdir().expect("a directory");
     let server = Server::start(&Program::daymark(), &[]);
     let save = |endpoints: &str| {
-        let mut command = Command::new(Program::daymark().binary);
-        command.args(["snapshot", "save"]).arg(dir.path().join("file")).env("ETCDCTL_ENDPOINTS", endpoints);
+        let mut command = daymark(&["snapshot", "save"]);
+        command.arg(dir.path().join("file")).env("ETCDCTL_ENDPOINTS", endpoints);
         command.output().expect("daymark runs")
     };
     let output = save(&server.endpoint());
@@ -287,7 +288,7 @@ fn a_save_follows_links_and_writes_into_pipes() {
     }
 
     // `-` is standard output, here a pipe to the test.
-    let output = daymark(&["save", "-", "--endpoints", &server.endpoint()]);
+    let output = snapshot_command(&["save", "-", "--endpoints", &server.endpoint()]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::write(at("from-output"), output.stdout).expect("written");
     is_snapshot(&at("from-output"));
@@ -436,7 +437,7 @@ fn all_who_restore_the_same_are_of_one_cluster_and_nobody_else() {
         let founders = "--initial-cluster=1=http://localhost:1,2=http://localhost:2";
         let peer = format!("http://localhost:{member}");
         let args = ["restore", path(file), "--data-dir", path(&target), founders, "--name", member];
-        let output = daymark(&[&args[..], &["--initial-advertise-peer-urls", &peer], extra].concat());
+        let output = snapshot_command(&[&args[..], &["--initial-advertise-peer-urls", &peer], extra].concat());
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{said}");
         let warns = said.contains("--bump-revision 1000000000 --mark-compacted");
@@ -478,7 +479,7 @@ fn what_must_not_be_restored_is_refused_with_cause_and_remedy() {
 
     with(&whole[..whole.len() - 32]);
     assert!(restore(&other, &[]).contains("snapshot missing hash but --skip-hash-check=false"));
-    let [cut, good] = [&other, &file].map(|file| daymark(&["status", path(file)]));
+    let [cut, good] = [&other, &file].map(|file| snapshot_command(&["status", path(file)]));
     assert!(cut.status.success() && cut.stdout == good.stdout, "all that it tells of is there");
     assert!(String::from_utf8_lossy(&cut.stderr).contains("the file has no checksum"));
     assert!(good.stderr.is_empty(), "{}", String::from_utf8_lossy(&good.stderr));

@@ -20,7 +20,7 @@ fn etcds_own_suite_finds_nothing_wrong_but_what_is() {
     let test = "etcds_own_suite_finds_nothing_wrong_but_what_is";
     let suite = etcd::tools_directory().join("robustness/robustness");
     if !suite.exists() {
-        return skip::missing_tool(test, &suite.display().to_string(), "run ./test.sh, which installs it");
+        return skip::missing_tool(test, &suite.display().to_string(), "run ./test.sh --system, which installs it");
     }
     if !may_run_apart() {
         return skip::unable(test, "a network of its own is not permitted");

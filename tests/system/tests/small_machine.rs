@@ -5,12 +5,11 @@ use std::{fs, time::Duration};
 
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::{
-    cluster::WAIT_MAX,
+    command::{Run, daymark},
     process::{Program, Server},
+    wait::WAIT_MAX,
 };
 use futures_util::future::join_all;
-
-use crate::commands::fleet::daymark;
 
 const LIMIT_BYTES: u64 = 192 << 20;
 
@@ -60,6 +59,6 @@ async fn large_lists_at_once_stay_within_a_small_container() {
         writer.put(format!("large/{number}"), vec![7; 1_000_000]).await.expect("a put");
     }
     let delete = ["del", "large/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()];
-    daymark(&[&delete[..], &["--prev-kv"]].concat(), &[]).expect(1, &["memory"]);
-    daymark(&delete, &[]).expect(0, &["40"]);
+    daymark(&[&delete[..], &["--prev-kv"]].concat()).run().expect(1, &["memory"]);
+    daymark(&delete).run().expect(0, &["40"]);
 }

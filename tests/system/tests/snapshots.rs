@@ -4,7 +4,6 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -12,10 +11,12 @@ use std::time::Duration;
 
 use daymark_client::{Client, Config, kv::Kv};
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
+    command::{Run, daymark},
     ctl::Etcdctl,
     etcd,
     process::{Program, Server},
+    wait::eventually,
     wire::runtime,
 };
 
@@ -23,9 +24,8 @@ fn etcdctl(test: &str) -> Option<Etcdctl> {
     etcd::etcdctls(test).pop()
 }
 
-fn daymark(args: &[&str]) {
-    let output = Command::new(Program::daymark().binary).arg("snapshot").args(args).output().expect("daymark runs");
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+fn snapshot_command(args: &[&str]) {
+    daymark(&["snapshot"]).args(args).run().expect(0, &[]);
 }
 
 fn ok(cluster: &Cluster, ctl: &Etcdctl, members: &[usize], line: &str) -> String {
@@ -50,7 +50,7 @@ async fn put(kv: &Kv, key: String, value: Vec<u8>) {
 fn an_empty_member_gets_a_snapshot_under_load_however_often_it_is_killed() {
     let Some(ctl) = etcdctl("an_empty_member_gets_a_snapshot_under_load") else { return };
     // Every write must be taken, so nobody is to be elected only because the machine was held up.
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--election-timeout=5000"]);
+    let mut cluster = Cluster::builder(3).flags(&["--election-timeout=5000"]).start();
     let present = [0, 1, 2];
     let endpoint = format!("http://{}", cluster.endpoint(0));
     runtime().block_on(async {
@@ -83,7 +83,7 @@ fn an_empty_member_gets_a_snapshot_under_load_however_often_it_is_killed() {
         thread::sleep(Duration::from_millis(pause));
         cluster.kill(joiner);
     }
-    cluster.restart(joiner);
+    cluster.start(joiner);
     thread::sleep(Duration::from_secs(1));
     stop.store(true, Ordering::Relaxed);
     let written = load.join().expect("every write is taken");
@@ -114,7 +114,7 @@ fn restore(cluster: &Cluster, number: usize, file: &Path, data_dir: &Path) {
     let [file, data_dir] = [file, data_dir].map(|path| path.to_str().expect("UTF-8"));
     let args = ["restore", file, "--data-dir", data_dir, "--name", cluster.name(number)];
     let member = ["--initial-cluster", &everybody, "--initial-advertise-peer-urls", &url];
-    daymark(&[&args[..], &member, &["--initial-cluster-token", "restored"]].concat());
+    snapshot_command(&[&args[..], &member, &["--initial-cluster-token", "restored"]].concat());
 }
 
 fn restore_three(cluster: &Cluster, file: &Path) {
@@ -137,7 +137,7 @@ fn saved(ctl: &Etcdctl, file: &Path, values: &[&str]) {
         let put = ["put".to_owned(), format!("k{number}"), value.to_string()];
         assert_eq!(ctl.run(&server.endpoint(), &put, "").code, Some(0));
     }
-    daymark(&["save", file.to_str().expect("UTF-8"), "--endpoints", &server.endpoint()]);
+    snapshot_command(&["save", file.to_str().expect("UTF-8"), "--endpoints", &server.endpoint()]);
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn three_members_are_restored_from_one_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     saved(&ctl, &file, &["a", "b", "c"]);
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     cluster.set_token("restored");
     restore_three(&cluster, &file);
     cluster.start_all();
@@ -165,7 +165,7 @@ fn a_restored_member_stays_apart_from_founders_that_begin_with_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     saved(&ctl, &file, &["a"]);
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     cluster.set_token("restored");
     restore(&cluster, 0, &file, &cluster.data_dir(0));
     [1, 2].iter().for_each(|number| cluster.spawn(*number));
@@ -189,7 +189,7 @@ fn a_member_that_holds_something_else_is_found_and_named() {
     let checks: [&[&str]; 2] =
         [&["--corrupt-check-time=1s"], &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"]];
     for check in checks {
-        let mut cluster = Cluster::prepare(&Program::daymark(), 3, check);
+        let mut cluster = Cluster::builder(3).flags(check).build();
         cluster.set_token("restored");
         restore_three(&cluster, &right);
         replace_state(&cluster, 2, &wrong);
@@ -208,7 +208,7 @@ fn a_member_that_holds_something_else_is_found_and_named() {
         assert_eq!(ok(&cluster, &ctl, &[1], "get k1 --print-value-only"), "b\n", "reads are served");
 
         cluster.terminate(2);
-        cluster.set_extra(&["--feature-gates=InitialCorruptCheck=true"]);
+        cluster.set_flags(&["--feature-gates=InitialCorruptCheck=true"]);
         let refused = cluster.refuse(2);
         assert_eq!(refused.status.code(), Some(1));
         assert!(refused.stderr.contains("found data inconsistency with peers"), "{}", refused.stderr);
@@ -218,7 +218,7 @@ fn a_member_that_holds_something_else_is_found_and_named() {
         let remove = format!("member remove {corrupt:x}");
         eventually("it is removed", || cluster.ctl(&ctl, &[0], &remove).code == Some(0));
         cluster.terminate(1);
-        cluster.restart(1);
+        cluster.start(1);
         ok(&cluster, &ctl, &[0, 1], "put k v");
     }
 }
@@ -228,17 +228,17 @@ fn a_member_that_holds_something_else_is_found_and_named() {
 #[test]
 fn a_member_that_was_away_looks_at_its_records_before_it_catches_up() {
     let Some(ctl) = etcdctl("a_member_that_was_away_looks_at_its_records_before_it_catches_up") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--feature-gates=InitialCorruptCheck=true"]);
+    let mut cluster = Cluster::builder(3).flags(&["--feature-gates=InitialCorruptCheck=true"]).start();
     ok(&cluster, &ctl, &[0, 1, 2], "put k 0");
     cluster.terminate(2);
     for value in 1..4 {
         ok(&cluster, &ctl, &[0, 1], &format!("put k {value}"));
-        let revision = cluster.status(&ctl, &[0])[0].1["header"]["revision"].as_i64().expect("a revision");
+        let revision = cluster.ctl_status(&ctl, &[0])[0].1["header"]["revision"].as_i64().expect("a revision");
         ok(&cluster, &ctl, &[0, 1], &format!("compact {revision}"));
     }
     // Its first start has logged the same.
     let before = cluster.log(2).len();
-    cluster.restart(2);
+    cluster.start(2);
     assert_eq!(ok(&cluster, &ctl, &[2], "get k --print-value-only"), "3\n");
     let log = cluster.log(2).split_off(before);
     let place = |words: &str| log.find(words).unwrap_or_else(|| panic!("{words}: not in {log}"));
@@ -251,7 +251,7 @@ fn a_member_that_was_away_looks_at_its_records_before_it_catches_up() {
 #[test]
 fn members_that_start_at_the_same_time_answer_each_other() {
     let Some(ctl) = etcdctl("members_that_start_at_the_same_time_answer_each_other") else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--feature-gates=InitialCorruptCheck=true"]);
+    let mut cluster = Cluster::builder(3).flags(&["--feature-gates=InitialCorruptCheck=true"]).start();
     ok(&cluster, &ctl, &[0, 1, 2], "put k v");
     // Flushed, so that each has something to compare at its next start.
     ok(&cluster, &ctl, &[0, 1, 2], "defrag --command-timeout=50s");
@@ -275,7 +275,7 @@ fn a_member_that_differs_does_not_keep_the_others_from_starting_with_it() {
     let [right, wrong] = ["right", "wrong"].map(|name| dir.path().join(name));
     saved(&ctl, &right, &["a", "b", "c"]);
     saved(&ctl, &wrong, &["a", "x", "c"]);
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &["--feature-gates=InitialCorruptCheck=true"]);
+    let mut cluster = Cluster::builder(3).flags(&["--feature-gates=InitialCorruptCheck=true"]).build();
     cluster.set_token("restored");
     restore_three(&cluster, &right);
     replace_state(&cluster, 2, &wrong);

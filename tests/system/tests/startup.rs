@@ -17,13 +17,14 @@ use std::{
 
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    changing::{Cluster, eventually},
-    cluster::Members,
+    cluster::Cluster,
+    command::daymark,
     etcd, ports,
     powercut::LoopDisk,
     process::{Ended, Program, Server, clear_settings, http_get},
     retry, skip,
     tree::Tree,
+    wait::eventually,
     wire::runtime,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -264,9 +265,8 @@ fn a_refused_member_ends_though_nobody_reads_what_it_says() {
     let home = TempDir::new().expect("a directory");
     let taken = TcpListener::bind("127.0.0.1:0").expect("take a port");
     let client = format!("http://{}", taken.local_addr().expect("an address"));
-    let mut command = Program::daymark().command();
-    clear_settings(&mut command);
-    command.arg("--data-dir").arg(home.path().join("data"));
+    let mut command = daymark(&["--data-dir"]);
+    command.arg(home.path().join("data"));
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     let child = command.stdout(Stdio::null()).stderr(OwnedFd::from(stderr)).spawn().expect("it runs");
     let ended = end(child);
@@ -333,7 +333,7 @@ fn a_founded_member_ignores_founding_flags() {
 /// The commonest mistake of a first start, made by the member that was started first, so that nobody could tell it.
 #[test]
 fn a_wrong_initial_cluster_is_told_to_both_sides_with_the_way_out() {
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     let right = cluster.initial_cluster(&[0, 1, 2]);
     let wrong = right.replace(&cluster.peer_url(1), "http://127.0.0.1:1");
     cluster.found_anew(2, &wrong, "new");
@@ -352,12 +352,12 @@ fn a_wrong_initial_cluster_is_told_to_both_sides_with_the_way_out() {
     cluster.kill(2);
     cluster.wipe(2);
     cluster.found_anew(2, &right, "existing");
-    cluster.restart(2);
+    cluster.start(2);
 }
 
 #[test]
 fn a_member_that_would_found_another_cluster_beside_a_running_one_is_refused() {
-    let mut cluster = Cluster::start(&Program::daymark(), 2, &[]);
+    let mut cluster = Cluster::builder(2).start();
     let joiner = cluster.prepare_joiner(&[0, 1]);
     cluster.found_anew(joiner, &cluster.initial_cluster(&[0, 1, 2]), "new");
     let refused = quickly(|| cluster.refuse(joiner));
@@ -409,8 +409,8 @@ fn version_and_help_are_printed_and_succeed() {
 #[test]
 fn the_last_member_stops_without_waiting_for_a_successor() {
     retry::timing("the_last_member_stops_without_waiting_for_a_successor", || {
-        let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-        let leader = runtime().block_on(Members::wait_leader(&cluster));
+        let mut cluster = Cluster::builder(3).start();
+        let leader = runtime().block_on(cluster.wait_leader());
         (0..3).filter(|number| *number != leader).for_each(|number| cluster.kill(number));
         let begun = Instant::now();
         cluster.terminate(leader);

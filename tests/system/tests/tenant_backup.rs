@@ -11,14 +11,16 @@ use daymark_api::daymark::v1::{CreateTenantRequest, Tenant, TenantSettings};
 use daymark_client::bookmark::BookmarkOptions;
 use daymark_client::kv::{GetOptions, PutOptions};
 use daymark_client::{Client, Config, KeyRange};
-use daymark_tests::cluster::WAIT_MAX;
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server};
-use daymark_tests::{etcd, retry, wire::runtime};
+use daymark_tests::released::V0_3_0;
+use daymark_tests::wait::WAIT_MAX;
+use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, retry};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::released::fixtures::V0_3_0;
-use crate::restore::running::{Running, client, daymark, events, keys, revision, run};
+use crate::restore::running::{client, events, keys, revision, run};
 use crate::restore::store_servers::{Minio, SECRET, tool};
 use crate::tenant_host::{FLAGS, Host, enable_auth};
 
@@ -243,8 +245,8 @@ fn a_snapshot_of_the_cluster_restores_every_tenant() {
 }
 
 #[test]
-fn the_last_release_restores_a_snapshot_of_today() {
-    let Some(released) = V0_3_0.program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
+fn the_program_of_0_3_0_restores_a_snapshot_of_today() {
+    let Some(released) = V0_3_0.program_or_skip("the_program_of_0_3_0_restores_a_snapshot_of_today") else { return };
     block_on(async || {
         let host = BackedUpHost::start(&["blue", "gone"]).await;
         let seen = revision(&host.tenant("gone")).await;

@@ -6,11 +6,12 @@ use daymark_api::daymark::v1::{CreateTenantRequest, TenantSettings};
 use daymark_api::etcdserverpb::AuthenticateRequest;
 use daymark_client::{Client, Config};
 use daymark_tests::caller::Caller;
+use daymark_tests::command::daymark;
 use daymark_tests::pki::Authority;
 use daymark_tests::process::{Program, Server};
 use serde_json::Value;
 
-use crate::restore::running::{client, daymark, run};
+use crate::restore::running::{client, run};
 
 /// The flags of every host.
 pub const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];

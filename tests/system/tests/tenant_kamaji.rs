@@ -5,9 +5,9 @@ use daymark_client::auth::Access;
 use daymark_client::txn::{Op, Txn};
 use daymark_client::watch::Update;
 use daymark_client::{Client, KeyRange};
+use daymark_tests::wire::runtime;
 
-use crate::commands::fleet::runtime;
-use crate::tenant_operation::{SecureFleet, create, list};
+use crate::tenant_operation::{SecureHost, create, list};
 
 const FLAG: &str = "--daymark-kamaji";
 
@@ -76,7 +76,7 @@ async fn put(client: &Client, key: &'static str) -> i64 {
 
 #[test]
 fn each_control_plane_of_kamaji_gets_a_tenant() {
-    let host = SecureFleet::start(3, &[FLAG]);
+    let host = SecureHost::start(3, &[FLAG]);
     runtime().block_on(async {
         const UID: &str = "5b0c1f0e-7c55-4d0a-9a53-0d1c6f1b2e77";
         let kamaji = Kamaji(host.client(0, "root"));
@@ -113,7 +113,7 @@ fn each_control_plane_of_kamaji_gets_a_tenant() {
 
 #[test]
 fn kamaji_migrates_into_a_tenant_and_out_of_it() {
-    let (plain, host) = (SecureFleet::start(1, &[]), SecureFleet::start(1, &[FLAG]));
+    let (plain, host) = (SecureHost::start(1, &[]), SecureHost::start(1, &[FLAG]));
     runtime().block_on(async {
         let (source, target) = (Kamaji(plain.client(0, "root")), Kamaji(host.client(0, "root")));
         source.set_up("u", "x").await;
@@ -141,7 +141,7 @@ fn kamaji_migrates_into_a_tenant_and_out_of_it() {
 
 #[test]
 fn a_large_plane_is_cleaned_up_and_does_not_return() {
-    let host = SecureFleet::start(1, &[FLAG]);
+    let host = SecureHost::start(1, &[FLAG]);
     runtime().block_on(async {
         let (kamaji, plane) = (Kamaji(host.client(0, "root")), host.client(0, "u"));
         kamaji.set_up("u", "x").await;
@@ -163,7 +163,7 @@ fn a_large_plane_is_cleaned_up_and_does_not_return() {
 
 #[test]
 fn the_kamaji_mode_takes_over_nothing_that_exists() {
-    let mut host = SecureFleet::start(1, &[]);
+    let mut host = SecureHost::start(1, &[]);
     runtime().block_on(async {
         let kamaji = Kamaji(host.client(0, "root"));
         kamaji.set_up("old", "old").await;
@@ -172,10 +172,10 @@ fn the_kamaji_mode_takes_over_nothing_that_exists() {
         create(&kamaji.0, "manual", 0).await;
         put(&host.client(0, "manual"), "/manual/secret").await;
     });
-    host.fleet.stop(0, rustix::process::Signal::TERM);
-    host.fleet.give_all(FLAG);
-    host.fleet.spawn(0);
-    host.fleet.wait_healthy();
+    host.cluster.stop(0, rustix::process::Signal::TERM);
+    host.cluster.add_flag(FLAG);
+    host.cluster.spawn(0);
+    host.cluster.wait_all_healthy();
     runtime().block_on(async {
         let kamaji = Kamaji(host.client(0, "root"));
         put(&host.client(0, "old"), "/old/b").await;

@@ -5,11 +5,13 @@ use std::time::Duration;
 use daymark_api::etcdserverpb as pb;
 use daymark_client::tenant::{Fence, FenceAction, FenceRequest};
 use daymark_tests::caller::{get, put};
+use daymark_tests::command::Running;
+use daymark_tests::etcd;
 use daymark_tests::process::Program;
-use daymark_tests::{etcd, wire::runtime};
+use daymark_tests::wire::runtime;
 use serde_json::json;
 
-use crate::restore::running::{Running, revision};
+use crate::restore::running::revision;
 use crate::tenant_host::Host;
 
 /// Two clusters. The first has the open tenant blue, with one key.
@@ -151,7 +153,7 @@ fn a_freeze_ends_by_itself_and_is_then_not_handed_over() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(daymark_tests::cluster::WAIT_MAX, thawed).await.expect("the leader ends it");
+        tokio::time::timeout(daymark_tests::wait::WAIT_MAX, thawed).await.expect("the leader ends it");
         host.root_caller.refused(step(FenceAction::HandOver)).await;
         assert_eq!(host.root_caller.tenant("blue").put("k", "").await, 2);
     });

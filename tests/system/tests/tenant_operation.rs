@@ -7,41 +7,44 @@ use daymark_api::daymark::v1::{
 };
 use daymark_client::{Client, Config, config::Tls};
 use daymark_tests::{
+    cluster::Cluster,
+    command::{Outcome, Run, daymark},
     pki::Authority,
     ports,
-    process::{Program, http_get},
+    process::http_get,
+    wire::runtime,
 };
 use prost::Message;
 use serde_json::json;
 
-use crate::commands::fleet::{Fleet, Outcome, daymark, runtime};
+use crate::commands::lettered;
 
-/// Members that identify clients by their certificates. The commands of `fleet` run as root.
-pub struct SecureFleet {
-    pub fleet: Fleet,
+/// Members that identify clients by their certificates. The commands of `cluster` run as root.
+pub struct SecureHost {
+    pub cluster: Cluster,
     authority: Authority,
 }
 
-impl SecureFleet {
+impl SecureHost {
     /// Starts members with authentication. `flags` are for all of them.
     pub fn start(size: usize, flags: &[&str]) -> Self {
         let authority = Authority::new();
-        let mut fleet = Fleet::plan_secure(&Program::daymark(), size, &authority);
-        ["--client-cert-auth"].iter().chain(flags).for_each(|flag| fleet.give_all(flag));
+        let mut cluster = lettered(size).tls(&authority).build();
+        ["--client-cert-auth"].iter().chain(flags).for_each(|flag| cluster.add_flag(flag));
         // The certificate of the commands gets the name root.
         authority.issue("operator", "root");
-        let fleet = fleet.started();
+        cluster.start_all();
         for line in ["user add root --no-password", "user grant-role root root", "auth enable"] {
-            fleet.ask(0, line).expect(0, &[]);
+            cluster.ask(0, line).expect(0, &[]);
         }
-        Self { fleet, authority }
+        Self { cluster, authority }
     }
 
     /// A client of one member, whose certificate has this name. Call this within a runtime.
     pub fn client(&self, place: usize, name: &str) -> Client {
         let [cacert, cert, key] = self.files(name).map(|file| Some(file.into()));
         let tls = Tls { cacert, cert, key, ..Tls::default() };
-        Client::new(Config::new([&self.fleet[place].client]).with_tls(tls)).expect("valid settings")
+        Client::new(Config::new([&self.cluster[place].client]).with_tls(tls)).expect("valid settings")
     }
 
     fn files(&self, name: &str) -> [String; 3] {
@@ -53,13 +56,13 @@ impl SecureFleet {
 
     fn status_as(&self, name: &str) -> Outcome {
         let [ca, cert, key] = &self.files(name);
-        daymark(&["status", "--endpoints", &self.fleet[0].client, "--cacert", ca, "--cert", cert, "--key", key], &[])
+        daymark(&["status", "--endpoints", &self.cluster[0].client, "--cacert", ca, "--cert", cert, "--key", key]).run()
     }
 
     /// The metrics on the port for clients, as the client with this name gets them.
     fn metrics_as(&self, name: &str) -> String {
         let [ca, cert, key] = &self.files(name);
-        let url = format!("{}/metrics", self.fleet[0].client);
+        let url = format!("{}/metrics", self.cluster[0].client);
         let mut curl = std::process::Command::new("curl");
         curl.args(["-sf", "--noproxy", "*", "--cacert", ca, "--cert", cert, "--key", key, &url]);
         String::from_utf8(curl.output().expect("curl runs").stdout).expect("text")
@@ -87,7 +90,7 @@ fn of_tenants(page: &str) -> Vec<&str> {
 #[test]
 fn metrics_name_few_tenants_and_only_to_the_operator() {
     let port = ports::free();
-    let host = SecureFleet::start(1, &[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
+    let host = SecureHost::start(1, &[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]);
     let scrape = || http_get(port, "/metrics").expect("it answers").1;
     assert_eq!(of_tenants(&scrape()), ["daymark_tenants 0"]);
 
@@ -122,10 +125,10 @@ fn metrics_name_few_tenants_and_only_to_the_operator() {
 
 #[test]
 fn status_shows_tenants_and_warns_of_their_quotas() {
-    let (host, runtime) = (SecureFleet::start(3, &[]), runtime());
-    let fleet = &host.fleet;
-    assert!(!fleet.ask(0, "status").expect(0, &[]).stdout.to_lowercase().contains("tenant"));
-    assert_eq!(fleet.ask(0, "status -w json").json()["tenants"], json!({ "count": 0 }));
+    let (host, runtime) = (SecureHost::start(3, &[]), runtime());
+    let cluster = &host.cluster;
+    assert!(!cluster.ask(0, "status").expect(0, &[]).stdout.to_lowercase().contains("tenant"));
+    assert_eq!(cluster.ask(0, "status -w json").json()["tenants"], json!({ "count": 0 }));
 
     let _watchers = runtime.block_on(async {
         let root = host.client(0, "root");
@@ -140,21 +143,21 @@ fn status_shows_tenants_and_warns_of_their_quotas() {
         [watch(0).await, watch(1).await, watch(2).await]
     });
     let near = "The data of 1 tenant fills 80 % or more of the quota";
-    let status = fleet.status_until(1, "The quota refuses the writes of 1 tenant: full.");
+    let status = cluster.status_until(1, "The quota refuses the writes of 1 tenant: full.");
     let status = status.expect(0, &["3 tenants:", "full quota reached", &format!("{near}: near."), "--tenant near`"]);
     assert!(!status.says("add up to more"));
-    fleet.until(2, "status -w json", |status| {
+    cluster.until(2, "status -w json", |status| {
         let largest = &status.json()["tenants"]["largest"];
         (&largest[2]["name"], &largest[2]["watchers"]) == (&json!("calm"), &json!(3))
     });
 
     // Others learn the totals, but no names.
-    fleet.ask(0, "user add guest --no-password").expect(0, &[]);
+    cluster.ask(0, "user add guest --no-password").expect(0, &[]);
     let status = host.status_as("guest").expect(0, &["3 tenants:", &format!("{near}."), "--tenant NAME`"]);
     assert!(!status.says("calm"), "{}", status.stdout);
 
     // The remedy works as it is printed.
-    fleet.ask(0, "tenant update full --quota-bytes 1125899906842624").expect(0, &[]);
-    fleet
+    cluster.ask(0, "tenant update full --quota-bytes 1125899906842624").expect(0, &[]);
+    cluster
         .until(0, "status", |status| status.says("add up to more than the disk") && !status.says("refuses the writes"));
 }

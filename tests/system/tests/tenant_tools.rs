@@ -10,11 +10,13 @@ use daymark_client::tenant::{TenantSettings, is_unknown};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::watch::Update;
 use daymark_client::{Client, KeyRange};
+use daymark_tests::command::{Running, daymark};
+use daymark_tests::etcd;
 use daymark_tests::process::{Program, Server};
-use daymark_tests::{etcd, wire::runtime};
+use daymark_tests::wire::runtime;
 use serde_json::json;
 
-use crate::restore::running::{Running, client, daymark, events, is_fenced, is_frozen, keys, revision, run};
+use crate::restore::running::{client, events, is_fenced, is_frozen, keys, revision, run};
 use crate::tenant_host::{Host, enable_auth};
 
 /// Writes more than fits into one part of a restore, a lease and a reader, and compacts a part. Returns the compact

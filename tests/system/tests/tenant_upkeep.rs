@@ -124,7 +124,7 @@ fn status_tells_what_is_wrong_inside_a_tenant() {
 #[test]
 fn generated_lives_of_a_host_show_no_violation() {
     let mut command = Command::new("python3");
-    command.arg("-B").arg(daymark_tests::package().join("../tests/models/host-lives.py"));
+    command.arg("-B").arg(daymark_tests::package().join("models/host-lives.py"));
     command.args(["--lives", "8", "--seed", "1", "--program"]).arg(Program::daymark().binary);
     let done = command.output().expect("Python runs");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&[done.stdout, done.stderr].concat()));

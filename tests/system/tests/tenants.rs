@@ -9,15 +9,12 @@ mod neighbours;
 mod own_store;
 mod selection;
 
-use std::time::{Duration, Instant};
-
 use daymark_api::{
     daymark::v1::{self, TenantSettings},
     etcdserverpb as pb,
 };
 use daymark_tests::{
     caller::{Caller, Refusal, get, put},
-    cluster::WAIT_MAX,
     process::{Program, Server},
 };
 use tonic::Code;
@@ -151,12 +148,4 @@ fn told(refusal: &Refusal) -> (Code, &str) {
 
 fn contains(bytes: &[u8], text: &str) -> bool {
     bytes.windows(text.len()).any(|window| window == text.as_bytes())
-}
-
-async fn wait_until(what: &str, mut check: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
-    while !check().await {
-        assert!(begun.elapsed() < WAIT_MAX, "not after {WAIT_MAX:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }

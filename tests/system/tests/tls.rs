@@ -17,14 +17,15 @@ use std::{
 
 use daymark_client::{Client, Config, config::Tls};
 use daymark_tests::{
-    changing::eventually,
-    ctl::{Answer, Etcdctl},
+    command::Outcome,
+    ctl::Etcdctl,
     etcd,
     forge::{self, Form, Key},
     pki::{self, Authority},
     ports,
     process::{Program, Server, http_get},
     skip,
+    wait::eventually,
     wire::runtime,
 };
 use daymark_tls::{Hash, SignatureAlgorithm};
@@ -45,7 +46,7 @@ fn etcdctl(test: &str) -> Option<Etcdctl> {
 const BRIEFLY: [&str; 2] = ["--dial-timeout=2s", "--command-timeout=2s"];
 
 /// Of flags that are given twice the last one counts.
-fn run(ctl: &Etcdctl, endpoint: &str, flags: &[&str], command: &str) -> Answer {
+fn run(ctl: &Etcdctl, endpoint: &str, flags: &[&str], command: &str) -> Outcome {
     let fixed = ["--dial-timeout=20s", "--command-timeout=20s"];
     let args = fixed.iter().copied().chain(flags.iter().copied()).chain(command.split(' '));
     ctl.run(endpoint, &args.map(str::to_owned).collect::<Vec<_>>(), "")
@@ -187,7 +188,7 @@ fn a_member_names_what_is_wrong_with_its_own_files() {
         let locked = authority.path("locked.key");
         let mut command = Command::new("openssl");
         command.args(form).args(["-passout", "pass:x", "-in"]).arg(&key).arg("-out").arg(&locked);
-        assert!(command.output().expect("the openssl command; ./test.sh installs it").status.success());
+        assert!(command.output().expect("the openssl command; ./test.sh --system installs it").status.success());
         assert!(std::fs::read_to_string(&locked).expect("written").contains(label), "{label}");
         let directory = tempfile::tempdir().expect("a directory");
         let (certificate, locked) = (authority.file("server.pem"), authority.file("locked.key"));

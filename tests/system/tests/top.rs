@@ -12,9 +12,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use daymark_api::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use daymark_client::{Client, Config, KeyRange, auth::Access};
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
+    command::{Run, daymark},
     connection::{Connection, Shape},
     process::{Program, Server, clear_settings},
+    released::V0_2_0,
+    wait::eventually,
     wire::{frame, runtime},
 };
 use futures_util::future::join_all;
@@ -22,19 +25,13 @@ use prost::Message;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::released::fixtures::V0_2_0;
-
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const FLOODED: &str = "/app/617/";
 
 /// Runs `daymark top` once. Returns what it prints, or its error.
 fn top(endpoint: &str, flags: &[&str]) -> Result<String, String> {
-    let mut command = Program::daymark().command();
-    clear_settings(&mut command);
-    command.args(["top", "--endpoints", endpoint, "--command-timeout=30s"]).args(flags);
-    let output = command.stdin(Stdio::null()).output().expect("it runs");
-    let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    let outcome = daymark(&["top", "--endpoints", endpoint, "--command-timeout=30s"]).args(flags).run();
+    if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }
 }
 
 fn top_json(endpoint: &str, flags: &[&str]) -> Value {
@@ -98,7 +95,7 @@ async fn watchers(socket: TcpStream, prefix: &str, count: usize) -> (h2::RecvStr
 /// 199 clients of three members write and list 1,000 prefixes. Then one more client runs `flood`. Another member than
 /// its own must name it and its prefix first within ten seconds.
 fn names_the_flood(method: &str, flood: impl AsyncFnOnce(TcpStream, &Connection)) {
-    let cluster = Cluster::start(&Program::daymark(), 3, &["--daymark-net-threads=2", "--unsafe-no-fsync"]);
+    let cluster = Cluster::builder(3).flags(&["--daymark-net-threads=2", "--unsafe-no-fsync"]).start();
     runtime().block_on(async {
         let mut clients = Vec::new();
         for number in 0..199 {
@@ -295,12 +292,12 @@ fn a_caller_sees_only_what_it_may_read() {
 #[test]
 fn members_that_run_0_2_0_or_are_down_are_named() {
     let Some(released) = V0_2_0.program_or_skip("members_that_run_0_2_0_or_are_down_are_named") else { return };
-    let mut cluster = Cluster::start(&released, 3, &[]);
+    let mut cluster = Cluster::builder(3).program(&released).start();
     let (old, new) = (cluster.endpoint(0), cluster.endpoint(1));
     assert!(top(&old, &[]).expect_err("no member has the call").contains("upgrade one"));
     cluster.terminate(1);
     cluster.set_program(&Program::daymark());
-    cluster.restart(1);
+    cluster.start(1);
     cluster.kill(2);
     let states = |endpoint| column(&top_json(endpoint, &[])["members"], "state").join(" ");
     eventually("all are named", || states(&old) == "unsupported counted unreachable");

@@ -15,11 +15,12 @@ use std::{
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     connection::{Connection, Shape},
     etcd, ports,
     process::{Program, Server},
     skip,
+    wait::eventually,
     wire::runtime,
 };
 use futures_util::future::join_all;
@@ -40,7 +41,7 @@ impl Collector {
     fn start_or_skip(test: &str, address: &str) -> Option<Self> {
         let program = etcd::tools_directory().join("collector/collector");
         if !program.is_file() {
-            skip::missing_tool(test, &program.display().to_string(), "run tests/tools/install.sh");
+            skip::missing_tool(test, &program.display().to_string(), "run ./test.sh --long traces");
             return None;
         }
         let process = Command::new(program).arg(address).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
@@ -122,9 +123,9 @@ fn a_write_continues_the_callers_trace_with_true_times() {
     };
     let to = format!("--distributed-tracing-address={address}");
     let flags = ["--enable-distributed-tracing", &to, "--distributed-tracing-instance-id=i", "--election-timeout=3000"];
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &flags);
+    let mut cluster = Cluster::builder(3).flags(&flags).start();
     let (leader, begun, resumed, ended) = runtime().block_on(async {
-        let leader = (*cluster).wait_leader().await;
+        let leader = cluster.wait_leader().await;
         let followers = [(leader + 1) % 3, (leader + 2) % 3];
         let (at_leader, at_follower) = (
             Connection::open(&cluster.endpoint(leader)).await,

@@ -18,10 +18,12 @@ use std::{
 
 use daymark_client::{Client, Config};
 use daymark_tests::{
-    changing::{Cluster, eventually},
+    cluster::Cluster,
     ctl::Etcdctl,
     etcd, ports,
     process::{Program, Server},
+    random,
+    wait::eventually,
     wire::runtime,
 };
 
@@ -79,7 +81,7 @@ pub fn daymark_with(code: &str, directory: &Path) -> Program {
 /// heartbeats and calls, but lacks the last writes.
 fn start_with_hanging_disk(ctl: &Etcdctl, directory: &Path) -> (Cluster, PathBuf) {
     let (all, marker) = ([0, 1, 2], directory.join("hangs"));
-    let mut cluster = Cluster::prepare(&Program::daymark(), 3, &[]);
+    let mut cluster = Cluster::builder(3).build();
     cluster.spawn(0);
     cluster.spawn(1);
     cluster.set_program(&daymark_with(&HANGING_SYNC.replace("MARKER", &marker.to_string_lossy()), directory));
@@ -95,7 +97,7 @@ fn start_with_hanging_disk(ctl: &Etcdctl, directory: &Path) -> (Cluster, PathBuf
     cluster.change(ctl, &all, &format!("member remove {id:x}"));
     eventually("m0 leads", || {
         cluster.ctl(ctl, &all, &format!("move-leader {:x}", cluster.member_id(ctl, 0)));
-        cluster.wait_leader(ctl, &all) == 0
+        cluster.ctl_leader(ctl, &all) == 0
     });
     fs::write(&marker, "").expect("written");
     let runtime = runtime();
@@ -117,7 +119,7 @@ fn add_misdirected_learner(cluster: &mut Cluster, ctl: &Etcdctl) -> u16 {
     let joiner = cluster.prepare_joiner(&[0]);
     cluster.change(ctl, &[0], &format!("member add m1 --learner --peer-urls={}", cluster.peer_url(joiner)));
     let port = ports::free();
-    cluster.set_extra(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    cluster.set_flags(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
     port
 }
 
@@ -155,7 +157,7 @@ fn a_founder_says_that_it_waits_for_discovery() {
     let endpoint = service.endpoint();
     runtime().block_on(async { client(&endpoint).kv().put("/_etcd/registry/t/_config/size", "3").await }).expect("put");
     let flags = ["--discovery-token", "t", "--discovery-endpoints", &endpoint];
-    let mut cluster = Cluster::prepare(&Program::daymark(), 1, &flags);
+    let mut cluster = Cluster::builder(1).flags(&flags).build();
     cluster.forget_founding(0);
     cluster.spawn(0);
     cluster.wait_logged(0, &["waiting for peers from discovery service", "\"registered\":\"m0\""]);
@@ -164,7 +166,7 @@ fn a_founder_says_that_it_waits_for_discovery() {
 
 #[test]
 fn a_new_member_says_that_it_waits_for_answers() {
-    let mut cluster = Cluster::prepare(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).build();
     let address = cluster.peer_url(0).replace("http://", "");
     let _silent = TcpListener::bind(address).expect("a free port");
     let joiner = cluster.prepare_joiner(&[0]);
@@ -175,7 +177,7 @@ fn a_new_member_says_that_it_waits_for_answers() {
 #[test]
 fn the_url_of_a_new_member_that_nobody_reaches_is_named() {
     let Some(ctl) = etcd::etcdctls("the_url_of_a_new_member_that_nobody_reaches_is_named").pop() else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     add_misdirected_learner(&mut cluster, &ctl);
     cluster.spawn(1);
     // It joins over connections of its own.
@@ -187,17 +189,17 @@ fn the_url_of_a_new_member_that_nobody_reaches_is_named() {
 #[test]
 fn a_member_says_that_it_waits_for_a_snapshot() {
     let Some(ctl) = etcd::etcdctls("a_member_says_that_it_waits_for_a_snapshot").pop() else { return };
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     runtime().block_on(async {
         let kv = client(&cluster.endpoint(0)).kv();
         for key in 0..50 {
-            let value: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
+            let value = random::bytes(100_000);
             kv.put(key.to_string(), value).await.expect("put");
         }
     });
     // A lone member releases its log before it stops, so the new member needs a snapshot.
     cluster.terminate(0);
-    cluster.restart(0);
+    cluster.start(0);
     let port = add_misdirected_learner(&mut cluster, &ctl);
     let is_slow = Arc::new(AtomicBool::new(true));
     relay(TcpListener::bind(cluster.peer_url(1).replace("http://", "")).expect("a free port"), port, is_slow.clone());
@@ -211,7 +213,7 @@ fn a_member_says_that_it_waits_for_a_snapshot() {
 #[test]
 fn members_warn_of_clocks_that_differ() {
     let directory = tempfile::tempdir().expect("a directory");
-    let mut cluster = Cluster::prepare(&Program::daymark(), 2, &[]);
+    let mut cluster = Cluster::builder(2).build();
     cluster.spawn(0);
     cluster.set_program(&daymark_with(EARLIER_CLOCK, directory.path()));
     cluster.spawn(1);
@@ -237,7 +239,7 @@ fn a_voter_is_not_removed_while_the_rest_cannot_commit() {
 fn a_learner_can_be_promoted_as_soon_as_it_serves() {
     let Some(ctl) = etcd::etcdctls("a_learner_can_be_promoted_as_soon_as_it_serves").pop() else { return };
     let directory = tempfile::tempdir().expect("a directory");
-    let mut cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let mut cluster = Cluster::builder(1).start();
     let learner = cluster.prepare_joiner(&[0]);
     let add = format!("member add m1 --learner --peer-urls={}", cluster.peer_url(learner));
     let id = cluster.ctl_json(&ctl, &[0], &add)["member"]["ID"].as_u64().expect("an id");

@@ -15,7 +15,7 @@ use daymark_client::{
     txn::{Op, Txn},
     watch::{Update, WatchOptions},
 };
-use daymark_tests::{cluster::Cluster, nemesis::Nemesis, process::Program, seed, setting};
+use daymark_tests::{cluster::Cluster, nemesis::Nemesis, seed, setting};
 use futures_util::future::join_all;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::index::sample};
 use tokio::time::{sleep, timeout};
@@ -151,7 +151,7 @@ impl Run {
 async fn no_event_is_missed_or_repeated_under_faults() {
     let (seed, events_min) = (seed(), setting("DAYMARK_BOOKMARK_EVENTS", 200_000));
     println!("seed {seed}");
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let client = Client::new(Config::new(cluster.endpoints())).expect("endpoints");
     let mut bookmarks = Vec::new();
     for number in 0..CONSUMERS {
@@ -168,7 +168,7 @@ async fn no_event_is_missed_or_repeated_under_faults() {
             }
         }
         for place in 0..3 {
-            cluster.wait_healthy(place, WAIT_MAX).await;
+            cluster.wait_healthy_async(place, WAIT_MAX).await;
         }
         run.is_writing.set(false);
     };

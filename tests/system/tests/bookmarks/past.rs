@@ -10,7 +10,7 @@ use daymark_client::{
     txn::{Op, Txn},
     watch::{Update, WatchOptions},
 };
-use daymark_tests::{cluster::Cluster, process::Program, setting};
+use daymark_tests::{cluster::Cluster, setting};
 use futures_util::{StreamExt, stream};
 
 use super::{WAIT_MAX, compact_all, missed, put, revisions, start};
@@ -30,7 +30,7 @@ async fn watched(client: &Client, first: i64, last: i64) -> Vec<Event> {
 
 #[tokio::test]
 async fn a_long_past_is_adopted_under_writes_on_every_member() {
-    let cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let cluster = Cluster::builder(3).relays().start();
     let connect = |place| {
         let config = Config { request_timeout: Some(WAIT_MAX), ..Config::new([cluster.endpoint(place)]) };
         Client::new(config).expect("an endpoint")

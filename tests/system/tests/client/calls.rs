@@ -6,8 +6,9 @@ use std::{
 };
 
 use daymark_client::{Client, Config, Error, KeyRange, auth::Access};
+use daymark_tests::{process::Program, wait::eventually_async};
 
-use crate::members::{Cluster, LONG, Program, connect, pairs, set, stays_pending, until};
+use super::{LONG, client_behind_link, connect, members, pairs, set, stays_pending};
 
 against_both!(
     calls_are_values_with_conditions,
@@ -18,7 +19,7 @@ against_both!(
 );
 
 async fn calls_are_values_with_conditions(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let (client, methods) = (cluster.client(), Arc::new(Mutex::new(Vec::new())));
     let seen = methods.clone();
     let team = client.namespace("team/").on_call(move |call| seen.lock().unwrap().push(call.method));
@@ -45,7 +46,7 @@ async fn calls_are_values_with_conditions(program: Program) {
 }
 
 async fn a_list_has_one_revision_in_all_pages(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
     for part in 0..25 {
         let puts = (0..100).map(|number| client.put(format!("k/{:04}", part * 100 + number), "0"));
@@ -71,7 +72,7 @@ async fn a_list_has_one_revision_in_all_pages(program: Program) {
 }
 
 async fn errors_can_be_told_apart(program: Program) {
-    let mut cluster = Cluster::start(&program, 1).await;
+    let mut cluster = members(&program, 1).start();
     let client = cluster.client();
     let old = set(&client, "k", "text").await;
     client.kv().compact(set(&client, "k", "text").await, false).await.unwrap();
@@ -115,8 +116,8 @@ async fn errors_can_be_told_apart(program: Program) {
 }
 
 async fn a_lost_answer_is_an_unknown_outcome(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let (client, link) = cluster.client_behind_link();
+    let cluster = members(&program, 1).start();
+    let (client, link) = client_behind_link(&cluster);
     client.get("connected").await.unwrap();
     link.lose_answer("the-key");
     let error = client.put("the-key", "v").await.unwrap_err();
@@ -132,7 +133,7 @@ async fn a_lost_answer_is_an_unknown_outcome(program: Program) {
 }
 
 async fn a_frozen_member_costs_one_slow_call(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let frozen = cluster.follower().await;
     let (reader, writer) = (cluster.client(), cluster.client());
     for _ in 0..3 {
@@ -150,15 +151,17 @@ async fn a_frozen_member_costs_one_slow_call(program: Program) {
     assert!(unknown <= 3 && begun.elapsed() < Duration::from_secs(19), "{unknown} in {:?}", begun.elapsed());
     assert!(writer.avoided_endpoints().contains(&cluster.endpoint(frozen)));
     cluster.resume(frozen);
-    until("the member is used again", async || writer.get("k").await.is_ok() && writer.avoided_endpoints().is_empty())
-        .await;
+    eventually_async("the member is used again", async || {
+        writer.get("k").await.is_ok() && writer.avoided_endpoints().is_empty()
+    })
+    .await;
 }
 
 /// Counts the calls that succeed in a minute, with a pause of 50 ms after each one. The control names only the running
 /// members. It calls in the same minute, so a busy machine slows both alike.
 #[tokio::test]
 async fn calls_a_minute_beside_a_frozen_member() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3).await;
+    let mut cluster = members(&Program::daymark(), 3).start();
     let member = cluster.follower().await;
     let count = async |client: Client, writes: bool| {
         let (begun, mut count) = (Instant::now(), 0);

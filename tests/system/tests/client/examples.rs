@@ -1,4 +1,4 @@
-//! The programs in `examples/` as processes, while they and the members are killed and frozen. The tests check the
+//! The programs in `client/examples` as processes, while they and the members are killed and frozen. The tests check the
 //! history of the keys.
 
 use std::{
@@ -8,10 +8,15 @@ use std::{
 };
 
 use daymark_client::{Client, Event, tenant::CreateTenantRequest};
+use daymark_tests::{
+    cluster::Cluster,
+    process::{Process, Program},
+    wait::eventually_async,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::members::{Cluster, Process, Program, pairs, profile_directory, set, until};
+use super::{members, pairs, profile_directory, set};
 
 against_both!(
     controllers_take_turns_and_finish_all_updates,
@@ -24,13 +29,13 @@ fn start(cluster: &Cluster, command: &str) -> Process {
     let command = command.replace('@', &cluster.endpoints().join(","));
     let mut words = command.split(' ');
     let binary = profile_directory().join("examples").join(words.next().unwrap());
-    assert!(binary.is_file(), "{} is missing: run cargo test without --test, which builds it", binary.display());
+    assert!(binary.is_file(), "{} is missing: run ./test.sh --system, which builds it", binary.display());
     Process(Command::new(binary).args(words).stdout(Stdio::piped()).spawn().unwrap())
 }
 
 /// Waits for a successful end, and returns the output.
 async fn finish(mut process: Process) -> String {
-    until("the program ends", async || process.0.try_wait().unwrap().is_some()).await;
+    eventually_async("the program ends", async || process.0.try_wait().unwrap().is_some()).await;
     assert!(process.0.wait().unwrap().success());
     output(process)
 }
@@ -51,7 +56,7 @@ async fn history(client: &Client) -> Vec<Event> {
 }
 
 async fn controllers_take_turns_and_finish_all_updates(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let client = cluster.client();
     let mut copies: Vec<_> = (0..3).map(|number| start(&cluster, &format!("controller @ {number}"))).collect();
     let leader = async || client.leader("controller").await.unwrap().map(|entry| entry.json::<usize>().unwrap().value);
@@ -68,24 +73,27 @@ async fn controllers_take_turns_and_finish_all_updates(program: Program) {
     };
     let done = async |image: &str| {
         let is_done = |app: &Value| app["target"] == image && app["updated"] == 10 && app["ready"] == 10;
-        until("all are updated", async || apps.entries().iter().filter(|app| is_done(&app.value)).count() == 5).await;
+        eventually_async("all are updated", async || {
+            apps.entries().iter().filter(|app| is_done(&app.value)).count() == 5
+        })
+        .await;
     };
     roll_out("v1").await;
     done("v1").await;
 
     roll_out("v2").await;
     let mut frozen = None;
-    until("a copy leads", async || {
+    eventually_async("a copy leads", async || {
         frozen = leader().await;
         frozen.is_some()
     })
     .await;
     let frozen = frozen.unwrap();
     copies[frozen].signal(Signal::STOP);
-    until("another copy leads", async || leader().await.is_some_and(|leader| leader != frozen)).await;
+    eventually_async("another copy leads", async || leader().await.is_some_and(|leader| leader != frozen)).await;
     roll_out("v3").await;
     copies[frozen].signal(Signal::CONT);
-    cluster.restart(cluster.wait_leader().await).await;
+    cluster.restart_async(cluster.wait_leader().await).await;
     done("v3").await;
 
     roll_out("v4").await;
@@ -115,20 +123,21 @@ async fn controllers_take_turns_and_finish_all_updates(program: Program) {
 
 async fn the_scheduler_gives_nothing_twice(program: Program) {
     const TASKS: usize = 60;
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let client = cluster.client();
     let accepted = client.store("accepted/").await.unwrap();
     let agent = |cluster: &Cluster, name| start(cluster, &format!("scheduler agent @ {name} 6"));
     let framework = |cluster: &Cluster, name| start(cluster, &format!("scheduler framework @ {name} {TASKS}"));
     let (_steady, killed) = (agent(&cluster, "a"), agent(&cluster, "b"));
     let (red, blue) = (framework(&cluster, "red"), framework(&cluster, "blue"));
-    until("tasks run", async || accepted.entries().len() > 10).await;
+    eventually_async("tasks run", async || accepted.entries().len() > 10).await;
     drop((killed, red));
     let (_restarted, red) = (agent(&cluster, "b"), framework(&cluster, "red"));
-    until("more tasks run", async || accepted.entries().len() > 40).await;
-    cluster.restart(cluster.wait_leader().await).await;
+    eventually_async("more tasks run", async || accepted.entries().len() > 40).await;
+    cluster.restart_async(cluster.wait_leader().await).await;
     tokio::join!(finish(red), finish(blue));
-    until("all CPUs are free", async || pairs(&client, "offers/").await == ["offers/a=6", "offers/b=6"]).await;
+    eventually_async("all CPUs are free", async || pairs(&client, "offers/").await == ["offers/a=6", "offers/b=6"])
+        .await;
 
     let (mut cpus, mut started) = (BTreeMap::new(), HashSet::new());
     for revision in history(&client).await.chunk_by(|one, next| one.revision == next.revision) {
@@ -150,10 +159,11 @@ async fn the_scheduler_gives_nothing_twice(program: Program) {
 }
 
 async fn instances_disappear_with_their_processes(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let service = cluster.client().namespace("services/").service("web").await.unwrap();
-    let listed =
-        async |names: &[&str]| until(&format!("{names:?} are listed"), async || service.addresses() == names).await;
+    let listed = async |names: &[&str]| {
+        eventually_async(&format!("{names:?} are listed"), async || service.addresses() == names).await
+    };
     let mut watcher = start(&cluster, "registry watch @ web");
     let [steady, killed, frozen] =
         ["a:1 300", "b:1 2", "c:1 2"].map(|instance| start(&cluster, &format!("registry serve @ web {instance}")));
@@ -161,7 +171,7 @@ async fn instances_disappear_with_their_processes(program: Program) {
     drop(killed);
     frozen.signal(Signal::STOP);
     listed(&["a:1"]).await;
-    cluster.restart(cluster.wait_leader().await).await;
+    cluster.restart_async(cluster.wait_leader().await).await;
     frozen.signal(Signal::CONT);
     listed(&["a:1", "c:1"]).await;
     steady.signal(Signal::INT);
@@ -176,11 +186,11 @@ async fn instances_disappear_with_their_processes(program: Program) {
 /// Only Daymark has branches.
 #[tokio::test]
 async fn a_simulation_leaves_the_cell_unchanged() {
-    crate::members::run(Program::daymark(), simulate).await;
+    crate::client::run(Program::daymark(), simulate).await;
 }
 
 async fn simulate(program: Program) {
-    let mut cluster = Cluster::start(&program, 1).await;
+    let mut cluster = members(&program, 1).start();
     let request = CreateTenantRequest { name: "cell".into(), allow_unprotected: true, ..Default::default() };
     cluster.client().tenants().create_with(request).await.unwrap();
     let cell = cluster.client().in_tenant("cell").unwrap();
@@ -189,7 +199,7 @@ async fn simulate(program: Program) {
         checkpoint = set(&cell, &format!("pending/{job}"), "2").await;
     }
     let placer = start(&cluster, "simulator place @ cell");
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
     assert_eq!(finish(placer).await, "pending jobs: 20\n");
     // The checkpoint does not have this machine.
     set(&cell, "machines/later", "100").await;

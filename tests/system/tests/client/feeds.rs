@@ -1,8 +1,13 @@
 //! Feeds, which only Daymark has: each event has its effect once.
 
 use daymark_client::{Error, Feed, KeyRange, Namespace};
+use daymark_tests::{
+    command::{Run, daymark},
+    process::Program,
+    wait::eventually_async,
+};
 
-use crate::members::{Cluster, LONG, Program, pairs, run, set, until};
+use super::{LONG, client_behind_link, members, pairs, restore, run, set};
 
 /// Adds the number of events to the key `total`, for one batch.
 async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
@@ -14,8 +19,8 @@ async fn count(feed: &mut Feed, namespace: &Namespace) -> Result<(), Error> {
 #[tokio::test]
 async fn each_event_has_its_effect_once() {
     run(Program::daymark(), async |program| {
-        let mut cluster = Cluster::start(&program, 1).await;
-        let (far, link) = cluster.client_behind_link();
+        let mut cluster = members(&program, 1).start();
+        let (far, link) = client_behind_link(&cluster);
         let (far, near) = (far.namespace("team/"), cluster.client().namespace("team/"));
         set(&near, "jobs/before", "").await;
         drop(far.feed("count", "jobs/").await.unwrap());
@@ -24,7 +29,7 @@ async fn each_event_has_its_effect_once() {
         puts.reduce(|all, put| all.and(put)).unwrap().await.unwrap();
         assert_eq!(near.delete_prefix("jobs/").await.unwrap().deleted, 101);
         cluster.client().kv().compact(set(&near, "other", "").await, true).await.unwrap();
-        cluster.restart(0).await;
+        cluster.restart_async(0).await;
 
         let mut feed = far.feed("count", "jobs/").await.unwrap();
         let (lost, delayed) = (link.lose_answer("effect"), link.delay_write("effect"));
@@ -50,8 +55,10 @@ async fn each_event_has_its_effect_once() {
             set(&near, "jobs/busy", "").await;
         }
         let bookmarks = cluster.client().bookmarks();
-        until("all is acknowledged", async || bookmarks.get("team/count").await.unwrap().lag.unwrap().revisions == 0)
-            .await;
+        eventually_async("all is acknowledged", async || {
+            bookmarks.get("team/count").await.unwrap().lag.unwrap().revisions == 0
+        })
+        .await;
         assert_eq!(pairs(&near, "total").await, ["total=221"]);
         assert!(copies.iter().all(|copy| !copy.is_finished()));
     })
@@ -61,7 +68,7 @@ async fn each_event_has_its_effect_once() {
 #[tokio::test]
 async fn a_feed_that_has_lost_events_says_so() {
     run(Program::daymark(), async |program| {
-        let cluster = Cluster::start(&program, 1).await;
+        let cluster = members(&program, 1).start();
         let client = cluster.client();
         let mut feed = client.feed("all", "").await.unwrap();
         client.bookmarks().delete("all").await.unwrap();
@@ -80,7 +87,7 @@ async fn a_feed_that_has_lost_events_says_so() {
 async fn no_feed_misses_the_restore_of_a_snapshot() {
     run(Program::daymark(), async |program| {
         for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
-            let mut cluster = Cluster::start(&program, 1).await;
+            let mut cluster = members(&program, 1).start();
             let client = cluster.client();
             let mut first = client.feed("count", "jobs/").await.unwrap();
             set(&client, "jobs/handled", "").await;
@@ -89,8 +96,8 @@ async fn no_feed_misses_the_restore_of_a_snapshot() {
             let mut running = client.feed("count", "jobs/").await.unwrap();
             set(&client, "jobs/missed", "").await;
             let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
-            cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
-            cluster.restore(&snapshot, flags).await;
+            daymark(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]).run().expect(0, &[]);
+            restore(&mut cluster, &snapshot, flags).await;
 
             for start in ["first", "second"] {
                 let opened = client.feed("count", "jobs/").await;
@@ -115,14 +122,14 @@ async fn no_feed_misses_the_restore_of_a_snapshot() {
 #[tokio::test]
 async fn an_old_copy_does_not_join_a_feed_after_a_restore() {
     run(Program::daymark(), async |program| {
-        let mut cluster = Cluster::start(&program, 1).await;
+        let mut cluster = members(&program, 1).start();
         let client = cluster.client();
         let mut old = client.feed("count", "jobs/").await.unwrap();
         set(&client, "jobs/handled", "").await;
         count(&mut old, &client).await.unwrap();
         let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
-        cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
-        cluster.restore(&snapshot, &[]).await;
+        daymark(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]).run().expect(0, &[]);
+        restore(&mut cluster, &snapshot, &[]).await;
         set(&client, "other", "").await;
         client.delete_feed("count").await.unwrap();
         client.feed("count", "jobs/").await.unwrap();
@@ -134,7 +141,7 @@ async fn an_old_copy_does_not_join_a_feed_after_a_restore() {
 #[tokio::test]
 async fn a_change_is_in_the_first_list_or_in_a_batch() {
     run(Program::daymark(), async |program| {
-        let cluster = Cluster::start(&program, 1).await;
+        let cluster = members(&program, 1).start();
         let team = cluster.client().namespace("team/");
         set(&team, "jobs/before", "").await;
         let mut feed = team.feed("count", "").await.unwrap();
@@ -163,7 +170,7 @@ async fn a_change_is_in_the_first_list_or_in_a_batch() {
 #[tokio::test]
 async fn the_position_takes_no_lease_of_the_consumer() {
     run(Program::daymark(), async |program| {
-        let cluster = Cluster::start(&program, 1).await;
+        let cluster = members(&program, 1).start();
         let client = cluster.client();
         let (mut feed, session) = (client.feed("claim", "jobs/").await.unwrap(), client.session(LONG).await.unwrap());
         set(&client, "jobs/1", "").await;

@@ -14,8 +14,9 @@ use std::{
 use daymark_client::{
     Change, Client, Config, Error, Feed, KeyRange, auth::Access, bookmark::must_list_again, watch::Update,
 };
+use daymark_tests::{cluster::Cluster, process::Program, wait::eventually_async};
 
-use crate::members::{Cluster, LONG, Program, pairs, run, set, until};
+use super::{LONG, client_behind_link, members, pairs, run, set};
 
 against_both!(a_refused_store_says_so_and_recovers, watches_notice_other_writes_at_their_revisions);
 
@@ -24,7 +25,7 @@ async fn save(cluster: &mut Cluster) {
     let data = cluster.data_dir(0);
     cluster.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &data.with_extension("copy")]).status().unwrap().success());
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
 }
 
 /// Goes back to the copy that [`save`] has made.
@@ -33,11 +34,11 @@ async fn roll_back(cluster: &mut Cluster) {
     cluster.kill(0);
     fs::remove_dir_all(&data).unwrap();
     fs::rename(data.with_extension("copy"), &data).unwrap();
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
 }
 
 async fn a_refused_store_says_so_and_recovers(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let auth = cluster.client().auth();
     for user in ["root", "guest"] {
         auth.user_add(user, "secret").await.unwrap();
@@ -63,21 +64,21 @@ async fn a_refused_store_says_so_and_recovers(program: Program) {
     assert!(matches!(store.sync().await, Err(Error::Denied(_))));
     assert!(matches!(store.fresh(Duration::ZERO), Err(Error::Denied(_))));
     assert!(store.fresh(LONG).is_ok());
-    until("the registration is refused", async || refusals.load(Ordering::Relaxed) > 0).await;
+    eventually_async("the registration is refused", async || refusals.load(Ordering::Relaxed) > 0).await;
     let _other = root.register("web", "b:1", LONG).await.unwrap();
 
     root.auth().role_grant_permission("guest", Access::ReadWrite, KeyRange::prefix("web/")).await.unwrap();
-    until("the store has recovered", async || web.addresses() == ["a:1", "b:1"]).await;
+    eventually_async("the store has recovered", async || web.addresses() == ["a:1", "b:1"]).await;
     assert!(matches!(changes.next().await, Ok(Change::Put { old: None, new }) if new.value == "b:1"));
     store.sync().await.unwrap();
     root.delete("web/a:1").await.unwrap();
-    until("the instance has registered again", async || root.get("web/a:1").await.unwrap().is_some()).await;
+    eventually_async("the instance has registered again", async || root.get("web/a:1").await.unwrap().is_some()).await;
 }
 
 #[tokio::test]
 async fn a_store_outlives_a_panic_of_its_decoder() {
     run(Program::daymark(), async |program| {
-        let cluster = Cluster::start(&program, 1).await;
+        let cluster = members(&program, 1).start();
         let client = cluster.client();
         let store = client.store("k/").decode(|value| Ok(value[0])).await.unwrap();
         let mut changes = store.changes();
@@ -90,8 +91,8 @@ async fn a_store_outlives_a_panic_of_its_decoder() {
 }
 
 async fn watches_notice_other_writes_at_their_revisions(program: Program) {
-    let mut cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let mut cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     for part in 0..11 {
         let puts = (0..100).map(|number| near.put(format!("large/{part:02}{number:02}"), ""));
         puts.reduce(|all, put| all.and(put)).unwrap().await.unwrap();
@@ -107,7 +108,7 @@ async fn watches_notice_other_writes_at_their_revisions(program: Program) {
     let (small, quiet, large) = tokio::try_join!(far.store("k/"), far.store("quiet/"), far.store("large/")).unwrap();
 
     // A restart alone is no reason to fail.
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
     let end = set(&cluster.client(), "k/b", "lost").await;
     assert_eq!(events.next().await.unwrap()[0].revision, end);
     tokio::try_join!(small.sync(), quiet.sync(), large.sync()).unwrap();
@@ -141,7 +142,7 @@ async fn a_feed_drops_the_events_of_a_replaced_history() {
     run(Program::daymark(), async |program| {
         // The feed either still holds an event of the lost history, or has handled it.
         for is_committed in [false, true] {
-            let mut cluster = Cluster::start(&program, 1).await;
+            let mut cluster = members(&program, 1).start();
             let mut feed = cluster.client().feed("copy", "jobs/").await.unwrap();
             save(&mut cluster).await;
             set(&cluster.client(), "jobs/a", "lost").await;
@@ -165,15 +166,18 @@ async fn a_feed_drops_the_events_of_a_replaced_history() {
 #[tokio::test]
 async fn a_waiting_feed_skips_nothing_of_a_replaced_history() {
     run(Program::daymark(), async |program| {
-        let mut cluster = Cluster::start(&program, 1).await;
-        let (far, link) = cluster.client_behind_link();
+        let mut cluster = members(&program, 1).start();
+        let (far, link) = client_behind_link(&cluster);
         let mut feed = far.feed("copy", "jobs/").await.unwrap();
         save(&mut cluster).await;
         set(&cluster.client(), "jobs/a", "lost").await;
         handle(&mut feed, &cluster.client()).await;
         let replace = async {
             let bookmarks = cluster.client().bookmarks();
-            until("the feed waits", async || bookmarks.get("copy").await.unwrap().lag.unwrap().revisions == 0).await;
+            eventually_async("the feed waits", async || {
+                bookmarks.get("copy").await.unwrap().lag.unwrap().revisions == 0
+            })
+            .await;
             link.cut();
             roll_back(&mut cluster).await;
             for key in ["jobs/b", "jobs/c", "jobs/d"] {
@@ -190,7 +194,7 @@ async fn a_waiting_feed_skips_nothing_of_a_replaced_history() {
 #[tokio::test]
 async fn a_bookmark_watcher_acknowledges_only_its_own_history() {
     run(Program::daymark(), async |program| {
-        let mut cluster = Cluster::start(&program, 1).await;
+        let mut cluster = members(&program, 1).start();
         let bookmarks = cluster.client().bookmarks();
         let bookmark = bookmarks.create("copy", KeyRange::prefix("jobs/"), Default::default()).await.unwrap();
         let mut watcher = bookmarks.watch(&bookmark);
@@ -225,7 +229,7 @@ async fn a_bookmark_watcher_acknowledges_only_its_own_history() {
 #[tokio::test]
 async fn an_idle_store_reads_at_the_chosen_interval() {
     run(Program::daymark(), async |program| {
-        let cluster = Cluster::start(&program, 1).await;
+        let cluster = members(&program, 1).start();
         let open = async |interval| {
             let calls = Arc::new(AtomicUsize::new(0));
             let counter = calls.clone();
@@ -234,7 +238,7 @@ async fn an_idle_store_reads_at_the_chosen_interval() {
         };
         let (rare, rare_calls) = open(Duration::MAX).await;
         let (_frequent, frequent_calls) = open(Duration::from_millis(100)).await;
-        until("one store has checked often", async || frequent_calls.load(Ordering::Relaxed) > 15).await;
+        eventually_async("one store has checked often", async || frequent_calls.load(Ordering::Relaxed) > 15).await;
         assert_eq!(rare_calls.load(Ordering::Relaxed), 1, "only its list");
         assert!(matches!(rare.fresh(Duration::from_secs(1)), Err(Error::Unavailable(_))));
         rare.sync().await.unwrap();

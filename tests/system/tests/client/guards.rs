@@ -1,8 +1,9 @@
 //! What a write checks and keeps: the key that was read, and the lease of the key that is written.
 
 use daymark_client::Error;
+use daymark_tests::process::Program;
 
-use crate::members::{Cluster, LONG, Program, pairs, set};
+use super::{LONG, members, pairs, set};
 
 against_both!(
     a_guard_checks_the_key_that_was_read,
@@ -11,7 +12,7 @@ against_both!(
 );
 
 async fn a_guard_checks_the_key_that_was_read(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
     let (flags, team) = (client.namespace("flags/"), client.namespace("team/"));
     let store = flags.store("").await.unwrap();
@@ -36,7 +37,7 @@ async fn a_guard_checks_the_key_that_was_read(program: Program) {
 }
 
 async fn an_update_keeps_the_lease_of_its_key(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let team = cluster.client().namespace("team/");
     let worker = team.session(LONG).await.unwrap();
     for key in ["update", "blind", "stm", "stm-blind", "plain", "detached", "stm-detached", "stm-again"] {
@@ -73,7 +74,7 @@ async fn an_update_keeps_the_lease_of_its_key(program: Program) {
 }
 
 async fn a_list_skips_the_librarys_keys(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let (client, team) = (cluster.client(), cluster.client().namespace("team/"));
     team.stm(async |tx| tx.put_json("count", &1)).await.unwrap();
     for list in [team.list(""), client.list("team/")] {

@@ -14,12 +14,15 @@ use daymark_client::{
     Client, Config, Controller, Error, Namespace, Next,
     api::etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
+use daymark_tests::{
+    command::{Run, daymark},
+    process::Program,
+    wait::eventually_async,
+};
 use futures_util::future::join_all;
 
-use crate::{
-    link::Link,
-    members::{Cluster, LONG, Program, pairs, run, set, until},
-};
+use super::{LONG, client_behind_link, members, pairs, raise_no_space, restore, run, set};
+use crate::link::Link;
 
 against_both!(
     a_transaction_sees_one_revision_and_its_writes,
@@ -42,7 +45,7 @@ async fn count(namespace: &Namespace) -> Result<u32, Error> {
 }
 
 async fn a_transaction_sees_one_revision_and_its_writes(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
     let mut counts: Vec<_> = join_all((0..20).map(|_| count(&client))).await.into_iter().flatten().collect();
     counts.sort_unstable();
@@ -73,8 +76,8 @@ async fn a_transaction_sees_one_revision_and_its_writes(program: Program) {
 }
 
 async fn a_transaction_happens_once_without_an_answer(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     let lost = link.lose_answer("committed");
     assert_eq!(count(&far).await.unwrap(), 1);
     lost.await;
@@ -116,9 +119,9 @@ async fn count_without_answer(far: &Namespace, link: &Link, meanwhile: impl Futu
 }
 
 async fn a_transaction_knows_its_outcome_without_space(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let (far, link) = cluster.client_behind_link();
-    assert_eq!(count_without_answer(&far, &link, cluster.raise_no_space()).await.unwrap(), 1);
+    let cluster = members(&program, 1).start();
+    let (far, link) = client_behind_link(&cluster);
+    assert_eq!(count_without_answer(&far, &link, raise_no_space(&cluster)).await.unwrap(), 1);
     let outcome = count(&far).await;
     assert!(matches!(outcome, Err(Error::NoSpace)), "the marker still tells of the first commit: {outcome:?}");
     assert_eq!(pairs(&far, "counter").await, ["counter=1"]);
@@ -128,13 +131,13 @@ async fn a_transaction_knows_its_outcome_without_space(program: Program) {
 #[tokio::test]
 async fn a_restored_marker_confirms_no_later_transaction() {
     run(Program::daymark(), async |program| {
-        let mut cluster = Cluster::start(&program, 1).await;
-        let (far, link) = cluster.client_behind_link();
+        let mut cluster = members(&program, 1).start();
+        let (far, link) = client_behind_link(&cluster);
         count(&far).await.unwrap();
         let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
-        cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+        daymark(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]).run().expect(0, &[]);
         count(&far).await.unwrap();
-        cluster.restore(&snapshot, &[]).await;
+        restore(&mut cluster, &snapshot, &[]).await;
         link.lose_answer("committed");
         let outcome = count(&far).await;
         assert!(matches!(outcome, Err(Error::OutcomeUnknown(_))), "{outcome:?}");
@@ -145,7 +148,7 @@ async fn a_restored_marker_confirms_no_later_transaction() {
 
 async fn a_channel_follows_the_instances(program: Program) {
     // Each instance is a server with another value of the same key.
-    let (first, second) = tokio::join!(Cluster::start(&program, 1), Cluster::start(&program, 1));
+    let [first, second] = [(); 2].map(|()| members(&program, 1).start());
     let client = first.client();
     set(&client, "name", "first").await;
     set(&second.client(), "name", "second").await;
@@ -158,10 +161,10 @@ async fn a_channel_follows_the_instances(program: Program) {
     let old = client.register("web", &first.endpoint(0), LONG).await.unwrap();
     assert_eq!(ask().await, "first");
     let new = client.register("web", &second.endpoint(0), LONG).await.unwrap();
-    until("the new instance gets calls", async || ask().await == "second").await;
+    eventually_async("the new instance gets calls", async || ask().await == "second").await;
     old.close().await.unwrap();
     let mut in_a_row = 0;
-    until("the old instance gets no calls", async || {
+    eventually_async("the old instance gets no calls", async || {
         in_a_row = if ask().await == "second" { in_a_row + 1 } else { 0 };
         in_a_row == 20
     })
@@ -170,14 +173,17 @@ async fn a_channel_follows_the_instances(program: Program) {
 
     let lease = client.list("web/").await.unwrap()[0].lease.unwrap();
     client.lease().revoke(lease).await.unwrap();
-    until("it has registered again", async || pairs(&client, "web/").await.len() == 1 && new.is_registered()).await;
+    eventually_async("it has registered again", async || {
+        pairs(&client, "web/").await.len() == 1 && new.is_registered()
+    })
+    .await;
     drop(new);
-    until("the dropped instance is gone", async || service.addresses().is_empty()).await;
+    eventually_async("the dropped instance is gone", async || service.addresses().is_empty()).await;
 }
 
 /// The lease of a process that is paused during its first put ends in the same way.
 async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let (direct, link) = (cluster.client(), Link::to(&cluster.endpoint(0)).unwrap());
     let pause = Duration::from_secs(3);
     let client =
@@ -190,7 +196,7 @@ async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
         _ = &mut registering => panic!("the put has no answer yet"),
     }
     let lease = async || direct.get("web/a:1").await.unwrap().and_then(|entry| entry.lease);
-    until("the put is executed", async || lease().await.is_some()).await;
+    eventually_async("the put is executed", async || lease().await.is_some()).await;
     let first = lease().await.unwrap();
     direct.lease().revoke(first).await.unwrap();
     let _registration = registering.await.unwrap();
@@ -198,11 +204,13 @@ async fn a_registration_survives_the_loss_of_its_first_lease(program: Program) {
 }
 
 async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
-    let (from, to) = tokio::join!(Cluster::start(&program, 1), Cluster::start(&program, 1));
+    let [from, to] = [(); 2].map(|()| members(&program, 1).start());
     let (source, copy) = (from.client(), to.client().namespace("copy/"));
-    let (target, link) = to.client_behind_link();
+    let (target, link) = client_behind_link(&to);
     let start = || tokio::spawn(source.mirror("k/", &target.namespace("copy/")));
-    let equal = async || until("both are equal", async || pairs(&source, "k/").await == pairs(&copy, "k/").await).await;
+    let equal = async || {
+        eventually_async("both are equal", async || pairs(&source, "k/").await == pairs(&copy, "k/").await).await
+    };
     for part in 0..3 {
         (0..100)
             .map(|n| source.put(format!("k/many/{part}/{n}"), ""))
@@ -244,10 +252,10 @@ async fn a_mirror_resumes_and_repairs_its_copy(program: Program) {
 }
 
 async fn controllers_and_mirrors_wait_for_space(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
     set(&client, "apps/a", "1").await;
-    let alarm = cluster.raise_no_space().await;
+    let alarm = raise_no_space(&cluster).await;
     let refusals = [(); 2].map(|()| Arc::new(AtomicU32::new(0)));
     let [of_controller, of_mirror] = refusals.clone().map(|refusals| {
         client.on_call(move |call| {
@@ -260,10 +268,11 @@ async fn controllers_and_mirrors_wait_for_space(program: Program) {
         Ok(Next::OnChange)
     });
     let script = async {
-        until("both try again", async || refusals.iter().all(|count| count.load(Ordering::Relaxed) >= 2)).await;
+        eventually_async("both try again", async || refusals.iter().all(|count| count.load(Ordering::Relaxed) >= 2))
+            .await;
         client.maintenance().alarm_disarm(alarm).await.unwrap();
-        until("the controller works", async || pairs(&client, "done").await == ["done=1"]).await;
-        until("the mirror works", async || pairs(&client, "copy/apps/").await == ["copy/apps/a=1"]).await;
+        eventually_async("the controller works", async || pairs(&client, "done").await == ["done=1"]).await;
+        eventually_async("the mirror works", async || pairs(&client, "copy/apps/").await == ["copy/apps/a=1"]).await;
     };
     let mirror = client.mirror("apps/", &of_mirror.namespace("copy/"));
     tokio::select! {

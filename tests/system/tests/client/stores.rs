@@ -3,8 +3,16 @@
 use std::{process::Command, time::Duration};
 
 use daymark_client::{Change, Changes, Client, Config, Error, Events};
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Run, daymark},
+    process::Program,
+    wait::eventually_async,
+};
 
-use crate::members::{Cluster, Program, connect, run, set, stays_pending, until};
+use super::{
+    client_behind_link, connect, isolation::PeerLinks, leader_known_to, members, restore, run, set, stays_pending,
+};
 
 against_both!(
     each_change_comes_once_while_members_are_killed,
@@ -27,7 +35,7 @@ async fn next(changes: &mut Changes<u32>) -> String {
 }
 
 async fn each_change_comes_once_while_members_are_killed(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let client = cluster.client();
     let store = client.store("k/").json::<u32>().await.unwrap();
     let (mut changes, start) = (store.changes(), store.revision());
@@ -40,8 +48,8 @@ async fn each_change_comes_once_while_members_are_killed(program: Program) {
     let kills = async {
         for member in 0..3 {
             let revision = store.revision();
-            until("the store advances", async || store.revision() > revision + 20).await;
-            cluster.restart(member).await;
+            eventually_async("the store advances", async || store.revision() > revision + 20).await;
+            cluster.restart_async(member).await;
         }
     };
     tokio::select! {
@@ -62,8 +70,8 @@ async fn each_change_comes_once_while_members_are_killed(program: Program) {
 }
 
 async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     for key in ["k/gone", "k/changed", "k/same"] {
         set(&near, key, "1").await;
     }
@@ -78,7 +86,7 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
     }
     let revision = near.delete("k/gone").and(near.delete("k/brief")).await.unwrap().revision;
     near.kv().compact(revision, true).await.unwrap();
-    until("the store knows that it is old", async || store.age() > Duration::from_secs(2)).await;
+    eventually_async("the store knows that it is old", async || store.age() > Duration::from_secs(2)).await;
     assert!(stays_pending(store.sync()).await);
     link.restore();
     store.sync().await.unwrap();
@@ -89,16 +97,19 @@ async fn a_compaction_in_an_outage_gives_the_difference(program: Program) {
     }
     // Changes of other keys must not make a quiet store look old.
     let revision = set(&near, "other", "1").await;
-    until("the store is current", async || store.revision() == revision && store.age() < Duration::from_secs(2)).await;
+    eventually_async("the store is current", async || {
+        store.revision() == revision && store.age() < Duration::from_secs(2)
+    })
+    .await;
 }
 
 async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
-    let mut cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let mut cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     let (data, backup) = (cluster.data_dir(0), cluster.data_dir(0).with_extension("backup"));
     cluster.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
     for (key, value) in [("k/a", "1"), ("k/b", "1"), ("k/b", "2"), ("k/b", "3")] {
         set(&near, key, value).await;
     }
@@ -107,7 +118,7 @@ async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
     cluster.kill(0);
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&backup, &data).unwrap();
-    cluster.restart(0).await;
+    cluster.restart_async(0).await;
     // It gets the revision that the old value had.
     set(&cluster.client(), "k/a", "9").await;
     let mut changes = store.changes();
@@ -118,7 +129,7 @@ async fn a_store_follows_a_cluster_that_was_restored(program: Program) {
 }
 
 async fn watches_leave_frozen_and_isolated_members(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let (mut cluster, peer_links) = PeerLinks::start(members(&program, 3));
     let faulty = cluster.follower().await;
     // A client uses its endpoints in turn, so this one watches at the faulty member. It sends no pings that could help.
     let endpoints: Vec<_> = (0..3).map(|offset| cluster.endpoint((faulty + offset) % 3)).collect();
@@ -138,9 +149,9 @@ async fn watches_leave_frozen_and_isolated_members(program: Program) {
     cluster.resume(faulty);
 
     let mut events = open(&cluster).await;
-    cluster.isolate(faulty);
-    until("the member has no leader", async || {
-        healthy.get("k").await.is_ok() && cluster.leader_known_to(faulty).await == 0
+    peer_links.isolate(&cluster, faulty);
+    eventually_async("the member has no leader", async || {
+        healthy.get("k").await.is_ok() && leader_known_to(&cluster, faulty).await == 0
     })
     .await;
     set(&healthy, "k", "isolated").await;
@@ -160,7 +171,7 @@ async fn revisions_until(events: &mut Events, end: i64) -> Vec<i64> {
 }
 
 async fn each_event_comes_once_while_a_member_is_cut_off(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let (mut cluster, peer_links) = PeerLinks::start(members(&program, 3));
     let faulty = cluster.follower().await;
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
     // Only this key changes, so each revision is an event.
@@ -180,18 +191,18 @@ async fn each_event_comes_once_while_a_member_is_cut_off(program: Program) {
     };
     write_and_expect(&mut watches).await;
 
-    cluster.isolate(faulty);
+    peer_links.isolate(&cluster, faulty);
     let mut waiting = watches.pop().unwrap();
     let (before, _) = write_and_expect(&mut watches).await;
     assert!(stays_pending(waiting.next()).await, "the member is cut off");
 
-    cluster.rejoin(faulty).await;
+    peer_links.rejoin(&mut cluster, faulty).await;
     let (_, end) = write_and_expect(&mut watches).await;
     assert_eq!(revisions_until(&mut waiting, end).await, Vec::from_iter(before + 1..=end));
 }
 
 async fn a_quiet_watch_outlives_compaction_and_restarts(program: Program) {
-    let mut cluster = Cluster::start(&program, 3).await;
+    let mut cluster = members(&program, 3).start();
     let client = cluster.client();
     let mut revision = set(&client, "other", "").await;
     let mut events = client.events("k/", revision);
@@ -200,7 +211,7 @@ async fn a_quiet_watch_outlives_compaction_and_restarts(program: Program) {
     for _ in 0..5 {
         revision = set(&client, "other", "").await;
     }
-    until("the watch has passed the changes of other keys", async || {
+    eventually_async("the watch has passed the changes of other keys", async || {
         assert!(stays_pending(events.next()).await);
         events.revision() >= revision
     })
@@ -208,7 +219,7 @@ async fn a_quiet_watch_outlives_compaction_and_restarts(program: Program) {
     client.kv().compact(revision, true).await.unwrap();
     // Whichever member has the watch, its stream breaks.
     for member in 0..3 {
-        cluster.restart(member).await;
+        cluster.restart_async(member).await;
     }
     set(&client, "k/second", "").await;
     assert_eq!(events.next().await.unwrap()[0].key, "k/second");
@@ -220,11 +231,11 @@ async fn no_watch_misses_the_restore_of_a_snapshot() {
     run(Program::daymark(), async |program| {
         // Without flags the restored revision stays below that of the watches. With them it is far above.
         for flags in [&[][..], &["--bump-revision=1000", "--mark-compacted"]] {
-            let mut cluster = Cluster::start(&program, 1).await;
-            let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+            let mut cluster = members(&program, 1).start();
+            let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
             let saved = set(&near, "k/saved", "1").await;
             let snapshot = cluster.data_dir(0).with_extension("db").display().to_string();
-            cluster.command(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]);
+            daymark(&["snapshot", "save", &snapshot, "--endpoints", &cluster.endpoint(0)]).run().expect(0, &[]);
             let mut end = saved;
             for value in ["1", "2", "3", "4", "5"] {
                 end = set(&near, "k/lost", value).await;
@@ -234,7 +245,7 @@ async fn no_watch_misses_the_restore_of_a_snapshot() {
             let mut changes = far.store("k/").json::<u32>().await.unwrap().changes();
 
             link.cut();
-            cluster.restore(&snapshot, flags).await;
+            restore(&mut cluster, &snapshot, flags).await;
             set(&cluster.client(), "k/after", "1").await;
             link.restore();
             assert!(matches!(events.next().await, Err(Error::Compacted)), "with {flags:?}");

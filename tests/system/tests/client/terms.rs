@@ -6,14 +6,12 @@ use std::{
 };
 
 use daymark_client::{Controller, Error, Key, Next};
-use daymark_tests::retry;
+use daymark_tests::{process::Program, retry, wait::eventually_async};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::{
-    link::Link,
-    members::{Cluster, LONG, Program, connect, pairs, set, stays_pending, until},
-};
+use super::{LONG, client_behind_link, connect, isolation::PeerLinks, members, pairs, set, stays_pending};
+use crate::link::Link;
 
 against_both!(
     a_lock_has_one_holder_and_serves_in_order,
@@ -25,10 +23,11 @@ against_both!(
 );
 
 async fn a_lock_has_one_holder_and_serves_in_order(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
-    let queued =
-        async |count| until("the candidates are queued", async || pairs(&client, "l/").await.len() == count).await;
+    let queued = async |count| {
+        eventually_async("the candidates are queued", async || pairs(&client, "l/").await.len() == count).await
+    };
     let session = client.session(LONG).await.unwrap();
     let first = session.lead("l", "first").await.unwrap();
     let impatient = tokio::spawn(session.lock("l"));
@@ -55,8 +54,8 @@ async fn a_lock_has_one_holder_and_serves_in_order(program: Program) {
 }
 
 async fn a_former_leader_writes_nothing(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     let term = far.session(LONG).await.unwrap().lead("e", "far").await.unwrap();
     let fenced = near.fenced(&term).namespace("k/");
     fenced.put("a", "1").await.unwrap();
@@ -75,14 +74,14 @@ async fn a_former_leader_writes_nothing(program: Program) {
 }
 
 async fn a_session_ends_without_renewals(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     let (session, dropped) = (far.session(Duration::from_secs(6)).await.unwrap(), far.session(LONG).await.unwrap());
     far.put("k/kept", "").lease(&session).and(far.put("k/dropped", "").lease(&dropped)).await.unwrap();
     let term = session.lock("l").await.unwrap();
     drop(dropped);
     assert!(tokio::time::timeout(Duration::from_secs(7), session.ended()).await.is_err(), "it outlives its TTL");
-    until("the dropped session is revoked", async || pairs(&near, "k/").await == ["k/kept="]).await;
+    eventually_async("the dropped session is revoked", async || pairs(&near, "k/").await == ["k/kept="]).await;
     link.cut();
     let _successor = near.session(LONG).await.unwrap().lock("l").await.unwrap();
     assert!(term.has_ended() && session.has_ended());
@@ -90,8 +89,8 @@ async fn a_session_ends_without_renewals(program: Program) {
 }
 
 async fn a_delayed_campaign_does_not_block_the_queue(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
-    let ((far, link), near) = (cluster.client_behind_link(), cluster.client());
+    let cluster = members(&program, 1).start();
+    let ((far, link), near) = (client_behind_link(&cluster), cluster.client());
     let session = far.session(LONG).await.unwrap();
     let lost = link.lose_answer("other-lock/");
     session.lock("other-lock").await.unwrap().release().await;
@@ -117,7 +116,7 @@ async fn a_candidate_leaves_a_member_without_peers(program: Program) {
 
 /// Returns the time from the end of the old terms to the beginning of the last new one.
 async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
-    let mut cluster = Cluster::start(program, 3).await;
+    let (mut cluster, peer_links) = PeerLinks::start(members(program, 3));
     let faulty = cluster.follower().await;
     let healthy = connect([cluster.endpoint((faulty + 1) % 3)]);
     let link = Link::to(&cluster.endpoint((faulty + 1) % 3)).unwrap();
@@ -129,9 +128,9 @@ async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
         terms.push(leader.lead(&name, "old").await.unwrap());
         candidates.push(tokio::spawn(client.session(LONG).await.unwrap().lead(name, "new")));
     }
-    until("the candidates are queued", async || pairs(&healthy, "e/").await.len() == 6).await;
+    eventually_async("the candidates are queued", async || pairs(&healthy, "e/").await.len() == 6).await;
     assert!(stays_pending(&mut candidates[0]).await);
-    cluster.isolate(faulty);
+    peer_links.isolate(&cluster, faulty);
     // The old leader does not resign, so only the cluster can refuse its writes below.
     link.cut();
     let begun = Instant::now();
@@ -140,7 +139,7 @@ async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
     let time = begun.elapsed();
 
     // The member has missed the change of leaders.
-    cluster.rejoin(faulty).await;
+    peer_links.rejoin(&mut cluster, faulty).await;
     let returned = connect([cluster.endpoint(faulty)]);
     for (old, new) in terms.iter().zip(&successors) {
         returned.put("plan", "new").only_while(new).await.unwrap();
@@ -151,7 +150,7 @@ async fn elect_beside_an_isolated_member(program: &Program) -> Duration {
 }
 
 async fn a_controller_retries_and_ends_gracefully(program: Program) {
-    let cluster = Cluster::start(&program, 1).await;
+    let cluster = members(&program, 1).start();
     let client = cluster.client();
     set(&client, "apps/a", "1").await;
     let (apps, nodes) = (client.store("apps/").json::<u32>().await.unwrap(), client.store("nodes/").await.unwrap());

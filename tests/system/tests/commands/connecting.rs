@@ -2,24 +2,23 @@
 //! so a new one is tried without being listed here.
 
 #[allow(dead_code, reason = "this server never answers")]
-#[path = "../../../client/tests/fake_server.rs"]
+#[path = "../../../../client/tests/fake_server.rs"]
 mod fake_server;
 
 use std::{
     fs::{self, File},
-    io::Write,
-    process::{Child, Stdio},
+    process::Child,
     sync::{Arc, Mutex},
     thread,
 };
 
 use daymark_tests::{
-    changing::{Cluster, eventually},
-    process::{Program, clear_settings},
+    cluster::Cluster,
+    command::{Outcome, Run, daymark},
+    wait::eventually,
 };
 
 use self::fake_server::FakeServer;
-use super::fleet::{Outcome, daymark};
 
 /// These reach no cluster, under either name of the program. `backup restore` does with `--into-tenant`, but only after
 /// it has read a backup, and it refuses a time limit. `proxy` is a server, which waits for its directory.
@@ -56,7 +55,7 @@ fn own_name(command: &str) -> &str {
 /// Each command below `path`, with the arguments that its usage demands.
 fn commands(path: &str) -> Vec<(String, String)> {
     let words: Vec<_> = path.split_whitespace().chain(["--help"]).collect();
-    let help = daymark(&words, &[]).expect(0, &[]).stdout;
+    let help = daymark(&words).run().expect(0, &[]).stdout;
     let (title, indent) = if path.is_empty() { ("Usage:", "  daymark ") } else { ("Commands:", "  ") };
     let listed = help.lines().skip_while(|line| *line != title).take_while(|line| !line.is_empty());
     let names = listed.filter_map(|line| line.strip_prefix(indent)?.split(' ').next());
@@ -95,8 +94,7 @@ impl Attempt {
         fs::write(dir.path().join("input"), if command.ends_with("txn") { "\n\n\n" } else { "word\n" })
             .expect("written");
         let output = File::create(dir.path().join("output")).expect("a file");
-        let mut process = Program::daymark().command();
-        clear_settings(&mut process);
+        let mut process = daymark(&[]);
         let given = arguments(own_name(command), &server.address()).unwrap_or(required.clone());
         process.args(format!("{command} {given} --command-timeout={limit}").split_whitespace());
         process.env("ETCDCTL_ENDPOINTS", server.address()).env("ETCDCTL_AUTH_JWT_TOKEN", "secret");
@@ -130,7 +128,7 @@ impl Drop for Attempt {
 fn fault_of(command: &(String, String)) -> Option<String> {
     let name = &command.0;
     let mut inside = Attempt::start(command, "blue", "1h");
-    eventually(&format!("{name} calls or ends"), || inside.first_call().is_some() || inside.has_ended());
+    eventually(format!("{name} calls or ends"), || inside.first_call().is_some() || inside.has_ended());
     // These work on a tenant from outside, as root of the cluster.
     let is_outside = name.starts_with("tenant ") || name.starts_with("fleet ") || name == "migrate";
     let tenant = (!is_outside).then(|| "blue".to_owned());
@@ -143,7 +141,7 @@ fn fault_of(command: &(String, String)) -> Option<String> {
     }
     drop(inside);
     let mut hurried = Attempt::start(command, "", "123ms");
-    eventually(&format!("{name} gives up"), || hurried.has_ended());
+    eventually(format!("{name} gives up"), || hurried.has_ended());
     let says = hurried.output();
     let has_timed_out = ["123ms", "deadline exceeded", "no answer in time"].iter().any(|words| says.contains(words));
     (!has_timed_out).then(|| format!("{name} ignores the limit: {says}"))
@@ -165,20 +163,14 @@ fn no_command_ignores_store_user_or_time_limit() {
 
 /// Runs a command against `endpoints`, with `input` on a pipe.
 fn run(endpoints: &str, line: &str, input: &[u8]) -> Outcome {
-    let mut command = Program::daymark().command();
-    clear_settings(&mut command);
+    let mut command = daymark(&[]);
     command.args(line.split(' ')).env("ETCDCTL_ENDPOINTS", endpoints).env("ETCDCTL_COMMAND_TIMEOUT", "60s");
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
-    child.stdin.take().expect("a pipe").write_all(input).expect("it is read");
-    let output = child.wait_with_output().expect("it ends");
-    let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
-    Outcome { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+    command.run_with_input(input)
 }
 
 #[test]
 fn a_transaction_is_read_whole_and_as_editors_save_it() {
-    let cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let cluster = Cluster::builder(1).start();
     let at = format!(":{},", cluster.client_port(0));
     run(&at, "txn", b"value(\"a\") = \"1\"\n\n\nput a 2\n\nget a\n\n").expect(1, &["`get a` follows the third part"]);
     assert_eq!(run(&at, "get a", b"").stdout, "");
@@ -191,7 +183,7 @@ fn a_transaction_is_read_whole_and_as_editors_save_it() {
 
 #[test]
 fn a_load_and_a_health_check_work_inside_their_tenant() {
-    let cluster = Cluster::start(&Program::daymark(), 1, &["--bcrypt-cost=4"]);
+    let cluster = Cluster::builder(1).flags(&["--bcrypt-cost=4"]).start();
     let ask = |line: &str| run(&cluster.endpoint(0), line, b"");
     ask("tenant create blue --open --allow-unprotected --quota-bytes=64MiB").expect(0, &[]);
     ask("tenant show blue -w json").expect(0, &["67108864"]);
@@ -219,7 +211,7 @@ fn a_load_and_a_health_check_work_inside_their_tenant() {
 
 #[test]
 fn a_silent_endpoint_does_not_stop_a_write() {
-    let cluster = Cluster::start(&Program::daymark(), 1, &[]);
+    let cluster = Cluster::builder(1).start();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let both = format!("{},{}", silent.local_addr().expect("its address"), cluster.endpoint(0));
     for line in ["put a 1", "etcdctl lock q true", "bookmark create b a", "tenant create blue --allow-unprotected"] {
@@ -229,13 +221,13 @@ fn a_silent_endpoint_does_not_stop_a_write() {
 
 #[test]
 fn without_a_quorum_commands_give_up_and_save_nothing_old() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]);
-    let (all, dir) = (cluster.endpoints(&[0, 1, 2]), tempfile::tempdir().expect("a directory"));
+    let mut cluster = Cluster::builder(3).start();
+    let (all, dir) = (cluster.endpoints_of(&[0, 1, 2]), tempfile::tempdir().expect("a directory"));
     let save = format!("snapshot save {}", dir.path().join("saved.db").display());
     cluster.terminate(0);
     run(&all, &save, b"").expect(0, &["saved"]);
     cluster.terminate(1);
-    let ask = |line: &str, at: &str| daymark(&Vec::from_iter(line.split(' ')), &[("ETCDCTL_ENDPOINTS", at)]);
+    let ask = |line: &str, at: &str| daymark(&Vec::from_iter(line.split(' '))).envs([("ETCDCTL_ENDPOINTS", at)]).run();
     ask(&save, &all).expect(1, &["give only that one"]);
     ask(&save, &cluster.endpoint(2)).expect(0, &["saved"]);
     ask("tenant list", &cluster.endpoint(2)).expect(1, &["no answer within 5s"]);

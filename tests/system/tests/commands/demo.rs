@@ -9,11 +9,13 @@ use std::{
     process::{Command, Stdio},
 };
 
-use daymark_tests::process::{Process, Program, http_get};
+use daymark_tests::{
+    command::{Run, daymark},
+    process::{Process, Program, http_get},
+    wait::eventually,
+};
 use rustix::process::Signal;
 use tempfile::{NamedTempFile, TempDir};
-
-use super::fleet::{daymark, eventually};
 
 /// No other test has the 500 ports from here on.
 const PORT: &str = "24001";
@@ -40,8 +42,8 @@ impl Demo {
     }
 
     fn with(arguments: &[&str]) -> Self {
-        let mut command = Program::daymark().command();
-        command.arg("demo").args(arguments);
+        let mut command = daymark(&["demo"]);
+        command.args(arguments);
         Self::start(command)
     }
 
@@ -102,7 +104,7 @@ fn a_demo_shows_a_failover_and_a_lost_quorum() {
     let endpoints = demo.word_after("ETCDCTL_ENDPOINTS=");
     let ask = |line: &str| {
         let variables = [("ETCDCTL_ENDPOINTS", endpoints.as_str()), ("ETCDCTL_COMMAND_TIMEOUT", "1m")];
-        daymark(&line.split(' ').collect::<Vec<_>>(), &variables)
+        daymark(&line.split(' ').collect::<Vec<_>>()).envs(variables).run()
     };
     let console = demo.word_after("http://127.0.0.1:").parse().expect("a port");
     assert!(http_get(console, "/").expect("the console").1.contains("<title>"));
@@ -129,7 +131,7 @@ fn a_demo_avoids_busy_ports_and_ends_with_sigterm() {
     assert!(demo.printed().contains("from 24601 on are in use") && demo.printed().contains(":24611,"), "{demo}");
     // In the background of a script, a demo has no input.
     drop(demo.process.0.stdin.take());
-    daymark(&["put", "a", "1", "--endpoints=127.0.0.1:24611", "--command-timeout=1m"], &[]).expect(0, &["OK"]);
+    daymark(&["put", "a", "1", "--endpoints=127.0.0.1:24611", "--command-timeout=1m"]).run().expect(0, &["OK"]);
     demo.process.signal(Signal::TERM);
     demo.assert_leaves_nothing();
 }

@@ -7,16 +7,19 @@ use std::{
 };
 
 use daymark_tests::{
-    ctl::{Answer, Etcdctl},
+    cluster::Cluster,
+    command::{Outcome, Run, daymark},
+    ctl::Etcdctl,
     process::{Process, Program, Server, clear_settings},
     script::{self, Script, Side},
+    wait::eventually,
 };
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{
     data::{etcdctl, lines_of, outputs, shell},
-    fleet::{Fleet, Outcome, daymark, eventually},
+    lettered,
 };
 
 /// What the lines of `etcdctl.txt` may call.
@@ -47,13 +50,13 @@ impl Link {
     }
 }
 
-fn answer(output: &Output) -> Answer {
+fn answer(output: &Output) -> Outcome {
     let text = |bytes: &[u8]| bytes.escape_ascii().to_string().replace("\\n", "\n");
-    Answer { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    Outcome { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 /// The words for a wrong command line are our own, and etcdctl also logs failed attempts, as JSON.
-fn agree(theirs: &Answer, ours: &Answer) -> bool {
+fn agree(theirs: &Outcome, ours: &Outcome) -> bool {
     let is_of_server =
         |line: &&str| !line.starts_with('{') && (line.contains("etcdserver: ") || line.contains("Active Alarm"));
     let mut refusals = theirs.stderr.lines().filter(is_of_server);
@@ -165,12 +168,12 @@ scripts! {
 #[test]
 fn a_cluster_of_three_looks_the_same_to_both() {
     let Some(real) = etcdctl("a_cluster_of_three_looks_the_same_to_both") else { return };
-    let (link, mut fleet) = (Link::new(), Fleet::plan(&Program::daymark(), 3, "http"));
-    fleet.give_all("--strict-reconfig-check=false");
+    let (link, mut cluster) = (Link::new(), lettered(3).build());
+    cluster.add_flag("--strict-reconfig-check=false");
     // An election would spoil the hand-overs below.
-    fleet.give_all("--election-timeout=10000");
-    let fleet = fleet.started();
-    let run = |ctl: &Etcdctl, format: &str, line: &str| answer(&shell(&fleet, &ctl.binary, format, line));
+    cluster.add_flag("--election-timeout=10000");
+    cluster.start_all();
+    let run = |ctl: &Etcdctl, format: &str, line: &str| answer(&shell(&cluster, &ctl.binary, format, line));
     for format in ["simple", "json", "fields", "table"] {
         for line in ["ctl endpoint status --cluster", "ctl endpoint hashkv --cluster", "ctl member list"] {
             eventually(format!("a cluster at rest for {line}"), || {
@@ -182,20 +185,20 @@ fn a_cluster_of_three_looks_the_same_to_both() {
         }
     }
     let id = |place: usize| {
-        let line = format!("ctl member list | grep ', {}, ' | cut -d, -f1", fleet.name(place));
+        let line = format!("ctl member list | grep ', {}, ' | cut -d, -f1", cluster.name(place));
         run(&real, "simple", &line).stdout.trim().to_owned()
     };
-    let (leader, all) = (fleet.leader(), fleet.endpoints().join(","));
+    let (leader, all) = (cluster.reported_leader(), cluster.endpoints().join(","));
     let (next, last) = ((leader + 1) % 3, (leader + 2) % 3);
     let [theirs, ours] = [&real, &link.ctl].map(|ctl| {
         let hand_over =
             |to, at: &str| run(ctl, "simple", &format!("ETCDCTL_ENDPOINTS={at} ctl move-leader {}", id(to)));
-        let (refused, there) = (hand_over(next, &fleet.endpoint(last)), hand_over(next, &all));
-        eventually("the next leader", || fleet.leader() == next);
+        let (refused, there) = (hand_over(next, &cluster.endpoint(last)), hand_over(next, &all));
+        eventually("the next leader", || cluster.reported_leader() == next);
         let back = hand_over(leader, &all);
-        eventually("the first leader", || fleet.leader() == leader);
-        fleet.ask(leader, &format!("member demote {} --command-timeout=1m", fleet.name(last))).expect(0, &[]);
-        let promotion = format!("ETCDCTL_ENDPOINTS={} ctl member promote {}", fleet.endpoint(leader), id(last));
+        eventually("the first leader", || cluster.reported_leader() == leader);
+        cluster.ask(leader, &format!("member demote {} --command-timeout=1m", cluster.name(last))).expect(0, &[]);
+        let promotion = format!("ETCDCTL_ENDPOINTS={} ctl member promote {}", cluster.endpoint(leader), id(last));
         let mut promoted = None;
         eventually("a learner that has caught up", || {
             !promoted.insert(run(ctl, "simple", &promotion)).stderr.contains("in sync with leader")
@@ -213,10 +216,12 @@ struct Running {
 }
 
 impl Running {
-    fn start(ctl: &Etcdctl, fleet: &Fleet, arguments: &[&str]) -> Self {
+    fn start(ctl: &Etcdctl, cluster: &Cluster, arguments: &[&str]) -> Self {
         let (mut command, stdout) = (Command::new(&ctl.binary), tempfile::NamedTempFile::new().expect("a file"));
         clear_settings(&mut command);
-        command.args(["--command-timeout=1m", "--dial-timeout=1m", "--endpoints", &fleet.endpoint(0)]).args(arguments);
+        command
+            .args(["--command-timeout=1m", "--dial-timeout=1m", "--endpoints", &cluster.endpoint(0)])
+            .args(arguments);
         command.stdin(Stdio::null()).stdout(stdout.reopen().expect("the file"));
         Self { process: Process(command.spawn().expect("it starts")), stdout }
     }
@@ -241,70 +246,70 @@ impl Running {
     }
 }
 
-fn wait_for_candidates(fleet: &Fleet, count: usize) {
-    fleet.until(0, "get q/ --prefix --count-only", |outcome| outcome.stdout == format!("{count}\n"));
+fn wait_for_candidates(cluster: &Cluster, count: usize) {
+    cluster.until(0, "get q/ --prefix --count-only", |outcome| outcome.stdout == format!("{count}\n"));
 }
 
 #[test]
 fn both_programs_take_turns_at_one_lock() {
     let Some(real) = etcdctl("both_programs_take_turns_at_one_lock") else { return };
-    let (link, mut fleet) = (Link::new(), Fleet::running(1));
+    let (link, mut cluster) = (Link::new(), lettered(1).start());
     for (one, other) in [(&real, &link.ctl), (&link.ctl, &real)] {
         let [mut holder, mut leaver, mut next] = [(one, 1), (other, 2), (other, 3)].map(|(ctl, count)| {
-            let candidate = Running::start(ctl, &fleet, &["lock", "q", "--ttl", "600"]);
-            wait_for_candidates(&fleet, count);
+            let candidate = Running::start(ctl, &cluster, &["lock", "q", "--ttl", "600"]);
+            wait_for_candidates(&cluster, count);
             candidate
         });
         let key = holder.wait_for_lines(2);
         assert_eq!((leaver.end(Signal::INT), leaver.printed()), (Some(1), String::new()));
-        wait_for_candidates(&fleet, 2);
-        fleet.stop(0, Signal::KILL);
-        fleet = fleet.started();
+        wait_for_candidates(&cluster, 2);
+        cluster.stop(0, Signal::KILL);
+        cluster.start_all();
         assert_eq!(next.printed(), "");
         assert_eq!(holder.end(Signal::TERM), Some(0));
         assert_ne!(next.wait_for_lines(2), key);
         assert_eq!(next.end(Signal::INT), Some(0));
-        wait_for_candidates(&fleet, 0);
+        wait_for_candidates(&cluster, 0);
     }
 }
 
 #[test]
 fn a_lock_ends_with_its_lease_and_outlasts_its_program() {
-    let (link, fleet) = (Link::new(), Fleet::running(1));
-    let mut holder = Running::start(&link.ctl, &fleet, &["lock", "q", "--ttl", "30"]);
+    let (link, cluster) = (Link::new(), lettered(1).start());
+    let mut holder = Running::start(&link.ctl, &cluster, &["lock", "q", "--ttl", "30"]);
     let lease = holder.wait_for_lines(2).trim().trim_start_matches("q/").to_owned();
-    let gate = fleet.home().join("gate");
+    let gate = cluster.home().join("gate");
     let program = format!("echo in; timeout 300 sh -c 'until [ -e {} ]; do sleep 0.05; done'; exit 9", gate.display());
-    let mut runner = Running::start(&link.ctl, &fleet, &["lock", "q", "--ttl", "600", "--", "sh", "-c", &program]);
-    wait_for_candidates(&fleet, 2);
-    fleet.ask(0, &format!("lease revoke {lease} --command-timeout=1m")).expect(0, &[]);
+    let mut runner = Running::start(&link.ctl, &cluster, &["lock", "q", "--ttl", "600", "--", "sh", "-c", &program]);
+    wait_for_candidates(&cluster, 2);
+    cluster.ask(0, &format!("lease revoke {lease} --command-timeout=1m")).expect(0, &[]);
     runner.wait_for_lines(1);
     runner.process.signal(Signal::TERM);
     assert_eq!(holder.wait(), Some(1));
-    wait_for_candidates(&fleet, 1);
+    wait_for_candidates(&cluster, 1);
     std::fs::write(gate, "").expect("a file");
     assert_eq!(runner.wait(), Some(9));
-    wait_for_candidates(&fleet, 0);
+    wait_for_candidates(&cluster, 0);
 }
 
 #[test]
 fn both_programs_lead_and_see_one_election() {
     let Some(real) = etcdctl("both_programs_lead_and_see_one_election") else { return };
-    let (link, fleet) = (Link::new(), Fleet::running(1));
-    let mut first = Running::start(&link.ctl, &fleet, &["elect", "q", "one"]);
+    let (link, cluster) = (Link::new(), lettered(1).start());
+    let mut first = Running::start(&link.ctl, &cluster, &["elect", "q", "one"]);
     let mut expected = first.wait_for_lines(2);
-    let mut listeners = [&real, &link.ctl].map(|ctl| Running::start(ctl, &fleet, &["elect", "-l", "q"]));
+    let mut listeners = [&real, &link.ctl].map(|ctl| Running::start(ctl, &cluster, &["elect", "-l", "q"]));
     let check = |expected: &str| {
         listeners.iter().for_each(|it| assert_eq!(it.wait_for_lines(expected.lines().count()), expected));
     };
     check(&expected);
     let [mut second, mut third] = [(&real, "two", 2), (&link.ctl, "three", 3)].map(|(ctl, value, count)| {
-        let candidate = Running::start(ctl, &fleet, &["elect", "q", value]);
-        wait_for_candidates(&fleet, count);
+        let candidate = Running::start(ctl, &cluster, &["elect", "q", value]);
+        wait_for_candidates(&cluster, count);
         candidate
     });
     let key = expected.lines().next().expect("a key").to_owned();
-    fleet.ask(0, &format!("put {key} changed --ignore-lease --command-timeout=1m")).expect(0, &[]);
+    cluster.ask(0, &format!("put {key} changed --ignore-lease --command-timeout=1m")).expect(0, &[]);
     expected += &format!("{key}\nchanged\n");
     check(&expected);
     assert_eq!((second.printed(), first.end(Signal::TERM)), (String::new(), Some(0)));
@@ -314,7 +319,7 @@ fn both_programs_lead_and_see_one_election() {
     expected += &third.wait_for_lines(2);
     check(&expected);
     assert_eq!(third.end(Signal::INT), Some(0));
-    let fourth = Running::start(&real, &fleet, &["elect", "q", "four"]);
+    let fourth = Running::start(&real, &cluster, &["elect", "q", "four"]);
     check(&(expected + &fourth.wait_for_lines(2)));
     assert_eq!(listeners.each_mut().map(|listener| listener.end(Signal::INT)), [Some(0); 2]);
 }
@@ -340,25 +345,28 @@ const CALLS: [(&str, bool); 16] = [
 ];
 
 fn run(endpoint: &str, line: &str, variables: &[(&str, &str)]) -> Outcome {
-    daymark(&["etcdctl", "--endpoints", endpoint].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), variables)
+    daymark(&["etcdctl", "--endpoints", endpoint].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+        .envs(variables.iter().copied())
+        .run()
 }
 
 #[test]
 fn each_command_reaches_the_tenant_or_refuses() {
-    let fleet = Fleet::running(1);
+    let cluster = lettered(1).start();
     for (line, applies) in CALLS {
-        let outcome = run(&fleet.endpoint(0), &format!("{line} --tenant missing --command-timeout=1m"), &[]);
+        let outcome = run(&cluster.endpoint(0), &format!("{line} --tenant missing --command-timeout=1m"), &[]);
         if applies {
             outcome.expect(1, &["tenant"]);
         } else {
             outcome.expect(128, &["concerns the whole cluster"]);
         }
     }
-    fleet.ask(0, "tenant create blue --open --allow-unprotected --command-timeout=1m").expect(0, &[]);
+    cluster.ask(0, "tenant create blue --open --allow-unprotected --command-timeout=1m").expect(0, &[]);
     let variables = [("DAYMARK_TENANT", "blue"), ("ETCDCTL_COMMAND_TIMEOUT", "1m")];
-    run(&fleet.endpoint(0), "lock q true", &variables).expect(0, &[]);
+    run(&cluster.endpoint(0), "lock q true", &variables).expect(0, &[]);
     let revision = |variables| {
-        run(&fleet.endpoint(0), "endpoint status -w json", variables).json()[0]["Status"]["header"]["revision"].clone()
+        run(&cluster.endpoint(0), "endpoint status -w json", variables).json()[0]["Status"]["header"]["revision"]
+            .clone()
     };
     assert_eq!([revision(&variables[..]), revision(&variables[1..])], [3, 1]);
 }
@@ -377,12 +385,12 @@ fn each_command_gives_up_on_a_silent_member() {
 
 #[test]
 fn a_command_waits_for_a_member_that_starts() {
-    let (link, fleet) = (Link::new(), Fleet::plan(&Program::daymark(), 1, "http"));
+    let (link, mut cluster) = (Link::new(), lettered(1).build());
     let arguments = ["put", "a", "1", "--command-timeout=2m"].map(String::from);
-    let mut put = link.ctl.start(&fleet.endpoint(0), &arguments);
+    let mut put = link.ctl.start(&cluster.endpoint(0), &arguments);
     // Meanwhile Daymark's own command gives up, twice.
-    (0..2).for_each(|_| drop(fleet.ask(0, "put a 2").expect(1, &["unreachable"])));
-    let _fleet = fleet.started();
+    (0..2).for_each(|_| drop(cluster.ask(0, "put a 2").expect(1, &["unreachable"])));
+    cluster.start_all();
     eventually("its end", || put.has_ended());
     assert_eq!(put.stop().stdout, "OK\n");
 }
@@ -390,8 +398,8 @@ fn a_command_waits_for_a_member_that_starts() {
 #[test]
 fn a_command_that_only_etcdctl_has_gets_a_hint() {
     for name in ["endpoint", "lock", "elect", "move-leader"] {
-        daymark(&[name], &[]).expect(1, &[&format!("`daymark etcdctl {name}`")]);
+        daymark(&[name]).run().expect(1, &[&format!("`daymark etcdctl {name}`")]);
     }
-    daymark(&["etcdctl", "make-mirror", "--prefix", "a", "b:1"], &[]).expect(1, &["`daymark mirror`"]);
-    daymark(&["etcdctl", "check", "perf"], &[]).expect(1, &["`daymark bench`"]);
+    daymark(&["etcdctl", "make-mirror", "--prefix", "a", "b:1"]).run().expect(1, &["`daymark mirror`"]);
+    daymark(&["etcdctl", "check", "perf"]).run().expect(1, &["`daymark bench`"]);
 }

@@ -1,69 +1,71 @@
 //! `daymark member`, `alarm`, `compact` and `defrag`, against Daymark and against etcd. Also `--command-timeout` of the
 //! commands that run for long.
 
-use daymark_tests::{etcd, ports, process::Program};
-use rand::RngExt;
+use daymark_tests::{
+    command::{Run, daymark},
+    etcd, ports,
+    process::Program,
+    random,
+    wire::runtime,
+};
 
-use super::fleet::{Fleet, daymark, runtime};
+use super::lettered;
 
 /// The remedy that `daymark status` gives for the quota works as written.
 fn quota_is_found_and_cleared(program: &Program) {
-    let mut fleet = Fleet::plan(program, 1, "http");
-    fleet.give_all("--quota-backend-bytes=8000000");
-    let fleet = fleet.started();
-    fleet.ask(0, "alarm list").expect(0, &["No alarms"]);
+    let cluster = lettered(1).program(program).flags(&["--quota-backend-bytes=8000000"]).start();
+    cluster.ask(0, "alarm list").expect(0, &["No alarms"]);
     let runtime = runtime();
-    let client = runtime.block_on(async { fleet.client() });
+    let client = runtime.block_on(async { cluster.client() });
     let put = || {
-        let mut value = vec![0_u8; 200_000];
-        rand::rng().fill(&mut value[..]);
+        let value = random::bytes(200_000);
         runtime.block_on(async { client.put("key", value).await })
     };
     assert!((0..2000).any(|_| put().is_err()), "the quota has no effect");
 
     let steps = ["daymark compact", "daymark defrag --cluster", "daymark alarm disarm", "allows 7.63 MiB"];
-    fleet.status_until(0, "has reached its quota").expect(1, &steps);
-    fleet.ask(0, "health").expect(1, &["quota"]);
-    fleet.ask(0, "alarm list").expect(0, &["a NOSPACE"]);
-    fleet.ask(0, "compact 1000000").expect(1, &["future revision"]);
-    let revision = fleet.ask(0, "status -w json").json()["members"][0]["revision"].clone();
-    assert_eq!(fleet.ask(0, "compact -w json").expect(0, &[]).json()["revision"], revision);
-    fleet.ask(0, "compact").expect(0, &["compacted already"]);
-    let defrag = fleet.ask(0, "defrag --cluster -w json").expect(0, &[]).json();
+    cluster.status_until(0, "has reached its quota").expect(1, &steps);
+    cluster.ask(0, "health").expect(1, &["quota"]);
+    cluster.ask(0, "alarm list").expect(0, &["a NOSPACE"]);
+    cluster.ask(0, "compact 1000000").expect(1, &["future revision"]);
+    let revision = cluster.ask(0, "status -w json").json()["members"][0]["revision"].clone();
+    assert_eq!(cluster.ask(0, "compact -w json").expect(0, &[]).json()["revision"], revision);
+    cluster.ask(0, "compact").expect(0, &["compacted already"]);
+    let defrag = cluster.ask(0, "defrag --cluster -w json").expect(0, &[]).json();
     assert!(defrag["members"][0]["size_bytes"].as_u64() < Some(4_000_000), "{defrag}");
-    fleet.ask(0, "alarm disarm").expect(0, &["Disarmed NOSPACE of a"]);
+    cluster.ask(0, "alarm disarm").expect(0, &["Disarmed NOSPACE of a"]);
     put().expect("there is room again");
-    fleet.ask(0, "status").expect(0, &[]);
+    cluster.ask(0, "status").expect(0, &[]);
 }
 
 fn members_change_by_name(program: &Program) {
-    let mut fleet = Fleet::plan(program, 1, "http").started();
-    fleet.plan_one();
-    let peer = fleet[1].peer.clone();
-    fleet.ask(0, &format!("member add a --peer-urls {peer}")).expect(1, &["has a member a already"]);
-    fleet.ask(0, "member add b --peer-urls nonsense").expect(2, &["--peer-urls"]);
-    let added = fleet.ask(0, &format!("member add b --peer-urls {peer} --learner -w json")).expect(0, &[]).json();
+    let mut cluster = lettered(1).program(program).start();
+    cluster.add("b");
+    let peer = cluster[1].peer.clone();
+    cluster.ask(0, &format!("member add a --peer-urls {peer}")).expect(1, &["has a member a already"]);
+    cluster.ask(0, "member add b --peer-urls nonsense").expect(2, &["--peer-urls"]);
+    let added = cluster.ask(0, &format!("member add b --peer-urls {peer} --learner -w json")).expect(0, &[]).json();
     let id = added["member"]["id"].as_str().expect("an id");
-    fleet.ask(0, "member list").expect(0, &[&format!("- {id} learner never {peer}")]);
-    fleet.ask(0, "status").expect(1, &[&format!("{id} has never joined")]);
-    fleet.ask(0, "health --cluster").expect(1, &["never started"]);
+    cluster.ask(0, "member list").expect(0, &[&format!("- {id} learner never {peer}")]);
+    cluster.ask(0, "status").expect(1, &[&format!("{id} has never joined")]);
+    cluster.ask(0, "health --cluster").expect(1, &["never started"]);
 
     for (variable, value) in added["environment"].as_object().expect("settings") {
         let flag = variable["ETCD_".len()..].to_lowercase().replace('_', "-");
-        fleet[1].flags.push(format!("--{flag}={}", value.as_str().expect("a text")));
+        cluster[1].flags.push(format!("--{flag}={}", value.as_str().expect("a text")));
     }
-    fleet.spawn(1);
-    fleet.status_until(0, "learner ok").expect(0, &[]);
-    fleet.ask(0, "member promote b").expect(0, &["Promoted b"]);
-    fleet.ask(0, "member promote b").expect(1, &["voter already"]);
+    cluster.spawn(1);
+    cluster.status_until(0, "learner ok").expect(0, &[]);
+    cluster.ask(0, "member promote b").expect(0, &["Promoted b"]);
+    cluster.ask(0, "member promote b").expect(1, &["voter already"]);
     let urls = format!("{peer},http://127.0.0.1:{}", ports::free());
-    fleet.ask(0, &format!("member update {id} --peer-urls {urls}")).expect(0, &["Updated b"]);
-    let list = fleet.ask(0, "member list -w json").json();
+    cluster.ask(0, &format!("member update {id} --peer-urls {urls}")).expect(0, &["Updated b"]);
+    let list = cluster.ask(0, "member list -w json").json();
     assert_eq!(list["members"][1]["peer_urls"].as_array().map(Vec::len), Some(2), "{list}");
     assert_eq!(list["members"][1]["is_learner"], false);
-    fleet.ask(0, "member remove z").expect(1, &["the members are a, b"]);
-    fleet.ask(0, "member remove b").expect(0, &["Removed b"]);
-    fleet.status_until(0, "1 member,").expect(0, &[]);
+    cluster.ask(0, "member remove z").expect(1, &["the members are a, b"]);
+    cluster.ask(0, "member remove b").expect(0, &["Removed b"]);
+    cluster.status_until(0, "1 member,").expect(0, &[]);
 }
 
 #[test]
@@ -91,11 +93,10 @@ fn the_commands_maintain_etcd_too() {
 
 #[test]
 fn health_checks_a_port_without_pages() {
-    let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
-    fleet.give_all(&format!("--listen-client-http-urls=http://127.0.0.1:{}", ports::free()));
-    let fleet = fleet.started();
-    assert_eq!(fleet.ask(0, "health -w json").expect(0, &[]).json()["healthy"], true);
-    fleet.ask(0, "status").expect(0, &["leader ok"]);
+    let cluster =
+        lettered(1).flags(&[&format!("--listen-client-http-urls=http://127.0.0.1:{}", ports::free())]).start();
+    assert_eq!(cluster.ask(0, "health -w json").expect(0, &[]).json()["healthy"], true);
+    cluster.ask(0, "status").expect(0, &["leader ok"]);
 }
 
 #[test]
@@ -108,16 +109,17 @@ fn the_timeout_ends_commands_that_wait_for_a_member() {
     for (line, to) in [("backup run --once", place), ("migrate", address), ("mirror app/", address)] {
         let flags = ["--to", to, "--endpoints", address, "--dial-timeout=1m", "--command-timeout=100ms"];
         let arguments: Vec<&str> = line.split(' ').chain(flags).collect();
-        daymark(&arguments, &[]).expect(1, &["the 100ms of --command-timeout have passed"]);
+        daymark(&arguments).run().expect(1, &["the 100ms of --command-timeout have passed"]);
     }
 }
 
 #[test]
 fn a_backup_writes_its_changes_after_the_timeout() {
-    let fleet = Fleet::running(1);
-    let dir = fleet.home().join("backups");
-    let (place, endpoint) = (dir.to_str().expect("UTF-8"), fleet[0].client.as_str());
-    daymark(&["backup", "run", "--to", place, "--endpoints", endpoint, "--command-timeout=1ms"], &[])
+    let cluster = lettered(1).start();
+    let dir = cluster.home().join("backups");
+    let (place, endpoint) = (dir.to_str().expect("UTF-8"), cluster[0].client.as_str());
+    daymark(&["backup", "run", "--to", place, "--endpoints", endpoint, "--command-timeout=1ms"])
+        .run()
         .expect(1, &["the 1ms of --command-timeout have passed"]);
     let names: Vec<_> =
         std::fs::read_dir(&dir).expect("created").map(|file| file.expect("listed").file_name()).collect();

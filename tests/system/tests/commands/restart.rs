@@ -7,21 +7,27 @@ use std::{
     time::{Duration, Instant},
 };
 
+use daymark_client::{Client, Config};
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Outcome, Run, daymark},
+    wire::runtime,
+};
 use rustix::process::Signal;
 
-use super::fleet::{Fleet, Outcome, daymark, runtime};
+use super::lettered;
 
-fn restart(fleet: &Fleet, command: &str, more: &[&str]) -> Outcome {
-    daymark(&[&["restart", "--endpoints", &fleet[0].client, "--command", command], more].concat(), &[])
+fn restart(cluster: &Cluster, command: &str, more: &[&str]) -> Outcome {
+    daymark(&[&["restart", "--endpoints", &cluster[0].client, "--command", command], more].concat()).run()
 }
 
 #[test]
 fn a_rolling_restart_loses_no_write() {
-    let mut fleet = Fleet::running(3);
-    let (home, endpoint) = (fleet.home().to_owned(), fleet[0].client.clone());
+    let mut cluster = lettered(3).start();
+    let (home, endpoint) = (cluster.home().to_owned(), cluster[0].client.clone());
     let command = format!("echo {{host}} > {0}/new && mv {0}/new {0}/{{name}}.restart", home.display());
     let runtime = runtime();
-    let client = runtime.block_on(async { fleet.client() });
+    let client = runtime.block_on(async { Client::new(Config::new(cluster.endpoints())).expect("valid endpoints") });
     let (is_over, mut order) = (AtomicBool::new(false), Vec::new());
     let (outcome, (acknowledged, longest)) = thread::scope(|scope| {
         let load = scope.spawn(|| {
@@ -37,21 +43,21 @@ fn a_rolling_restart_loses_no_write() {
             (acknowledged, longest)
         });
         let restart = scope.spawn(|| {
-            let outcome = daymark(&["restart", "--endpoints", &endpoint, "--command", &command], &[]);
+            let outcome = daymark(&["restart", "--endpoints", &endpoint, "--command", &command]).run();
             is_over.store(true, Ordering::Relaxed);
             outcome
         });
         while !restart.is_finished() {
             for place in 0..3 {
-                let file = home.join(format!("{}.restart", fleet[place].name));
+                let file = home.join(format!("{}.restart", cluster[place].name));
                 let Ok(host) = fs::read_to_string(&file) else { continue };
                 fs::remove_file(file).expect("it is there");
-                let status = fleet.ask(place, "status -w json").json();
+                let status = cluster.ask(place, "status -w json").json();
                 let all_serve =
                     status["members"].as_array().is_some_and(|all| all.iter().all(|one| one["state"] == "ok"));
                 order.push((place, host, all_serve, status["members"][place]["role"] == "follower"));
-                fleet.stop(place, Signal::TERM);
-                fleet.spawn(place);
+                cluster.stop(place, Signal::TERM);
+                cluster.spawn(place);
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -67,38 +73,38 @@ fn a_rolling_restart_loses_no_write() {
 
 #[test]
 fn a_restart_stops_before_it_does_harm() {
-    let mut fleet = Fleet::running(3);
-    let trace = fleet.home().join("trace");
+    let mut cluster = lettered(3).start();
+    let trace = cluster.home().join("trace");
     let command = format!("echo {{name}} >> {}", trace.display());
     let runs = || fs::read_to_string(&trace).unwrap_or_default().lines().count();
 
-    let plan = restart(&fleet, &command, &["--dry-run", "-w", "json"]).expect(0, &[]).json();
-    assert_eq!(plan["members"][2]["name"], *fleet[fleet.leader()].name, "the leader is the last");
-    restart(&fleet, "true", &[]).expect(1, &["must name the member"]);
-    restart(&fleet, &command.replace("{name}", "{host}"), &[]).expect(1, &["several members have the command"]);
+    let plan = restart(&cluster, &command, &["--dry-run", "-w", "json"]).expect(0, &[]).json();
+    assert_eq!(plan["members"][2]["name"], *cluster[cluster.reported_leader()].name, "the leader is the last");
+    restart(&cluster, "true", &[]).expect(1, &["must name the member"]);
+    restart(&cluster, &command.replace("{name}", "{host}"), &[]).expect(1, &["several members have the command"]);
     assert_eq!(runs(), 0);
 
-    restart(&fleet, &command, &["--member-timeout=2s"]).expect(1, &["stopped after 0 of 3", "has not restarted it"]);
-    restart(&fleet, &format!("{command}; exit 7"), &[]).expect(1, &["has failed: exit status: 7"]);
+    restart(&cluster, &command, &["--member-timeout=2s"]).expect(1, &["stopped after 0 of 3", "has not restarted it"]);
+    restart(&cluster, &format!("{command}; exit 7"), &[]).expect(1, &["has failed: exit status: 7"]);
     assert_eq!(runs(), 2, "each has stopped at the first member");
 
-    fleet.stop(2, Signal::TERM);
-    fleet.until(0, "status", |status| status.says("leader ok"));
-    restart(&fleet, &command, &[]).expect(1, &["would lose the quorum", "bring back c first"]);
+    cluster.stop(2, Signal::TERM);
+    cluster.until(0, "status", |status| status.says("leader ok"));
+    restart(&cluster, &command, &[]).expect(1, &["would lose the quorum", "bring back c first"]);
 
-    fleet[2].flags.push("--name=c;d".into());
-    fleet.spawn(2);
-    fleet.wait_healthy();
-    fleet.until(0, "member list", |list| list.says("c;d"));
-    restart(&fleet, &command, &[]).expect(1, &["not safe in a shell command"]);
+    cluster[2].flags.push("--name=c;d".into());
+    cluster.spawn(2);
+    cluster.wait_all_healthy();
+    cluster.until(0, "member list", |list| list.says("c;d"));
+    restart(&cluster, &command, &[]).expect(1, &["not safe in a shell command"]);
     assert_eq!(runs(), 2);
 }
 
 #[test]
 fn no_change_is_made_if_the_endpoints_are_of_two_clusters() {
-    let fleets = [Fleet::running(1), Fleet::running(1)];
-    let endpoints = format!("--endpoints={},{}", fleets[0][0].client, fleets[1][0].client);
+    let clusters = [lettered(1).start(), lettered(1).start()];
+    let endpoints = format!("--endpoints={},{}", clusters[0][0].client, clusters[1][0].client);
     for change in [&["member", "remove", "a"][..], &["compact"]] {
-        super::fleet::daymark(&[change, &[&endpoints]].concat(), &[]).expect(1, &["are of different clusters"]);
+        daymark(&[change, &[&endpoints]].concat()).run().expect(1, &["are of different clusters"]);
     }
 }

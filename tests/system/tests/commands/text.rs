@@ -1,15 +1,17 @@
 //! What the commands send to a terminal: no name or value acts on it, and Kubernetes objects can be read.
 
-use daymark_tests::{cluster::free_url, process::Program};
+use daymark_tests::{
+    cluster::{Cluster, free_url},
+    wire::runtime,
+};
 
-use super::data::ours;
-use super::fleet::Fleet;
+use super::{data::ours, lettered};
 
 /// What a terminal gets from `daymark` with these arguments. `script` provides the terminal.
-fn on_terminal(fleet: &Fleet, arguments: &str) -> String {
+fn on_terminal(cluster: &Cluster, arguments: &str) -> String {
     let arguments = arguments.replace('\'', r"'\''");
     let script = format!(r#"NO_COLOR=1 SHELL=bash DAYMARK=$0 script -qc '"$DAYMARK" {arguments}' /dev/null"#);
-    ours(fleet, &format!("export ETCDCTL_COMMAND_TIMEOUT=1m; {script}")).replace("\r\n", "\n")
+    ours(cluster, &format!("export ETCDCTL_COMMAND_TIMEOUT=1m; {script}")).replace("\r\n", "\n")
 }
 
 #[track_caller]
@@ -22,15 +24,15 @@ fn assert_is_text(what: &str, output: &str, shown: &str) {
 fn no_name_or_value_acts_on_a_terminal() {
     const EVIL: &str = r"$'x\e[2J\xc2\x9b\xe2\x80\xae\r'";
     const SHOWN: &str = r"x\x1b[2J\xc2\x9b\xe2\x80\xae\x0d";
-    let mut fleet = Fleet::plan(&Program::daymark(), 1, "http");
-    fleet[0].name = "m\x1b[31m".into();
-    fleet.found();
-    let fleet = fleet.started();
+    let mut cluster = lettered(1).build();
+    cluster[0].name = "m\x1b[31m".into();
+    cluster.found();
+    cluster.start_all();
     let setup = r"set -e; ctl bookmark create $'b\xe2\x80\xae' EVIL; ctl put EVIL 1; ctl put EVIL EVIL
         ctl role add EVIL; ctl user add EVIL --no-password; ctl user grant-role EVIL EVIL
         ctl role grant-permission EVIL read EVIL";
-    ours(&fleet, &setup.replace("EVIL", EVIL));
-    assert_eq!(ours(&fleet, "ctl get x --prefix"), "x\x1b[2J\u{9b}\u{202e}\r\n".repeat(2));
+    ours(&cluster, &setup.replace("EVIL", EVIL));
+    assert_eq!(ours(&cluster, "ctl get x --prefix"), "x\x1b[2J\u{9b}\u{202e}\r\n".repeat(2));
     for (line, shown) in [
         ("get x --prefix", format!("{SHOWN}\n{SHOWN}\n").as_str()),
         ("get x --prefix -w protobuf", SHOWN),
@@ -50,15 +52,15 @@ fn no_name_or_value_acts_on_a_terminal() {
         ("health --cluster", r"m\x1b[31m"),
         ("defrag", r"m\x1b[31m"),
     ] {
-        assert_is_text(line, &on_terminal(&fleet, &line.replace("EVIL", EVIL)), shown);
+        assert_is_text(line, &on_terminal(&cluster, &line.replace("EVIL", EVIL)), shown);
     }
 }
 
 #[test]
 fn the_settings_for_a_new_member_can_be_pasted() {
-    let fleet = Fleet::running(1);
+    let cluster = lettered(1).start();
     let add = format!(r#"ctl member add '$(echo a)`echo b`"\' --learner --peer-urls {}"#, free_url("http"));
-    assert_eq!(ours(&fleet, &format!(r#"eval "$({add})"; echo "$ETCD_NAME""#)), "$(echo a)`echo b`\"\\\n");
+    assert_eq!(ours(&cluster, &format!(r#"eval "$({add})"; echo "$ETCD_NAME""#)), "$(echo a)`echo b`\"\\\n");
 }
 
 /// A Secret `shop/db` with the password in an entry and in an annotation, in Kubernetes' protobuf envelope.
@@ -73,22 +75,22 @@ fn secret(password: &str) -> String {
 
 #[test]
 fn kubernetes_objects_are_decoded_and_secrets_hidden() {
-    let fleet = Fleet::running(1);
-    super::fleet::runtime().block_on(async {
+    let cluster = lettered(1).start();
+    runtime().block_on(async {
         for password in ["hunter1", "hunter2"] {
-            fleet.client().kv().put("s", secret(password)).await.expect("a put");
+            cluster.client().kv().put("s", secret(password)).await.expect("a put");
         }
     });
-    assert_eq!(ours(&fleet, "ctl get s --print-value-only"), secret("hunter2") + "\n");
-    assert_eq!(ours(&fleet, "ctl get s --decode"), on_terminal(&fleet, "get s"));
+    assert_eq!(ours(&cluster, "ctl get s --print-value-only"), secret("hunter2") + "\n");
+    assert_eq!(ours(&cluster, "ctl get s --decode"), on_terminal(&cluster, "get s"));
     for (command, end) in [("get s", ""), ("watch s --rev 1", "-- false"), ("history s", "")] {
-        let hidden = on_terminal(&fleet, &format!("{command} {end}"));
+        let hidden = on_terminal(&cluster, &format!("{command} {end}"));
         assert_is_text(command, &hidden, "# Secret shop/db");
         assert!(
             hidden.contains("password: (hidden)") && !hidden.contains("hunter") && !hidden.contains("aHVu"),
             "{hidden}"
         );
-        assert_is_text(command, &on_terminal(&fleet, &format!("{command} --show-secrets {end}")), "aHVudGVyMg==");
+        assert_is_text(command, &on_terminal(&cluster, &format!("{command} --show-secrets {end}")), "aHVudGVyMg==");
     }
-    fleet.ask(0, "history s").expect(0, &["revision 3: version 2 ~ data.password: (hidden) -> (hidden)"]);
+    cluster.ask(0, "history s").expect(0, &["revision 3: version 2 ~ data.password: (hidden) -> (hidden)"]);
 }

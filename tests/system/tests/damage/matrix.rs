@@ -5,10 +5,11 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
+use daymark_tests::wait::eventually_async;
+
 use super::{
     Outcome, Store,
     files::{Fault, Part, Target, copy},
-    until,
 };
 
 /// The cells of the gate, for each number of damaged members.
@@ -35,7 +36,7 @@ async fn prepare(size: usize, seed: u64) -> Store {
     store.stop().await;
     store.run(0..size).await;
     for place in 1..size {
-        store.members.terminate(place).await;
+        store.members.terminate_async(place).await;
         store.write(10).await;
         assert!(store.serves_all(3 - place).await);
         Fault::Deleted.apply(&Target::Current.find(&store.members.data_dir(place)), None);
@@ -53,7 +54,7 @@ async fn prepare(size: usize, seed: u64) -> Store {
         assert!(store.serves_all(place).await);
         let data_dir = store.members.data_dir(place);
         let value = &store.states.last().expect("written").1[&b"key/009"[..]].0;
-        until("the mark of the last write", || {
+        eventually_async("the mark of the last write", async || {
             let mark = fs::read(data_dir.join("member/wal/durable-mark")).unwrap_or_default();
             let Some(position) = mark.get(8..16) else { return false };
             let position = u64::from_le_bytes(position.try_into().expect("8 bytes")) as usize;

@@ -2,14 +2,17 @@
 
 use std::{fs, time::Duration};
 
-use daymark_tests::{cluster::free_url, process::Program, syscalls::Injection};
+use daymark_tests::{
+    command::{Run, daymark},
+    syscalls::Injection,
+    wait::eventually_async,
+};
 
 use super::{
     Outcome, Store,
     files::{Fault, Part, Target},
-    until,
 };
-use crate::{commands::fleet::daymark, long_use::metric};
+use crate::long_use::metric;
 
 const SCRUB: &str = "--daymark-scrub-interval=1ms";
 
@@ -39,14 +42,12 @@ async fn the_scrub_repairs_a_leader_while_the_others_serve() {
     let leader = store.members.wait_leader().await;
     let load = store.load((0..3).filter(|place| *place != leader));
     flip_a_bit(&store, leader);
-    until("the repair", || store.repairs(leader) == 1).await;
+    eventually_async("the repair", async || store.repairs(leader) == 1).await;
     assert_eq!(store.outcome(leader, 0).await, Outcome::Repaired);
     assert!(load.end().await > 0);
     assert!(store.members.data_dir(leader).join("member/damaged-state/CURRENT").exists());
     assert_eq!(metric(store.members.client_port(leader), "daymark_repairs_total"), 1.0);
-    let mut status = Program::daymark().command();
-    let status = status.args(["status", "--endpoints", &store.members.endpoint(0)]).output().expect("it runs");
-    let status = String::from_utf8_lossy(&status.stdout);
+    let status = store.members.ask(0, "status").stdout;
     assert!(status.contains(&format!("m{leader} has repaired its damaged database")), "{status}");
     // The new state belongs to the log.
     store.members.kill(leader);
@@ -60,7 +61,7 @@ async fn the_fourth_repair_of_a_day_is_refused() {
     // The others are known from the last run.
     store.members.forget_founding(2);
     for repairs in 0..4 {
-        store.members.terminate(2).await;
+        store.members.terminate_async(2).await;
         store.write(5).await;
         assert!(store.serves_all(1).await);
         match repairs {
@@ -79,7 +80,7 @@ async fn the_fourth_repair_of_a_day_is_refused() {
 #[tokio::test]
 async fn a_damaged_snapshot_replaces_nothing() {
     let mut store = flushed(2, &[]).await;
-    store.members.terminate(1).await;
+    store.members.terminate_async(1).await;
     let table = Target::Table.find(&store.members.data_dir(1));
     flip_a_bit(&store, 0);
     delete_current(&store, 1);
@@ -105,12 +106,12 @@ async fn a_source_with_damage_of_its_own_is_repaired_too() {
     let damaged = (leader + 1) % 3;
     let (notes, url) = (store.members.data_dir(damaged).join("member/peers"), store.members.peer_url(leader));
     let first = || fs::read_to_string(&notes).ok()?.lines().next().map(str::to_owned);
-    until("the leader as the best source", || first().is_some_and(|line| line.ends_with(&url))).await;
-    store.members.terminate(damaged).await;
+    eventually_async("the leader as the best source", async || first().is_some_and(|line| line.ends_with(&url))).await;
+    store.members.terminate_async(damaged).await;
     flip_a_bit(&store, leader);
     delete_current(&store, damaged);
     store.members.spawn(damaged);
-    until("both repairs", || store.repairs(damaged) == 1 && store.repairs(leader) == 1).await;
+    eventually_async("both repairs", async || store.repairs(damaged) == 1 && store.repairs(leader) == 1).await;
     for place in [damaged, leader] {
         assert_eq!(store.outcome(place, 0).await, Outcome::Repaired);
     }
@@ -137,33 +138,32 @@ async fn a_lone_member_with_damage_goes_on_when_one_is_added() {
         }
     }
     store.run(0..1).await;
-    let (endpoint, peer) = (store.members.endpoint(0), free_url("http"));
-    daymark(&["member", "add", "m1", "--learner", "--peer-urls", &peer, "--endpoints", &endpoint], &[]).expect(0, &[]);
-    store.members.add("m1", free_url("http"), peer).state = Some("existing".into());
-    store.members.found();
-    store.members.spawn(1);
-    until("the complaint", || store.members.log(0).contains("it is sent to nobody")).await;
+    let joiner = store.members.prepare_joiner(&[0]);
+    let (endpoint, peer) = (store.members.endpoint(0), store.members.peer_url(joiner));
+    daymark(&["member", "add", "m1", "--learner", "--peer-urls", &peer, "--endpoints", &endpoint]).run().expect(0, &[]);
+    store.members.spawn(joiner);
+    eventually_async("the complaint", async || store.members.log(0).contains("it is sent to nobody")).await;
     store.client(0).kv().put("other", "value").await.expect("it serves");
 }
 
 #[tokio::test]
 async fn an_unreadable_sector_is_repaired() {
     let mut store = flushed(3, &[SCRUB]).await;
-    let (pid, table) = (store.members.pid(2).expect("it runs"), Target::Table.find(&store.members.data_dir(2)));
+    let (pid, table) = (store.members.pid(2), Target::Table.find(&store.members.data_dir(2)));
     let Some(_unreadable) = Injection::unreadable("an_unreadable_sector_is_repaired", pid, &table) else { return };
-    until("the repair", || store.repairs(2) == 1).await;
+    eventually_async("the repair", async || store.repairs(2) == 1).await;
     assert_eq!(store.outcome(2, 0).await, Outcome::Repaired);
 }
 
 #[tokio::test]
 async fn a_repair_passes_over_a_source_whose_disk_hangs() {
     let mut store = flushed(3, &[]).await;
-    store.members.terminate(2).await;
+    store.members.terminate_async(2).await;
     store.write(5).await;
     delete_current(&store, 2);
     let sources = fs::read_to_string(store.members.data_dir(2).join("member/peers")).expect("its notes");
     let first = usize::from(sources.lines().next().is_some_and(|line| line.ends_with(&store.members.peer_url(1))));
-    let (pid, for_ever) = (store.members.pid(first).expect("it runs"), Duration::from_secs(600));
+    let (pid, for_ever) = (store.members.pid(first), Duration::from_secs(600));
     let Some(_hangs) = Injection::slow_syncs("a_repair_passes_over_a_source", pid, for_ever) else { return };
     store.members.spawn(2);
     assert_eq!(store.outcome(2, 0).await, Outcome::Repaired);
@@ -173,10 +173,11 @@ async fn a_repair_passes_over_a_source_whose_disk_hangs() {
 #[tokio::test]
 async fn a_damaged_member_that_was_removed_stops_in_order() {
     let mut store = flushed(3, &[]).await;
-    store.members.terminate(2).await;
+    store.members.terminate_async(2).await;
     store.write(1).await;
     delete_current(&store, 2);
-    daymark(&["member", "remove", "m2", "--command-timeout=30s", "--endpoints", &store.members.endpoint(0)], &[])
+    daymark(&["member", "remove", "m2", "--command-timeout=30s", "--endpoints", &store.members.endpoint(0)])
+        .run()
         .expect(0, &[]);
     store.members.spawn(2);
     assert_eq!(store.members.wait_end(2).code(), Some(0), "{}", store.members.log_tail(2));
@@ -192,7 +193,7 @@ async fn the_scrub_stops_a_lone_member_only_for_damage() {
         store.client(0).maintenance().defragment(&endpoint).await.expect("defragmented");
     }
     let passes = metric(port, "daymark_scrubs_total");
-    until("a further pass", || metric(port, "daymark_scrubs_total") > passes).await;
+    eventually_async("a further pass", async || metric(port, "daymark_scrubs_total") > passes).await;
     assert!(!store.members.log(0).contains("the scrub cannot read"));
     store.stop().await;
     store.run(0..1).await;

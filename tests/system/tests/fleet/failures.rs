@@ -75,7 +75,7 @@ async fn a_lost_directory_is_rebuilt_from_the_cells() {
 
 #[tokio::test]
 async fn calls_and_streams_leave_a_member_that_hangs() {
-    let (fleet, mut cell) = (Fleet::start(0).await, Cluster::start(&Program::daymark(), 3, &CELL_FLAGS).await);
+    let (fleet, mut cell) = (Fleet::start(0).await, Cluster::builder(3).relays().flags(&CELL_FLAGS).start());
     fleet.add_cell("three", &cell.endpoints().join(",")).await;
     fleet.run("tenant create blue --fleet").await;
     let proxy = fleet.proxy().await;
@@ -130,8 +130,8 @@ async fn a_tenant_that_moves_loses_nothing_under_faults() {
     println!("seed {seed}, {seconds} s");
     let directory = Server::start(&Program::daymark(), &[]);
     let operator = Operator::at(&directory.endpoint());
-    let mut first = Cluster::start(&Program::daymark(), 3, &CELL_FLAGS).await;
-    let mut second = Cluster::start(&Program::daymark(), 3, &CELL_FLAGS).await;
+    let mut first = Cluster::builder(3).relays().flags(&CELL_FLAGS).start();
+    let mut second = Cluster::builder(3).relays().flags(&CELL_FLAGS).start();
     operator.add_cell("c0", &first.endpoints().join(",")).await;
     operator.add_cell("c1", &second.endpoints().join(",")).await;
     operator.run("tenant create checked --fleet --cell c0").await;

@@ -7,12 +7,12 @@ use daymark_api::daymark::v1::fence_request::Action;
 use daymark_api::daymark::v1::{Fence, FenceRequest, ListTenantsRequest, Tenant};
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::{Caller, put};
+use daymark_tests::command::Running;
 use daymark_tests::process::http_get;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
 use super::{Fleet, Proxy, assert_says, list, watch};
-use crate::restore::running::Running;
 
 const POD: &str = "/registry/pods/default/a";
 

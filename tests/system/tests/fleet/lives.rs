@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use daymark_api::daymark::v1::{self, fence::State};
 use daymark_tests::caller::{Caller, get};
+use daymark_tests::command::Running;
 use daymark_tests::{seed, setting};
 use futures_util::future::{join_all, join3};
 use futures_util::{StreamExt, stream};
@@ -20,7 +21,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use super::{Fleet, Operator, revision_of, watch};
-use crate::restore::running::Running;
 
 const CELLS: usize = 3;
 const RESOURCES: [&str; 3] = ["secrets", "pods", "leases"];

@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::{LockRequest, UnlockRequest};
 use daymark_tests::caller::{get, put};
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::registers::Registers;
 
 use super::{CELL_FLAGS, Fleet, Operator, assert_says, list, revision_of, watch};
-use crate::restore::running::{Running, daymark, run};
+use crate::restore::running::run;
 
 #[tokio::test]
 async fn a_move_keeps_revisions_leases_watchers_and_locks() {

@@ -6,11 +6,11 @@ use std::process::Command;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::{Caller, get, put};
+use daymark_tests::command::Running;
 use daymark_tests::process::{Program, Server};
 use rustix::process::Signal;
 
 use super::{Fleet, revision_of};
-use crate::restore::running::Running;
 
 const POD: &str = "/registry/pods/a";
 

@@ -7,7 +7,6 @@ use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::caller::{Caller, get, put};
 use daymark_tests::cluster::Cluster;
-use daymark_tests::process::Program;
 
 use super::{CELL_FLAGS, Fleet, assert_says, list, revision_of, watch};
 use crate::restore::running::{client, run};
@@ -168,7 +167,7 @@ async fn the_alarms_of_a_part_are_listed_and_ended() {
 #[tokio::test]
 async fn a_late_member_shows_nothing_of_the_keys_that_have_left() {
     let fleet = Fleet::start(1).await;
-    let mut home = Cluster::start(&Program::daymark(), 3, &CELL_FLAGS).await;
+    let mut home = Cluster::builder(3).relays().flags(&CELL_FLAGS).start();
     let late = (home.wait_leader().await + 1) % 3;
     let others: Vec<_> = (0..3).filter(|place| *place != late).map(|place| home.endpoint(place)).collect();
     fleet.add_cell("home", &others.join(",")).await;

@@ -10,14 +10,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use daymark_client::kv::PutOptions;
 use daymark_client::watch::WatchOptions;
 use daymark_client::{Client, ClientError, KeyRange};
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::pki::Authority;
 use daymark_tests::process::{Program, Server, http_get};
-use daymark_tests::{etcd, ports, wire::runtime};
+use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, ports};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::running::{Running, client, daymark, events, keys, revision, run};
+use super::running::{client, events, keys, revision, run};
 use super::store_servers::{Minio, SECRET};
 use super::{fill, path};
 

@@ -6,13 +6,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
-use daymark_tests::etcd;
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, random};
 use tempfile::TempDir;
 
 use super::path;
-use super::running::{Running, client, daymark, keys, run};
+use super::running::{client, keys, run};
 use super::store_servers::{Minio, Mock, not_restored, refused, restored, tool};
 
 /// A key pair that age-keygen has made.
@@ -153,7 +154,7 @@ fn a_wrong_key_and_a_damaged_file_are_told_apart() {
     let (server, key, wrong) = (Server::start(&Program::daymark(), &[]), vault.key("a", &[]), vault.key("b", &[]));
     runtime().block_on(async {
         for round in 0..2 {
-            let value: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
+            let value = random::bytes(200_000);
             client(&server).kv().put(format!("{round}"), value).await.expect("put");
             run(&mut vault.once(&server, &["--encrypt-to", &key.public])).await.expect("backed up");
         }

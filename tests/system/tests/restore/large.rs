@@ -3,12 +3,13 @@
 use std::time::Instant;
 
 use daymark_api::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
-use daymark_tests::cluster::WAIT_MAX;
+use daymark_tests::command::daymark;
 use daymark_tests::process::{Program, Server};
+use daymark_tests::wait::WAIT_MAX;
 use daymark_tests::wire::runtime;
 
 use super::channel;
-use super::running::{client, daymark, run};
+use super::running::{client, run};
 
 #[test]
 fn the_estimate_of_a_snapshot_includes_the_tenants() {

@@ -11,13 +11,15 @@ use daymark_client::bookmark::{Bookmark, BookmarkOptions, Lag, Origin, must_list
 use daymark_client::kv::{DeleteOptions, PutOptions};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Dialect, Program, Server};
-use daymark_tests::{etcd, setting, skip, wire::runtime};
+use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, setting, skip};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use tokio::time::{interval, sleep};
 
 use super::path;
-use super::running::{Running, client, daymark, events, is_fenced, is_frozen, keys, revision, run};
+use super::running::{client, events, is_fenced, is_frozen, keys, revision, run};
 
 const WRITERS: u64 = 20;
 const FLAGS: [&str; 2] = ["--quota-backend-bytes=8000000000", "--bcrypt-cost=4"];
@@ -233,7 +235,7 @@ fn etcd_3_7_moves_to_daymark_under_load() {
 fn etcd_3_4_moves_to_daymark_under_load() {
     let binary = etcd::tools_directory().join("etcd-3.4/etcd");
     if !binary.is_file() {
-        return skip::missing_tool("etcd_3_4_moves_to_daymark_under_load", "etcd 3.4", "run ./test.sh");
+        return skip::missing_tool("etcd_3_4_moves_to_daymark_under_load", "etcd 3.4", "run ./test.sh --system");
     }
     runtime().block_on(migrates(&Program { binary, dialect: Dialect::Etcd35, mount: None }, &Program::daymark()));
 }

@@ -6,11 +6,12 @@ use std::time::Duration;
 use daymark_client::kv::{DeleteOptions, PutOptions};
 use daymark_client::txn::{Op, Txn};
 use daymark_client::{Client, KeyRange};
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server};
 use daymark_tests::wire::runtime;
 use tokio::time::{sleep, timeout};
 
-use super::running::{Running, client, daymark};
+use super::running::client;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

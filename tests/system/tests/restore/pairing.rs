@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use daymark_tests::command::daymark;
 use daymark_tests::process::{Program, Server};
-use daymark_tests::{tree::Tree, wire::runtime};
+use daymark_tests::tree::Tree;
+use daymark_tests::wire::runtime;
 use tempfile::TempDir;
 
-use super::running::{client, daymark};
+use super::running::client;
 use super::{current_revision, path, restore_for, save};
 
 const REFUSAL: &str = "does not belong to the state";

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::pki::Authority;
 use daymark_tests::process::{Program, Server};
 use daymark_tests::{etcd, ports, skip};
@@ -17,7 +18,6 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tempfile::TempDir;
 
 use super::path;
-use super::running::{Running, daymark};
 
 /// The secret of the access key `backup`.
 pub const SECRET: &str = "a-long-secret";

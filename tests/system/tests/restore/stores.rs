@@ -6,13 +6,14 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Mutex;
 
+use daymark_tests::command::daymark;
 use daymark_tests::pki::Authority;
 use daymark_tests::process::{Program, Server};
 use daymark_tests::wire::runtime;
 use futures_util::future::{join, join_all};
 
 use super::path;
-use super::running::{client, daymark, keys, run};
+use super::running::{client, keys, run};
 use super::store_servers::{Minio, Mock, Request, answer, not_restored, refused, restored};
 
 const EMPTY_BUCKET: &str = "<ListBucketResult><IsTruncated>false</IsTruncated></ListBucketResult>";

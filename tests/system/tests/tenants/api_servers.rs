@@ -12,12 +12,13 @@ use std::{
 
 use daymark_tests::{
     caller::Caller,
-    cluster::{Members, WAIT_MAX, free_url},
+    cluster::{Cluster, free_url},
     etcd,
     pki::Authority,
     ports,
-    process::{Process, Program, http_get},
+    process::{Process, http_get},
     setting,
+    wait::WAIT_MAX,
     wire::runtime,
 };
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ struct ApiServer<'a> {
 }
 
 impl<'a> ApiServer<'a> {
-    fn start(tenant: String, authority: &'a Authority, members: &Members, store: &str) -> Self {
+    fn start(tenant: String, authority: &'a Authority, members: &Cluster, store: &str) -> Self {
         let (port, file) = (ports::free(), |name: &str| authority.file(name));
         authority.issue(&tenant, &tenant);
         fs::write(authority.path(&format!("{tenant}.csv")), format!("{tenant},admin,admin,system:masters\n"))
@@ -116,16 +117,15 @@ impl<'a> ApiServer<'a> {
 #[test]
 fn api_servers_share_a_cluster_and_see_only_their_own() {
     let count = setting("DAYMARK_API_SERVERS", 10);
-    let (authority, mut members) = (Authority::new(), Members::new(&Program::daymark(), &["--bcrypt-cost=4"]));
-    members.extra.extend(tls_flags(&authority));
+    let authority = Authority::new();
+    let mut members = Cluster::builder(3).flags(&["--bcrypt-cost=4"]).build();
+    tls_flags(&authority).iter().for_each(|flag| members.add_flag(flag));
     let secure = [(); 3].map(|()| free_url("https"));
     for (place, secure) in secure.iter().enumerate() {
-        let member = members.add(&format!("m{place}"), free_url("http"), free_url("http"));
+        let member = &mut members[place];
         member.flags.push(format!("--listen-client-urls={},{secure}", member.client));
     }
-    members.found();
-    (0..3).for_each(|place| members.spawn(place));
-    (0..3).for_each(|place| members.block_until_healthy(place));
+    members.start_all();
     let (runtime, tenants) = (runtime(), Vec::from_iter((0..count).map(|number| format!("plane-{number}"))));
     let as_root = async |endpoint: &str| {
         let anybody = Caller::connect(endpoint).await;
@@ -182,7 +182,7 @@ fn api_servers_share_a_cluster_and_see_only_their_own() {
         println!("the leader is killed after {} objects", written.load(Ordering::Relaxed));
     });
     write(2 * OBJECTS_A_PHASE..3 * OBJECTS_A_PHASE, &mut || members.spawn(killed));
-    members.block_until_healthy(killed);
+    members.wait_healthy(killed);
 
     let total = 3 * OBJECTS_A_PHASE;
     for server in &mut servers {

@@ -5,16 +5,17 @@ use std::time::{Duration, Instant};
 use daymark_api::{daymark::v1, etcdserverpb as pb};
 use daymark_tests::{
     caller::{Caller, put},
-    cluster::{Cluster, WAIT_MAX},
+    cluster::Cluster,
     links::Cut,
     process::{Program, Server, http_get},
     retry,
+    wait::{WAIT_MAX, eventually_async},
 };
 use tonic::Code;
 
 use super::{
     add_user, alarms, bookmark, branch, closed, code, compaction, creation, deletion, leases, names, put_leased,
-    resume, update, usage, wait_until,
+    resume, update, usage,
 };
 
 /// Makes tenants with every kind of state. Their names end in `round`.
@@ -103,13 +104,13 @@ async fn tenants_in_a_used_store_survive_stops_and_kills() {
     server.restart();
     let root = Caller::connect(&server.endpoint()).await;
     put_leased(&root, "clock", 9, 5).await;
-    wait_until("a later lease expires", async || root.value("clock").await.is_none()).await;
+    eventually_async("a later lease expires", async || root.value("clock").await.is_none()).await;
     assert_eq!(root.tenant("blue-killed").value("short").await, None);
 }
 
 #[tokio::test]
 async fn a_member_gets_the_tenants_in_a_snapshot() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &["--bcrypt-cost=4"]).await;
+    let mut cluster = Cluster::builder(3).relays().flags(&["--bcrypt-cost=4"]).start();
     let leader = cluster.wait_leader().await;
     let (other, behind) = ((leader + 1) % 3, (leader + 2) % 3);
     let (root, late) =
@@ -123,8 +124,8 @@ async fn a_member_gets_the_tenants_in_a_snapshot() {
     populate(&root, "-new").await;
     root.ok(deletion("copy-old")).await;
     root.tenant("blue-old").put("key", "missed").await;
-    cluster.links.heal_all();
-    cluster.wait_healthy(behind, WAIT_MAX).await;
+    cluster.links().heal_all();
+    cluster.wait_healthy_async(behind, WAIT_MAX).await;
     assert_eq!(kept.events(1).await[0].value, "missed");
     assert_eq!(code(&deleted.end().await), Code::Unavailable);
     let expected = state(&root).await;
@@ -132,27 +133,27 @@ async fn a_member_gets_the_tenants_in_a_snapshot() {
 
     // A member releases its log when it stops.
     for place in [leader, other] {
-        cluster.terminate(place).await;
-        cluster.restart(place);
-        cluster.wait_healthy(place, WAIT_MAX).await;
+        cluster.terminate_async(place).await;
+        cluster.spawn(place);
+        cluster.wait_healthy_async(place, WAIT_MAX).await;
     }
     // An empty member gets them in a snapshot, and has them after a kill.
     cluster.kill(behind);
     cluster.wait_leader().await;
     cluster.replace(behind).await;
-    cluster.wait_healthy(behind, WAIT_MAX).await;
+    cluster.wait_healthy_async(behind, WAIT_MAX).await;
     let (_, metrics) = http_get(cluster.client_port(behind), "/metrics").expect("metrics");
     assert!(metrics.contains("etcd_network_snapshot_receive_success"), "no snapshot: {}", cluster.log_tail(behind));
     assert_eq!(state(&Caller::connect(&cluster.endpoint(behind)).await).await, expected);
     cluster.kill(behind);
-    cluster.restart(behind);
-    cluster.wait_healthy(behind, WAIT_MAX).await;
+    cluster.spawn(behind);
+    cluster.wait_healthy_async(behind, WAIT_MAX).await;
     assert_eq!(state(&Caller::connect(&cluster.endpoint(behind)).await).await, expected);
 }
 
 #[tokio::test]
 async fn followers_renew_leases_and_a_new_leader_ends_them() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let leader = cluster.wait_leader().await;
     let root = Caller::connect(&cluster.endpoint((leader + 1) % 3)).await;
     let other = Caller::connect(&cluster.endpoint((leader + 2) % 3)).await;
@@ -177,7 +178,7 @@ async fn followers_renew_leases_and_a_new_leader_ends_them() {
 /// The leader looks after a tenant's leases only while it has some. That must not be taken for a change of the leader.
 #[tokio::test]
 async fn the_first_lease_of_a_tenant_ends_in_time() {
-    let cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let cluster = Cluster::builder(3).relays().start();
     let root = Caller::connect(&cluster.endpoint((cluster.wait_leader().await + 1) % 3)).await;
     let mut names = (0..).map(|number| format!("t{number}"));
     let mut tenant = async || root.tenant(&root.create_tenant(&names.next().expect("a name"), closed()).await.name);
@@ -198,15 +199,15 @@ async fn the_first_lease_of_a_tenant_ends_in_time() {
 
 #[tokio::test]
 async fn the_first_tenant_needs_all_members() {
-    let mut cluster = Cluster::start(&Program::daymark(), 3, &[]).await;
+    let mut cluster = Cluster::builder(3).relays().start();
     let leader = cluster.wait_leader().await;
     let (root, absent) = (Caller::connect(&cluster.endpoint(leader)).await, (leader + 1) % 3);
     cluster.kill(absent);
     root.refused(v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) }).await;
-    cluster.restart(absent);
-    cluster.wait_healthy(absent, WAIT_MAX).await;
+    cluster.spawn(absent);
+    cluster.wait_healthy_async(absent, WAIT_MAX).await;
     let first = || v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) };
-    wait_until("the leader reaches it again", async || root.call(first()).await.is_ok()).await;
+    eventually_async("the leader reaches it again", async || root.call(first()).await.is_ok()).await;
     cluster.kill(absent);
     root.create_tenant("second", closed()).await;
     assert_eq!(names(&root).await, ["first", "second"]);

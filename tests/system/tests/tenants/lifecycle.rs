@@ -5,12 +5,15 @@ use daymark_api::{
     etcdserverpb as pb,
     mvccpb::KeyValue,
 };
-use daymark_tests::caller::{Caller, get, put};
+use daymark_tests::{
+    caller::{Caller, get, put},
+    wait::eventually_async,
+};
 use tonic::Code;
 
 use super::{
     COMPACTED, Host, NO_TENANT, bookmark, bound_to, branch, closed, code, compaction, creation, deletion, enable_auth,
-    get_at, leases, login, names, open, put_leased, rename, resume, start, told, update, usage, wait_until,
+    get_at, leases, login, names, open, put_leased, rename, resume, start, told, update, usage,
 };
 
 #[tokio::test]
@@ -34,7 +37,7 @@ async fn tenants_are_created_listed_and_changed() {
     blue.put("key", "small").await;
     green.put("key", &"large".repeat(1000)).await;
     put_leased(&green, "leased", 7, 600).await;
-    wait_until("the keys are counted", async || usage(&root, "green").await.keys == 2).await;
+    eventually_async("the keys are counted", async || usage(&root, "green").await.keys == 2).await;
     let used = usage(&root, "green").await;
     assert_eq!((used.revision, used.compact_revision, used.leases), (3, -1, 1));
     let order = v1::list_tenants_request::Order::Largest as i32;
@@ -88,11 +91,11 @@ async fn a_suspended_tenant_refuses_and_its_leases_stand_still() {
     as_root.snapshot().await.expect("root may read");
 
     put_leased(&clock, "key", 7, 4).await;
-    wait_until("a later lease expires", async || clock.value("key").await.is_none()).await;
+    eventually_async("a later lease expires", async || clock.value("key").await.is_none()).await;
     assert!(as_root.value("key").await.is_some());
     host.root_caller.ok(update("blue", bound_to("client"))).await;
     assert!(client.value("key").await.is_some());
-    wait_until("the lease goes on", async || client.value("key").await.is_none()).await;
+    eventually_async("the lease goes on", async || client.value("key").await.is_none()).await;
 }
 
 #[tokio::test]
@@ -259,12 +262,12 @@ async fn the_log_names_who_has_changed_a_tenant() {
     let lines =
         |name: &str| host.server.log().lines().filter(|line| line.contains("olga") && line.contains(name)).count();
     olga.ok(creation("blue", closed())).await;
-    wait_until("the creation is logged", async || lines("blue") == 1).await;
+    eventually_async("the creation is logged", async || lines("blue") == 1).await;
     olga.ok(update("blue", open())).await;
-    wait_until("the change is logged", async || lines("blue") == 2).await;
+    eventually_async("the change is logged", async || lines("blue") == 2).await;
     olga.ok(branch("blue", "green", 0)).await;
-    wait_until("the branch is logged", async || lines("green") > 0).await;
+    eventually_async("the branch is logged", async || lines("green") > 0).await;
     let before = lines("green");
     olga.ok(deletion("green")).await;
-    wait_until("the deletion is logged", async || lines("green") > before).await;
+    eventually_async("the deletion is logged", async || lines("green") > before).await;
 }

@@ -6,11 +6,12 @@ use daymark_api::{daymark::v1::TenantSettings, etcdserverpb as pb};
 use daymark_tests::{
     caller::{Caller, Refusal, get, put, watch_all},
     cluster::Cluster,
-    process::Program,
+    random,
+    wait::eventually_async,
 };
 use futures_util::future::join_all;
 
-use super::{NO_SPACE, alarms, closed, compaction, start, told, update, usage, wait_until};
+use super::{NO_SPACE, alarms, closed, compaction, start, told, update, usage};
 
 const QUOTA_BYTES: i64 = 300_000;
 
@@ -26,7 +27,7 @@ async fn fill(tenant: &Caller) -> Refusal {
 
 #[tokio::test]
 async fn a_tenant_at_its_quota_is_refused_alone_on_all_members() {
-    let cluster = Cluster::start(&Program::daymark(), 3, &["--election-timeout=5000"]).await;
+    let cluster = Cluster::builder(3).relays().flags(&["--election-timeout=5000"]).start();
     let members = join_all(cluster.endpoints().iter().map(|endpoint| Caller::connect(endpoint))).await;
     let (root, blue) = (&members[0], members[0].tenant("blue"));
     root.create_tenant("blue", TenantSettings { quota_bytes: QUOTA_BYTES, ..closed() }).await;
@@ -69,13 +70,13 @@ async fn a_tenant_at_its_quota_is_refused_alone_on_all_members() {
 async fn the_quota_of_the_member_does_not_count_tenants() {
     let (_server, root, [blue]) = start(&["--quota-backend-bytes=1000000"], ["blue"]).await;
     // Random, so that it does not shrink on disk.
-    let large = || pb::PutRequest { value: (0..200_000).map(|_| rand::random::<u8>()).collect(), ..put("key", "") };
+    let large = || pb::PutRequest { value: random::bytes(200_000).into(), ..put("key", "") };
     for _ in 0..15 {
         blue.ok(large()).await;
     }
     root.ok(pb::DefragmentRequest {}).await;
     root.put("key", "there is room").await;
-    wait_until("the quota is reached outside", async || root.call(large()).await.is_err()).await;
+    eventually_async("the quota is reached outside", async || root.call(large()).await.is_err()).await;
     assert_eq!(alarms(&root).await.len(), 1);
     blue.put("key", "there is room").await;
 }
@@ -104,7 +105,7 @@ async fn leases_and_watchers_are_bounded_for_each_tenant() {
     green.watch(0).await;
     assert_eq!(usage(&root, "blue").await.watchers, 2);
     watchers.pop();
-    wait_until("the watcher's place is free", async || !one_more().await.canceled).await;
+    eventually_async("the watcher's place is free", async || !one_more().await.canceled).await;
 }
 
 #[tokio::test]
@@ -122,7 +123,7 @@ async fn connections_are_bounded_for_each_tenant() {
     connect().await.tenant("green").put("key", "").await;
     assert_eq!(usage(&root, "blue").await.connections, 2);
     connections.pop();
-    wait_until("the connection's place is free", async || {
+    eventually_async("the connection's place is free", async || {
         connect().await.tenant("blue").call(get("key")).await.is_ok()
     })
     .await;

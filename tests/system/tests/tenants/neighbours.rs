@@ -1,7 +1,11 @@
 //! What a tenant or a connection takes is counted against it, and the host and the neighbours go on.
 
 use daymark_api::{authpb, daymark::v1::TenantSettings, etcdserverpb as pb};
-use daymark_tests::caller::{Caller, get, put};
+use daymark_tests::{
+    caller::{Caller, get, put},
+    random,
+    wait::eventually_async,
+};
 
 use super::{closed, start, update, usage};
 use crate::tenant_host::Host;
@@ -51,7 +55,7 @@ async fn a_connection_beyond_the_limit_is_closed() {
         leaked.tenant("blue").refused(get("k")).await.limit.as_deref(),
         Some("tenant=blue limit=max_connections")
     );
-    super::wait_until("the member hangs up", async || leaked.call(get("k")).await.is_err()).await;
+    eventually_async("the member hangs up", async || leaked.call(get("k")).await.is_err()).await;
 }
 
 #[tokio::test]
@@ -76,7 +80,7 @@ async fn unread_snapshots_of_tenants_leave_the_host_its_turn() {
     for name in ["a", "b", "c", "d"] {
         let inside = host.create(name, TenantSettings { open: true, ..closed() }).await;
         for number in 0..12 {
-            let value = (0..1 << 20).map(|_| rand::random::<u8>()).collect();
+            let value = random::bytes(1 << 20).into();
             inside.ok(pb::PutRequest { value, ..put(&format!("k{number}"), "") }).await;
         }
         let caller = Caller::connect(&host.server.endpoint()).await.tenant(name);

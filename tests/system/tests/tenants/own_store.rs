@@ -7,11 +7,12 @@ use daymark_tests::{
     caller::{Caller, put, watch_all},
     etcd,
     process::{Program, Server},
+    wait::eventually_async,
 };
 
 use super::{
     COMPACTED, alarms, bookmark, closed, compaction, contains, get_at, leases, put_leased, resume, start, told, update,
-    usage, wait_until,
+    usage,
 };
 
 fn history(pairs: &[KeyValue]) -> Vec<String> {
@@ -60,7 +61,7 @@ async fn leases_expire_and_are_renewed_in_their_tenant() {
     put_leased(&red, "key", 7, 600).await;
     put_leased(&blue, "key", 7, 4).await;
     let mut watcher = blue.watch(0).await;
-    wait_until("the lease expires", async || {
+    eventually_async("the lease expires", async || {
         let renewed = green.stream(pb::LeaseKeepAliveRequest { id: 7 }).await.expect("a stream").message().await;
         assert_eq!(renewed.ttl, 3);
         blue.value("key").await.is_none()
@@ -89,7 +90,7 @@ async fn a_lock_excludes_only_within_its_tenant() {
     }
     let second = blue.clone();
     let waiter = tokio::spawn(async move { second.ok(lock(2)).await });
-    wait_until("the second one is in the queue", async || blue.all(0).await.len() == 2).await;
+    eventually_async("the second one is in the queue", async || blue.all(0).await.len() == 2).await;
     for caller in [&root, &green] {
         caller.ok(v3lockpb::UnlockRequest { key: key.clone() }).await;
         caller.ok(lock(2)).await;
@@ -146,7 +147,7 @@ async fn automatic_compaction_follows_the_settings_or_the_flags() {
     // Revisions are looked at when the setting changes, and then every five minutes.
     root.ok(update("revisions", v1::TenantSettings { keep_revisions: 3, ..closed() })).await;
     for (name, revision) in [("by-flags", 10), ("second", 10), ("revisions", 7)] {
-        wait_until(name, async || usage(&root, name).await.compact_revision == revision).await;
+        eventually_async(name, async || usage(&root, name).await.compact_revision == revision).await;
     }
     assert_eq!(told(&by_flags.refused(get_at("key", 9)).await), COMPACTED);
     for name in ["never", "hour"] {

@@ -9,10 +9,10 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use daymark_tests::{
-    changing::eventually,
     connection::Connection,
     pki::Authority,
     process::{Program, Server},
+    wait::eventually,
     wire::{frame, runtime},
 };
 use daymark_tls::{Authorities, Identity, Verifier};
@@ -174,7 +174,7 @@ fn acceptor(authority: &Authority) -> TlsAcceptor {
 }
 
 fn wait_logged(server: &Server, words: &[&str]) {
-    eventually(&words.join(" "), || server.log().lines().any(|line| words.iter().all(|word| line.contains(word))));
+    eventually(words.join(" "), || server.log().lines().any(|line| words.iter().all(|word| line.contains(word))));
 }
 
 #[test]

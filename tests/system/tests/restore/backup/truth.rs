@@ -7,15 +7,17 @@ use std::time::Duration;
 use daymark_client::auth::Access;
 use daymark_client::kv::PutOptions;
 use daymark_client::{Client, Config, KeyRange};
+use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server, http_get};
-use daymark_tests::{etcd, ports, wire::runtime};
+use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, ports};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::{Backups, change, damage, now_as_text};
 use crate::restore::path;
-use crate::restore::running::{Running, client, daymark, keys, run};
+use crate::restore::running::{client, keys, run};
 
 /// Starts the member again without data. It keeps its cluster id.
 fn rebuild(server: &mut Server) {

@@ -7,7 +7,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use daymark_client::{Client, Entry, Error, Feed};
-use daymark_tests::process::{Program, Server};
+use daymark_tests::{
+    command::{Running, daymark},
+    process::{Program, Server},
+};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rustix::process::Signal;
@@ -17,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::source::{PREFIX, Source, Values, values};
 use crate::restore::path;
-use crate::restore::running::{Running, client, daymark, keys, run};
+use crate::restore::running::{client, keys, run};
 
 /// How long a follower may take to catch up.
 const DEADLINE: Duration = Duration::from_secs(120);

@@ -1,0 +1,50 @@
+//! What a member serves over plain HTTP: the JSON gateway, the metrics and the console.
+
+use daymark_tests::{
+    cluster::url,
+    ports,
+    process::{http_get_within, http_post},
+    wait::WAIT_MAX,
+};
+use serde_json::{Value, json};
+
+use super::{members, ok};
+
+fn post(port: u16, path: &str, request: &Value) -> Value {
+    let response = http_post(port, path, &request.to_string());
+    serde_json::from_str(&response).unwrap_or_else(|error| panic!("{path}: {error}: {response}"))
+}
+
+#[test]
+fn the_json_gateway_serves_the_same_keys_as_grpc() {
+    let cluster = members(1).start();
+    let port = cluster.client_port(0);
+    assert_eq!(post(port, "/v3/kv/put", &json!({ "key": "YQ==", "value": "Yg==" }))["header"]["revision"], "2");
+    assert_eq!(ok(&cluster, "put a c --prev-kv"), "OK\na\nb\n");
+    assert_eq!(post(port, "/v3/kv/range", &json!({ "key": "YQ==" }))["kvs"][0]["value"], "Yw==");
+    assert_eq!(post(port, "/v3/kv/put", &json!({}))["message"], "etcdserver: key is not provided");
+}
+
+#[test]
+fn the_metrics_count_requests() {
+    let cluster = members(1).start();
+    ok(&cluster, "put a 1");
+    let (_, metrics) = http_get_within(cluster.client_port(0), "/metrics", WAIT_MAX).expect("the metrics");
+    for sample in ["etcd_server_has_leader 1", "etcd_mvcc_put_total 1", "etcd_debugging_mvcc_current_revision 2"] {
+        assert!(metrics.lines().any(|line| line == sample), "{sample} is not in\n{metrics}");
+    }
+}
+
+#[test]
+fn the_console_shows_members_and_keys_and_is_read_only() {
+    let port = ports::free();
+    let cluster = members(1).flags(&["--listen-console-urls", &url("http", port)]).start();
+    ok(&cluster, "put a b");
+    assert!(http_get_within(port, "/", WAIT_MAX).expect("the page").1.contains("<title>"));
+    assert_eq!(post(port, "/api/cluster", &json!({}))["members"][0]["name"], "m0");
+    let keys = post(port, "/api/keys", &json!({ "prefix": "", "from": "" }));
+    assert_eq!(keys["heads"][0]["key"], "YQ==");
+    let refusal = post(port, "/v3/kv/txn", &json!({ "success": [{ "request_delete_range": { "key": "YQ==" } }] }));
+    assert!(refusal.to_string().contains("--console-allow-writes"), "{refusal}");
+    assert_eq!(ok(&cluster, "get a"), "a\nb\n");
+}

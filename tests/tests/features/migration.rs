@@ -1,0 +1,41 @@
+//! `daymark migrate` and `daymark mirror` between two Daymark clusters.
+
+use daymark_tests::{caller::put, command::Running};
+
+use super::{connect, members, ok, texts};
+
+#[tokio::test]
+async fn a_migration_keeps_every_revision_and_stops_the_source() {
+    let old = members(1).start();
+    let mut new = members(1).build();
+    let source = connect(&old, 0).await;
+    let first = source.put("a", "1").await;
+    let file = old.home().join("snapshot.db").display().to_string();
+    let line = format!("migrate --snapshot {file} --to {}", new.endpoint(0));
+    let mut migration = Running::start(&mut old.command(0, &line));
+    migration.says("Waiting for the new cluster", 1).await;
+    source.put("a", "2").await;
+    new.restore(0, &["snapshot", "restore", &file]);
+    new.spawn(0);
+    migration.says("ready: type switch", 1).await;
+    let last = source.put("a", "3").await;
+
+    migration.type_line("switch");
+    assert!(migration.end().await.success());
+    assert!(source.refused(put("a", "lost")).await.message.contains("has moved"));
+    let target = connect(&new, 0).await;
+    assert_eq!(target.put("a", "4").await, last + 1);
+    assert_eq!(texts(&target.watch(first).await.events(4).await), ["a=1", "a=2", "a=3", "a=4"]);
+}
+
+#[test]
+fn a_mirror_copies_and_follows_a_prefix() {
+    let [source, target] = [(); 2].map(|()| members(1).start());
+    ok(&source, "put app/a 1");
+    let _mirror = Running::start(&mut source.command(0, &format!("mirror app/ --to {}", target.endpoint(0))));
+    target.until(0, "get a --from-key", |copy| copy.stdout == "app/a\n1\n");
+    for line in ["put other 1", "del app/a", "put app/b 2"] {
+        ok(&source, line);
+    }
+    target.until(0, "get a --from-key", |copy| copy.stdout == "app/b\n2\n");
+}

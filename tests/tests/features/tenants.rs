@@ -1,0 +1,40 @@
+//! Tenants: their isolation, branches, and moves between clusters.
+
+use daymark_tests::caller::put;
+
+use super::{connect, members, ok, texts};
+
+#[tokio::test]
+async fn a_tenant_and_its_branch_have_separate_keys() {
+    let cluster = members(1).start();
+    ok(&cluster, "tenant create blue --open --allow-unprotected");
+    let outside = connect(&cluster, 0).await;
+    let blue = outside.tenant("blue");
+    outside.put("a", "outside").await;
+    let first = blue.put("a", "1").await;
+    blue.put("a", "2").await;
+
+    ok(&cluster, &format!("tenant branch blue green --open --revision={first}"));
+    let green = outside.tenant("green");
+    green.put("b", "own").await;
+    assert_eq!(texts(&blue.all(0).await), ["a=2"]);
+    ok(&cluster, "tenant delete blue");
+    cluster.ask(0, "get a --tenant=blue").expect(1, &["no such tenant"]);
+    assert_eq!(texts(&green.all(0).await), ["a=1", "b=own"]);
+    assert_eq!(texts(&outside.all(0).await), ["a=outside"]);
+}
+
+#[tokio::test]
+async fn a_tenant_moves_with_its_history_and_has_one_writer() {
+    let [old, new] = [(); 2].map(|()| members(1).start());
+    ok(&old, "tenant create blue --open --allow-unprotected");
+    let source = connect(&old, 0).await.tenant("blue");
+    let first = source.put("a", "1").await;
+    let last = source.put("a", "2").await;
+
+    ok(&old, &format!("tenant move blue --to {} --switch --allow-unprotected", new.endpoint(0)));
+    assert!(source.refused(put("a", "lost")).await.message.contains("has moved"));
+    let target = connect(&new, 0).await.tenant("blue");
+    assert_eq!(target.put("a", "3").await, last + 1);
+    assert_eq!(texts(&target.watch(first).await.events(3).await), ["a=1", "a=2", "a=3"]);
+}
