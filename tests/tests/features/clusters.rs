@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use daymark_tests::cluster::Cluster;
+use daymark_tests::{cluster::Cluster, links::Cut, wait::eventually};
 
 use super::{connect, members, ok, texts};
 
@@ -93,7 +93,7 @@ async fn a_member_repairs_its_damaged_database() {
 
 #[tokio::test]
 async fn a_replica_serves_clients_and_is_no_part_of_the_quorum() {
-    let mut cluster = members(1).start();
+    let mut cluster = members(1).relays().start();
     let replica = cluster.add_replica(&[]).await;
     assert_eq!(roles(&cluster), ["voter", "replica"]);
     let at_voter = connect(&cluster, 0).await;
@@ -101,6 +101,9 @@ async fn a_replica_serves_clients_and_is_no_part_of_the_quorum() {
     at_replica.put("a", "forwarded").await;
     at_voter.put("b", "direct").await;
     assert_eq!(texts(&at_replica.all(0).await), ["a=forwarded", "b=direct"]);
-    cluster.kill(replica);
+    cluster.isolate(replica, Cut::Silent);
     at_voter.put("c", "without the replica").await;
+    eventually("the partition holds back a message", || cluster.links().held() > 0);
+    cluster.links().heal_all();
+    cluster.until(replica, "get c", |read| read.code == Some(0)).expect(0, &["without the replica"]);
 }

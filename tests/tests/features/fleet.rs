@@ -2,7 +2,7 @@
 
 use daymark_tests::{process::Program, proxy::Proxy};
 
-use super::{connect, members, ok, texts};
+use super::{connect, members, ok};
 
 const POD: &str = "/registry/pods/default/a";
 const SECRET: &str = "/registry/secrets/default/a";
@@ -29,6 +29,6 @@ async fn a_proxy_follows_a_move_and_a_split() {
     assert_eq!(big.value(POD).await.as_deref(), Some("2"));
     assert_eq!(big.value(SECRET).await.as_deref(), Some("1"));
     big.put(POD, "3").await;
-    assert_eq!(texts(&connect(&cells[0], 0).await.tenant("big.pods").all(0).await), [format!("{POD}=3")]);
+    assert_eq!(ok(&cells[0], "get /registry/ --prefix --tenant=big.pods"), format!("{POD}\n3\n"));
     assert_eq!(connect(&cells[1], 0).await.tenant("big").value(SECRET).await.as_deref(), Some("1"));
 }
