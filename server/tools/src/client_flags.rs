@@ -133,8 +133,9 @@ pub struct ClientFlags {
     debug: Option<bool>,
     #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     hex: Option<bool>,
+    // Only `daymark proxy` uses this one, as the limit for its own clients.
     #[arg(long, hide = true)]
-    max_request_bytes: Option<String>,
+    pub(crate) max_request_bytes: Option<String>,
     #[arg(long, hide = true)]
     max_recv_bytes: Option<String>,
     /// How long etcdutl waits for the lock of a file.

@@ -12,6 +12,8 @@ use crate::client_flags::ClientFlags;
 #[command(mut_arg("endpoints", |flag| {
     flag.help("Client addresses of the servers, Daymark or etcd, separated by commas. Connections go to them in turn")
 }))]
+// clap names a group after each struct, and the flattened one has the same name.
+#[group(skip)]
 pub struct BenchArgs {
     #[command(flatten)]
     load: loads::BenchArgs,

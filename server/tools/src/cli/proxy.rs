@@ -27,6 +27,9 @@ const STOP_GRACE: Duration = Duration::from_secs(7);
 #[derive(Args)]
 #[command(mut_arg("selected_tenant", |flag| flag.hide(true)), mut_arg("in_fleet", |flag| flag.hide(true)))]
 #[command(mut_arg("selected_cell", |flag| flag.hide(true)), mut_arg("command_timeout", |flag| flag.hide(true)))]
+#[command(mut_arg("max_request_bytes", |flag| {
+    flag.hide(false).help_heading(None).value_name("BYTES").help("At least that of the cells")
+}))]
 pub struct ProxyArgs {
     /// Where clients connect, separated by commas.
     #[arg(long, value_name = "URLS")]
@@ -61,9 +64,6 @@ pub struct ProxyArgs {
     /// The host name NAME.DOMAIN selects the tenant NAME; separated by commas.
     #[arg(long, value_name = "DOMAINS")]
     daymark_tenant_domain: Option<String>,
-    /// At least that of the cells.
-    #[arg(long, value_name = "BYTES")]
-    max_request_bytes: Option<String>,
     /// At least that of the cells.
     #[arg(long, value_name = "NUMBER")]
     max_txn_ops: Option<String>,
@@ -159,7 +159,7 @@ impl ProxyArgs {
             ("cipher-suites", &self.cipher_suites),
             ("tls-min-version", &self.tls_min_version),
             ("daymark-tenant-domain", &self.daymark_tenant_domain),
-            ("max-request-bytes", &self.max_request_bytes),
+            ("max-request-bytes", &self.reach.max_request_bytes),
             ("max-txn-ops", &self.max_txn_ops),
             ("daymark-net-threads", &self.daymark_net_threads),
             ("log-level", &self.log_level),
