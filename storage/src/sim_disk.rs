@@ -54,7 +54,8 @@ struct Inner {
 struct Content {
     cache: Vec<u8>,
     platter: Vec<u8>,
-    dirty: BTreeSet<usize>,
+    /// Sector numbers, in ascending order.
+    dirty: Vec<usize>,
 }
 
 /// A change of a directory, which may not be durable yet.
@@ -184,7 +185,7 @@ impl SimDisk {
         };
         let file = inner.next_file;
         inner.next_file += 1;
-        inner.files.insert(file, Content { cache: bytes.clone(), platter: bytes, dirty: BTreeSet::new() });
+        inner.files.insert(file, Content { cache: bytes.clone(), platter: bytes, dirty: Vec::new() });
         inner.names.insert(path.into(), file);
         inner.platter_names.insert(path.into(), file);
     }
@@ -397,8 +398,8 @@ impl Inner {
             return Err(StorageError::io("writing", path, io::ErrorKind::StorageFull.into()));
         }
         let content = self.content(file);
-        content.cache.resize(len, 0);
-        content.dirty.extend(before / SECTOR_BYTES..len.div_ceil(SECTOR_BYTES));
+        pad(&mut content.cache, len);
+        content.mark_dirty(before, len);
         Ok(())
     }
 
@@ -447,20 +448,32 @@ impl Inner {
     }
 }
 
+/// Appends zeros up to `len`. Tests use this disk unoptimised, and there `Vec::resize` writes one byte at a time.
+fn pad(bytes: &mut Vec<u8>, len: usize) {
+    if bytes.len() < len {
+        bytes.append(&mut vec![0; len - bytes.len()]);
+    }
+}
+
 impl Content {
+    /// Marks the sectors that hold the bytes `start..end`.
+    fn mark_dirty(&mut self, start: usize, end: usize) {
+        let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
+        let [from, to] = [sectors.start, sectors.end].map(|bound| self.dirty.partition_point(|sector| *sector < bound));
+        self.dirty.splice(from..to, sectors);
+    }
+
     /// Copies dirty sectors to the platter. For each one, `keep` returns the number of bytes to
     /// copy, or none to skip it.
     fn persist(&mut self, mut keep: impl FnMut() -> Option<usize>) {
-        let picked: Vec<(usize, usize)> = self.dirty.iter().filter_map(|sector| Some((*sector, keep()?))).collect();
-        for (sector, bytes) in picked {
+        self.dirty.retain(|sector| {
+            let Some(bytes) = keep() else { return true };
             let start = sector * SECTOR_BYTES;
             let end = (start + bytes).min(self.cache.len());
-            if self.platter.len() < end {
-                self.platter.resize(end, 0);
-            }
+            pad(&mut self.platter, end);
             self.platter[start..end].copy_from_slice(&self.cache[start..end]);
-            self.dirty.remove(&sector);
-        }
+            false
+        });
     }
 }
 
@@ -549,7 +562,7 @@ impl DiskFile for SimFile {
         let content = inner.content(self.file);
         content.cache[start..end].copy_from_slice(&bytes[..count]);
         if count > 0 {
-            content.dirty.extend(start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
+            content.mark_dirty(start, end);
         }
         outcome(fate, &self.path)
     }
