@@ -15,11 +15,12 @@ use daymark_api::{
     },
     mvccpb::{Event, KeyValue},
 };
+use daymark_test_support::{in_time, time_limit};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::fake_server::{Call, FakeServer, Outgoing};
-use crate::{answer_status, bench, header, retry, run_words};
+use crate::{answer_status, bench, header, run_words};
 
 fn put_answer() -> PutResponse {
     PutResponse { header: header(1), prev_kv: None }
@@ -124,13 +125,13 @@ fn reconnecting_is_no_latency() {
     assert_eq!(report["succeeded"], 10);
     // There is a pause of 100 ms before each of those that succeeded.
     let p50 = report["latency_micros"]["p50"].as_f64().expect("a number");
-    assert!(p50 < 100_000.0, "{p50} us");
+    assert!(Duration::from_micros(p50 as u64) < time_limit(Duration::from_millis(100)), "{p50} us");
 }
 
 #[test]
 fn open_loop_counts_the_waiting_that_a_pause_causes() {
     // While the machine is held up operations wait as well.
-    retry::in_time(3, "the run did not catch up", |_| p50_beside_a_pause() < 100_000.0);
+    in_time(3, "the run did not catch up", |_| p50_beside_a_pause() < 100_000.0);
 }
 
 fn p50_beside_a_pause() -> f64 {
@@ -182,16 +183,16 @@ fn open_loop_counts_what_still_waits_at_its_end() {
 #[test]
 fn open_loop_ends_with_its_duration() {
     // What is due while the machine is held up at the end of a run is not begun any more.
-    retry::in_time(3, "too few operations began in time", |_| begun_of_250() >= 200);
+    in_time(3, "too few operations began in time", |_| begun_of_250() >= 200);
 }
 
 /// How many operations begin in a second in which so many are due.
 fn begun_of_250() -> u64 {
     let server = put_server(|_, _, call| async move { call.answer(&put_answer()) });
-    let (outcome, report) = bench(&server, "put --total 0 --duration 1 --rate 250 --clients 3 --stall-timeout 5");
+    let (outcome, report) = bench(&server, "put --total 0 --duration 1 --rate 250 --clients 3 --stall-timeout 120");
     outcome.expect("no errors");
     let took = report["elapsed_seconds"].as_f64().expect("a number");
-    assert!(took < 4.0, "{took} s instead of one");
+    assert!(took < time_limit(Duration::from_secs(4)).as_secs_f64(), "{took} s instead of one");
     let [succeeded, left] = ["succeeded", "never_begun"].map(|name| report[name].as_u64().expect("a number"));
     assert_eq!(succeeded + left, 250, "{succeeded} and {left}");
     succeeded
@@ -329,7 +330,7 @@ async fn serve_watches(
     }
 }
 
-const WATCH: &str = "watch --total 200 --clients 4 --watchers 12 --streams 3 --prefixes 4 --settle-timeout 2";
+const WATCH: &str = "watch --total 200 --clients 4 --watchers 12 --streams 3 --prefixes 4 --settle-timeout 120";
 
 #[test]
 fn every_watcher_gets_each_event_once() {
@@ -352,7 +353,9 @@ fn the_rate_of_events_is_that_of_their_arrival() {
 
 #[test]
 fn a_lost_event_is_noticed_by_every_watcher() {
-    let (outcome, report) = bench(&watch_server(|number| usize::from(number != 77)), WATCH);
+    // This run lasts until its timeout.
+    let words = WATCH.replace("timeout 120", "timeout 5");
+    let (outcome, report) = bench(&watch_server(|number| usize::from(number != 77)), &words);
     outcome.expect_err("an event is missing");
     assert_eq!(report["errors"]["events missing"], 3);
     assert_eq!(report["watch"]["events"], 597);

@@ -18,6 +18,7 @@ use daymark_api::{
     },
     mvccpb::{Event, KeyValue},
 };
+use daymark_test_support::size;
 
 use tokio::sync::broadcast;
 
@@ -209,13 +210,14 @@ fn a_transaction_answered_with_the_wrong_thing_is_an_error() {
 fn conflicting_transactions_are_tried_until_they_succeed() {
     for isolation in ["r", "s", "ss"] {
         let store = Store::default();
-        let words = "stm --total 300 --clients 10 --keys 3 --keys-per-txn 2 --txn-wr-percent 100 --isolation";
-        let (outcome, report) = bench(&store.start(), &format!("{words} {isolation}"));
+        let total = size(60, 300);
+        let words = "stm --clients 10 --keys 3 --keys-per-txn 2 --txn-wr-percent 100 --isolation";
+        let (outcome, report) = bench(&store.start(), &format!("{words} {isolation} --total {total}"));
         outcome.expect("no errors");
         let retries = report["retries"].as_u64().expect("a number");
         assert!(retries > 0, "ten clients write three keys: some must collide");
-        assert_eq!(store.calls("/etcdserverpb.KV/Txn"), 300 + retries, "a commit for each attempt");
-        assert_eq!(store.revision(), 600, "each transaction has put its two keys exactly once");
+        assert_eq!(store.calls("/etcdserverpb.KV/Txn"), total + retries, "a commit for each attempt");
+        assert_eq!(store.revision(), 2 * total as i64, "each transaction has put its two keys exactly once");
     }
     // Who does not care for what was changed meanwhile never collides.
     let store = Store::default();
@@ -413,7 +415,7 @@ fn past_server(copies: fn(i64) -> usize) -> FakeServer {
     })
 }
 
-const CATCH_UP: &str = "watch-get --watchers 60 --streams 3 --watch-conns 2 --events 5 --stall-timeout 2";
+const CATCH_UP: &str = "watch-get --watchers 60 --streams 3 --watch-conns 2 --events 5 --stall-timeout 5";
 
 #[test]
 fn reads_go_on_until_every_watcher_has_caught_up() {

@@ -4,9 +4,6 @@
 mod fake_server;
 mod harness;
 mod loads;
-#[allow(dead_code, reason = "shared with the tests of other crates")]
-#[path = "../../tests/src/retry.rs"]
-mod retry;
 
 use clap::Parser;
 use daymark_api::etcdserverpb::{ResponseHeader, StatusResponse};

@@ -26,6 +26,7 @@ use daymark_client::{
     kv::Kv,
     watch::{Update, WatchOptions},
 };
+use daymark_test_support::{HANG_TIMEOUT, time_limit};
 use fake_server::{Call, FakeServer, Outgoing, free_port};
 use h2::Reason;
 use tokio::{
@@ -219,7 +220,7 @@ async fn a_member_that_comes_back_gets_calls_again() {
             kv.put("k", "v").await.expect("one of them answers");
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), found).await.expect("it is found again");
+    tokio::time::timeout(HANG_TIMEOUT, found).await.expect("it is found again");
 }
 
 /// A member that takes connections and says nothing on them, which takes as long as if its machine were off; its
@@ -255,7 +256,7 @@ async fn calls_wait_once_for_a_member_that_is_silent() {
     let nowhere_else = kv(vec![silent_at]);
     let puts = futures_util::future::join_all((0..20).map(|_| nowhere_else.put("k", "v"))).await;
     assert!(puts.iter().all(|put| matches!(put, Err(ClientError::Unreachable(_)))), "{puts:?}");
-    assert!(begun.elapsed() < 12 * connect_timeout, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < time_limit(12 * connect_timeout), "{:?}", begun.elapsed());
 }
 
 /// The system takes connections for a process that is frozen, so that it looks well until it is asked.
@@ -277,7 +278,7 @@ async fn reads_leave_a_member_that_is_frozen() {
         assert_eq!(kv.get("k").await.expect("the other one answers").count, 7);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(begun.elapsed() < limit, "one read waits for a quarter of it: {:?}", begun.elapsed());
+    assert!(begun.elapsed() < time_limit(limit), "one read waits for a quarter of it: {:?}", begun.elapsed());
 }
 
 #[tokio::test]
@@ -399,7 +400,7 @@ async fn calls_that_wait_for_a_login_fail_with_it() {
         let begun = Instant::now();
         let puts = futures_util::future::join_all((0..200).map(|_| kv.put("k", "v"))).await;
         assert!(puts.iter().all(|put| matches!(put, Err(error) if !error.outcome_unknown())), "{puts:?}");
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < time_limit(Duration::from_secs(5)), "{:?}", begun.elapsed());
     }
     assert!(logins.load(Ordering::Relaxed) <= 2, "{logins:?} logins");
 }
@@ -449,7 +450,7 @@ async fn a_login_does_not_wait_for_ever_even_if_other_calls_do() {
     let server = slow_login_server(Duration::ZERO, true);
     let config = Config { request_timeout: None, ..Config::new([server.address()]) };
     let kv = Client::new(config.with_user("alice", "secret")).expect("valid configuration").kv();
-    let first = tokio::time::timeout(Duration::from_secs(30), kv.put("k", "v")).await.expect("it ends");
+    let first = tokio::time::timeout(HANG_TIMEOUT, kv.put("k", "v")).await.expect("it ends");
     assert!(matches!(&first, Err(error) if !error.outcome_unknown()), "{first:?}");
     at_once(kv.put("k", "v")).await.expect("the next login");
 }
@@ -493,7 +494,7 @@ where
 
 /// What comes without waiting for anybody who is silent.
 async fn at_once<T>(news: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(5), news).await.expect("there is an answer")
+    tokio::time::timeout(time_limit(Duration::from_secs(5)), news).await.expect("there is an answer")
 }
 
 /// Keeps a stream open until the client leaves.
@@ -551,7 +552,7 @@ async fn watchers_that_nobody_reads_hold_up_no_call() {
             linger(stream).await;
         }
     });
-    let request_timeout = Some(Duration::from_secs(30));
+    let request_timeout = Some(HANG_TIMEOUT);
     let config = Config { request_timeout, read_retries: 0, ..Config::new([server.address()]) };
     let client = Client::new(config).expect("valid configuration");
     let mut watchers = Vec::new();
@@ -606,7 +607,7 @@ async fn a_watch_that_is_asked_for_moments_only_comes_back() {
     let mut revisions = Vec::new();
     let begun = Instant::now();
     while revisions.len() < 2 {
-        assert!(begun.elapsed() < Duration::from_secs(10), "only {revisions:?}");
+        assert!(begun.elapsed() < HANG_TIMEOUT, "only {revisions:?}");
         if let Ok(update) = tokio::time::timeout(Duration::from_millis(20), watcher.next()).await {
             let Some(Update::Events(events)) = update.expect("it goes on") else { panic!("events") };
             revisions.extend(events.into_iter().map(|event| event.kv.expect("a pair").mod_revision));

@@ -1,6 +1,6 @@
 //! The binary as a process: its output, its exit codes, and the files that it leaves.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::ffi::OsStrExt;
@@ -10,8 +10,16 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use daymark_client::{Client, Config};
+use daymark_test_support::{HANG_TIMEOUT, in_time, size, time_limit};
+
+/// Prefers the path given at run time: in a copied target directory, the compiled-in one names the original's program.
+fn program() -> OsString {
+    std::env::var_os("CARGO_BIN_EXE_daymark").unwrap_or_else(|| env!("CARGO_BIN_EXE_daymark").into())
+}
+
 fn daymark(directory: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_daymark"));
+    let mut command = Command::new(program());
     command.current_dir(directory).args(arguments).stdin(Stdio::null());
     command
 }
@@ -22,14 +30,14 @@ fn refused(directory: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> 
     let before = names(directory);
     // The answer is that of the first attempt, however long it took.
     let mut answer = None;
-    daymark_tests::retry::timing("process::refused", || {
+    in_time(3, &format!("{arguments:?} took two seconds"), |_| {
         let begun = Instant::now();
         let Output { status, stderr, .. } =
             daymark(directory, arguments).envs(variables.iter().copied()).output().expect("runs");
         let took = begun.elapsed();
         assert_eq!(names(directory), before, "{arguments:?} changed the directory");
         answer.get_or_insert((status.code().expect("an exit code"), String::from_utf8(stderr).expect("text")));
-        if took < Duration::from_secs(2) { Ok(()) } else { Err(format!("{arguments:?} took {took:?}")) }
+        took < Duration::from_secs(2)
     });
     answer.expect("it has run")
 }
@@ -167,7 +175,8 @@ fn a_taken_port_and_a_directory_of_etcd_are_refused() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("port");
     let url = format!("http://{}", taken.local_addr().expect("address"));
     let (listen, advertise) = (format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}"));
-    let (code, stderr) = refused(directory.path(), &["--data-dir=d", &listen, &advertise], &[]);
+    let arguments = ["--data-dir=d", "--listen-peer-urls=http://127.0.0.1:0", &listen, &advertise];
+    let (code, stderr) = refused(directory.path(), &arguments, &[]);
     assert_eq!(code, 1);
     assert!(fatal(&stderr)["error"].as_str().expect("error").contains("in use"), "{stderr}");
 
@@ -269,23 +278,24 @@ fn a_failed_start_prints_one_fatal_line() {
     run_once(directory.path(), &arguments, || {});
     release();
     let mut refused = 0;
-    for _ in 0..50 {
+    let give_up = Instant::now() + HANG_TIMEOUT;
+    while refused < size(15, 50) {
         std::fs::remove_dir_all(directory.path().join("d/member/db")).expect("removed");
         let begun = Instant::now();
         let Some((code, stderr)) = start_refused(directory.path(), &arguments) else {
+            assert!(Instant::now() < give_up, "only {refused} starts were refused");
             // The log was still complete, so a replay has restored the state.
             release();
             continue;
         };
         refused += 1;
         assert_eq!(code, Some(1), "{stderr}");
-        assert!(begun.elapsed() < Duration::from_secs(5), "it took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < time_limit(Duration::from_secs(5)), "it took {:?}", begun.elapsed());
         let text = fatal(&stderr)["error"].as_str().expect("error").to_owned();
         assert!(text.contains("the log begins behind"), "{text}");
         assert_eq!(stderr.matches("\"level\":\"fatal\"").count(), 1, "{stderr}");
         assert!(!stderr.contains("panicked"), "{stderr}");
     }
-    assert!(refused >= 30, "only {refused} starts were refused");
 }
 
 /// Otherwise the member would start with an empty state.
@@ -303,11 +313,11 @@ fn a_directory_of_an_interrupted_restore_is_refused() {
     assert_eq!(names(&directory.path().join("d/member")), [unfinished.display().to_string()], "no file was created");
 }
 
-/// Writes one MiB through the JSON gateway, on a connection that stays open.
-fn put_mebibyte(connection: &mut BufReader<TcpStream>) {
-    let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat((1 << 20) / 3 * 4));
+/// Writes a key through the JSON gateway, on a connection that stays open.
+fn put_json(connection: &mut BufReader<TcpStream>) {
+    let body = r#"{"key":"YQ=="}"#;
     let head = format!("POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
-    connection.get_mut().write_all((head + &body).as_bytes()).expect("sent");
+    connection.get_mut().write_all((head + body).as_bytes()).expect("sent");
     let (mut line, mut status, mut length) = (String::new(), String::new(), 0);
     while line != "\r\n" {
         line.clear();
@@ -328,12 +338,11 @@ fn put_mebibyte(connection: &mut BufReader<TcpStream>) {
 #[test]
 fn more_connections_than_open_files_do_not_stop_a_member() {
     let directory = tempfile::tempdir().expect("directory");
-    // Outgoing connections have higher ports, so none of them can take this one.
-    let mut addresses = (30_000..32_000).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let free = addresses.find(|address| TcpStream::connect(address).is_err()).expect("a free port");
+    let free = SocketAddr::from(([127, 0, 0, 1], daymark_tests::ports::free()));
     let listen = [format!("--listen-client-urls=http://{free}"), format!("--advertise-client-urls=http://{free}")];
     let mut member = Command::new("sh")
-        .args(["-c", r#"ulimit -n 512; exec "$0" "$@""#, env!("CARGO_BIN_EXE_daymark")])
+        .args(["-c", r#"ulimit -n 512; exec "$0" "$@""#])
+        .arg(program())
         .args(["--data-dir=d", "--listen-peer-urls=http://127.0.0.1:0"])
         .args(listen)
         .current_dir(directory.path())
@@ -346,10 +355,16 @@ fn more_connections_than_open_files_do_not_stop_a_member() {
     let said = std::thread::spawn(move || lines.filter(|line| line.contains("too many are open")).count());
 
     let mut first = BufReader::new(TcpStream::connect(free).expect("connects"));
-    put_mebibyte(&mut first);
+    put_json(&mut first);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let _entered = runtime.enter();
+    let kv = Client::new(Config::new([free.to_string()])).expect("valid").kv();
+    let put_mebibyte = || drop(runtime.block_on(kv.put("a", vec![0; 1 << 20])).expect("written"));
+    put_mebibyte();
     let _idle: Vec<_> = (0..600).map(|_| TcpStream::connect(free).expect("connects")).collect();
     // More than one segment of the log.
-    (0..40).for_each(|_| put_mebibyte(&mut first));
+    (0..40).for_each(|_| put_mebibyte());
+    put_json(&mut first);
     assert_eq!(member.try_wait().expect("asked"), None);
     member.kill().expect("killed");
     member.wait().expect("ends");

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use daymark_tests::process::{Program, Server};
+use daymark_tests::process::{Program, Server, http_post};
 
 fn post(server: &Server, path: &str, body: &str) -> String {
-    let url = format!("http://127.0.0.1:{}/v3/{path}", server.client_port());
-    let output = std::process::Command::new("curl").args(["-s", "--noproxy", "*", "-d", body, &url]).output();
-    String::from_utf8(output.expect("curl runs").stdout).expect("text")
+    http_post(server.client_port(), &format!("/v3/{path}"), body)
 }
 
 #[test]

@@ -5,12 +5,12 @@ use std::ffi::OsString;
 
 use daymark_member::config::table::{self, Flag, Handling};
 use daymark_member::config::{self, env::environment_name, file, flags};
-use daymark_tests::{changing::Cluster, process::Program};
+use daymark_tests::cluster::Cluster;
 
 /// The file of this name from each release.
-fn fixtures(name: &str) -> [String; 3] {
+fn fixtures(name: &str) -> [String; 4] {
     let read = |release| std::fs::read_to_string(format!("../tests/fixtures/released/{release}/{name}"));
-    ["0.1.0", "0.2.0", "0.3.0"].map(|release| read(release).expect("a fixture"))
+    ["0.1.0", "0.2.0", "0.3.0", "0.4.0"].map(|release| read(release).expect("a fixture"))
 }
 
 /// Lines of a fixture, without comments.
@@ -62,12 +62,12 @@ fn every_setting_with_an_effect_is_logged() {
     // A member that has been founded does not ask them.
     let by_service = ["--discovery-endpoints=127.0.0.1:1", "--discovery-token=t"];
     for discovery in [by_service, ["--discovery-srv=example.test", "--discovery-srv-name=blue"]] {
-        let mut cluster = Cluster::prepare(&Program::daymark(), 1, &["--peer-auto-tls"]);
+        let mut cluster = Cluster::builder(1).flags(&["--peer-auto-tls"]).build();
         cluster.start_all();
         cluster.terminate(0);
         cluster.forget_founding(0);
-        cluster.set_extra(&[&discovery[..], &["--peer-auto-tls"]].concat());
-        cluster.restart(0);
+        cluster.set_flags(&[&discovery[..], &["--peer-auto-tls"]].concat());
+        cluster.start(0);
         cluster.terminate(0);
         logs += &cluster.log(0);
     }

@@ -5,9 +5,6 @@
 mod backend;
 mod disk;
 mod mvcc;
-#[allow(dead_code, reason = "shared with the tests of other crates")]
-#[path = "../../tests/src/retry.rs"]
-mod retry;
 mod snapshot;
 mod wal;
 

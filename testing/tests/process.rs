@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use daymark_test_support::time_limit;
 use daymark_testing::Server;
 
 /// A line of the status of this process.
@@ -42,7 +43,7 @@ fn nothing_is_left_in_the_process_or_on_disk() {
         // The clients cannot answer the server while this thread waits. A member on disk would wait 7 s for them.
         let begun = Instant::now();
         drop(server);
-        assert!(begun.elapsed() < Duration::from_secs(6));
+        assert!(begun.elapsed() < time_limit(Duration::from_secs(6)));
     });
 
     // The system lists a thread for a moment after it was joined.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daymark_test_support::time_limit;
 
 use daymark_raft::{
     Applied, AppliedProgress, Apply, Bootstrap, CommandBatch, Committed, End, EntryBody, Handle, Installed, MemberInfo,
@@ -230,7 +231,9 @@ impl World {
     }
 
     fn write(&mut self, id: u64, count: u64) -> LogId {
-        self.try_write(id, count).expect("applied")
+        // A few at a time, so that none times out behind the others on a busy machine.
+        let parts = (0..count).step_by(10).map(|done| self.try_write(id, 10.min(count - done)).expect("applied"));
+        parts.max().unwrap()
     }
 
     /// The last of these entries, or the error of the first batch that failed.
@@ -387,7 +390,7 @@ fn a_member_slightly_behind_continues_with_the_next_leader() {
     assert_eq!(world.leader_of(&[away, next]), next, "the other one lacks what was committed");
     let last = world.write(next, 1);
     println!("written {:?} after the others met", begun.elapsed());
-    assert!(begun.elapsed() < 10 * ELECTION);
+    assert!(begun.elapsed() < time_limit(10 * ELECTION));
     world.expect_same(last);
     assert!(world.keyspaces[&away].1.lock().unwrap().is_empty(), "it needed no snapshot");
     [away, next].into_iter().for_each(|id| world.stop_member(id));

@@ -22,6 +22,7 @@ use daymark_storage::codec::u64_at;
 use daymark_storage::disk::Disk;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{Identity, Wal, WalOptions};
+use daymark_test_support::time_limit;
 
 use crate::net::Net;
 use crate::support::{Client, Contents, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
@@ -410,7 +411,10 @@ fn requests_do_not_wait_for_a_deposed_leader() {
     acknowledged.extend(others.iter().map(|other| cluster.write(*other).0));
     let took = begun.elapsed();
     println!("{new} leads, written after {took:?}");
-    assert!(took < ELECTION, "two election time-outs, as a connection may take, are not waited for: {took:?}");
+    assert!(
+        took < time_limit(ELECTION),
+        "two election time-outs, as a connection may take, are not waited for: {took:?}"
+    );
     cluster.net.heal();
     cluster.expect_same(&acknowledged);
     cluster.stop();
@@ -419,9 +423,12 @@ fn requests_do_not_wait_for_a_deposed_leader() {
 #[test]
 fn a_leader_without_a_quorum_knows_it_and_is_replaced() {
     let mut cluster = Cluster::start(4);
+    // On a busy machine, the first leader may be replaced while the members start.
+    let mut acknowledged = vec![cluster.write(1).0];
+    cluster.expect_same(&acknowledged);
     let old = cluster.leader_of(&[1, 2, 3]);
     let others = cluster.others(old);
-    let mut acknowledged = vec![cluster.write(others[0]).0];
+    let applied = cluster.members[&old].state.payloads().len();
     others.iter().for_each(|other| cluster.net.cut_both(old, *other));
     let lost = cluster.propose(old);
     let begun = Instant::now();
@@ -431,7 +438,7 @@ fn a_leader_without_a_quorum_knows_it_and_is_replaced() {
     assert_eq!(cluster.members[&old].handle.leading_term(), None);
     let new = cluster.leader_of(&others);
     acknowledged.extend([cluster.write(new).0, cluster.write(others[0]).0]);
-    assert_eq!(cluster.members[&old].state.payloads().len(), 1, "the minority applies nothing");
+    assert_eq!(cluster.members[&old].state.payloads().len(), applied, "the minority applies nothing");
 
     cluster.net.heal();
     assert_eq!(cluster.leader_of(&[1, 2, 3]), new);
@@ -527,7 +534,7 @@ fn a_batch_fails_soon_after_its_connection_was_lost() {
     let begun = Instant::now();
     assert_eq!(cluster.next_told(follower), (lost, Err(ProposeError::ConnectionLost)));
     println!("told {:?} after the connection was lost", begun.elapsed());
-    assert!(begun.elapsed() < ELECTION, "not by a time-out");
+    assert!(begun.elapsed() < time_limit(ELECTION), "not by a time-out");
     cluster.net.heal();
     acknowledged.extend([cluster.write(follower).0, cluster.write(other).0]);
     assert_eq!(cluster.leader_of(&[1, 2, 3]), leader, "the leader has stayed");
@@ -572,7 +579,7 @@ fn writes_continue_after_a_leader_transfer() {
     let begun = Instant::now();
     assert_eq!(transfer(&cluster, old, Some(to)), Ok(to));
     println!("handed over in {:?}", begun.elapsed());
-    assert!(begun.elapsed() < ELECTION, "without waiting for a time-out");
+    assert!(begun.elapsed() < time_limit(ELECTION), "without waiting for a time-out");
     assert_eq!(cluster.leader_of(&[1, 2, 3]), to);
     eventually("the new leader knows that the others have been there", || {
         let answering_for = |id| cluster.members[&to].handle.answering_for(id);
@@ -621,7 +628,7 @@ fn members_call_each_other() {
         let handle = &cluster.members[&from].handle;
         cluster.runtime.block_on(handle.call(to, Bytes::from_static(request), timeout))
     };
-    let long = Duration::from_secs(5);
+    let long = WAIT_TIMEOUT;
     for (from, to) in [(1u64, 2), (2, 1), (3, 3)] {
         let expected = [&from.to_le_bytes()[..], b"hallo"].concat();
         assert_eq!(call(from, to, b"hallo", long).unwrap(), expected);

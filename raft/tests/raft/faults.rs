@@ -13,22 +13,65 @@ use daymark_raft::{ProposeError, limits};
 use daymark_storage::disk::{DirLock, Disk, DiskFile, OpenMode, RealDisk};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{EntryKind, LogEntry, Wal};
-use daymark_storage::{LogId, Result};
+use daymark_storage::{LogId, Result, StorageError};
+use daymark_test_support::size;
 use futures_util::StreamExt;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use crate::support::{ELECTION, MEMBER, Member, State, WAIT_TIMEOUT, eventually, open_log, wal_options};
 
 const DIR: &str = "/member/wal";
+const MARK_FILE: &str = "durable-mark";
 
 fn start(disk: &SimDisk, state: State) -> Member {
     Member::start(Arc::new(disk.clone()), Path::new(DIR), state)
+}
+
+/// Has no space for the durable mark. The log writes that on a timer and survives a failure of that write, which would
+/// use up the failure that a test has injected.
+struct UnmarkedDisk(SimDisk);
+
+impl Disk for UnmarkedDisk {
+    fn create_dir_all(&self, dir: &Path) -> Result<()> {
+        self.0.create_dir_all(dir)
+    }
+    fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        self.0.list(dir)
+    }
+    fn exists(&self, path: &Path) -> Result<bool> {
+        Ok(!path.ends_with(MARK_FILE) && self.0.exists(path)?)
+    }
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>> {
+        if path.ends_with(MARK_FILE) { Err(StorageError::Full { path: path.into() }) } else { self.0.open(path, mode) }
+    }
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.0.rename(from, to)
+    }
+    fn remove(&self, path: &Path) -> Result<()> {
+        self.0.remove(path)
+    }
+    fn remove_dir(&self, dir: &Path) -> Result<()> {
+        self.0.remove_dir(dir)
+    }
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        self.0.sync_dir(dir)
+    }
+    fn free_bytes(&self, dir: &Path) -> Result<u64> {
+        self.0.free_bytes(dir)
+    }
+    fn lock(&self, dir: &Path) -> Result<DirLock> {
+        self.0.lock(dir)
+    }
+    fn now(&self) -> Duration {
+        self.0.now()
+    }
 }
 
 /// Proposes one batch after the other until one fails; returns the acknowledged ones.
 fn propose_until_failure(member: &Member) -> Vec<LogId> {
     let mut acknowledged = Vec::new();
     loop {
+        assert!(acknowledged.len() < 1000, "the failure of the disk goes unnoticed");
         member.propose(acknowledged.len() as u64, vec![9; 100]);
         match member.next_told().1 {
             Ok(id) => acknowledged.push(id),
@@ -44,7 +87,7 @@ fn propose_until_failure(member: &Member) -> Vec<LogId> {
 fn a_failed_write_or_sync_is_fatal_once_and_never_acknowledged() {
     for distance in 1..=8 {
         let disk = SimDisk::new(distance);
-        let mut member = start(&disk, State::default());
+        let mut member = Member::start(Arc::new(UnmarkedDisk(disk.clone())), Path::new(DIR), State::default());
         member.propose(0, vec![1; 100]);
         let first = member.expect_applied(1)[0].1;
         disk.fail_at(disk.operations() + distance);
@@ -100,7 +143,10 @@ fn a_power_cut_during_the_first_start_is_harmless() {
         disk.operations()
     };
     let mut cut_before_ready = 0;
-    for operation in 1..=whole {
+    // Most operations only fill the first segment with zeros.
+    for operation in
+        (1..=whole).filter(|number| *number < 20 || number + 50 > whole || number.is_multiple_of(size(10, 1)))
+    {
         let disk = SimDisk::new(operation);
         disk.crash_at(operation);
         // If the log itself cannot be opened, there is no member to check.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use daymark_raft::PeerStream;
 use daymark_storage::disk::RealDisk;
+use daymark_test_support::{seed, time_limit};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -70,7 +71,7 @@ fn a_refused_connection_gets_the_reason() {
     ];
     with_member(async |member| {
         for (hello, expected) in cases {
-            let answer = send(member, &hello, END_MAX).await.expect("it is closed");
+            let answer = send(member, &hello, time_limit(END_MAX)).await.expect("it is closed");
             assert_eq!(refusal(&answer), expected);
         }
         let welcome = send(member, &hello(1, 2, cluster, 7, MEMBER), LOOK).await;
@@ -102,7 +103,7 @@ fn strangers_and_lies_end_the_connection() {
     cases.push(greeted(5, frame(16, b"12345678")));
     with_member(async |member| {
         for bytes in cases {
-            assert!(send(member, &bytes, END_MAX).await.is_some(), "kept open after {bytes:?}");
+            assert!(send(member, &bytes, time_limit(END_MAX)).await.is_some(), "kept open after {bytes:?}");
         }
     });
 }
@@ -110,8 +111,8 @@ fn strangers_and_lies_end_the_connection() {
 /// Frames with valid checksums and invalid content, as a bug in another member would send them.
 #[test]
 fn random_content_harms_nothing() {
-    let seed = 0x5eed;
-    println!("seed {seed:#x}");
+    let seed = seed();
+    println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let tags = [8, 9, 16, 17, 32, 33, 34, 35, 36, 64, 65, 66, 67, 80, 81];
     let mut streams = Vec::new();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daymark_test_support::{size, time_limit};
 
 use daymark_storage::disk::RealDisk;
 
@@ -100,9 +101,9 @@ impl Run {
 
 #[test]
 fn one_client_waits_for_one_sync_and_many_share_it() {
-    let one = run(1, 2_000).report();
+    let one = run(1, size(200, 2_000)).report();
     assert!(one.syncs >= one.entries, "each entry of a lone client is synced before it is told");
-    let many = run(256, 100_000).report();
+    let many = run(256, size(10_000, 100_000)).report();
     assert!(many.syncs * 8 < many.entries, "concurrent batches share syncs");
 }
 
@@ -127,5 +128,5 @@ fn a_restarted_voter_leads_at_once() {
         ready
     });
     let ready = starts.min().unwrap();
-    assert!(ready < ELECTION, "an election time-out was waited for: {ready:?}");
+    assert!(ready < time_limit(ELECTION), "an election time-out was waited for: {ready:?}");
 }

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use daymark_test_support::HANG_TIMEOUT;
 
 use daymark_raft::{
     Applied, AppliedProgress, Apply, Bootstrap, CommandBatch, Committed, End, EntryBody, Handle, MemberInfo,
@@ -21,7 +22,7 @@ pub const MEMBER: u64 = 0x5a;
 pub const IDENTITY: Identity = Identity { cluster_id: 0xc1, member_id: MEMBER };
 
 /// Deadline of everything that a test waits for.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = HANG_TIMEOUT;
 
 /// etcd's defaults, so that a pause of some tens of milliseconds on a busy machine does not end a leadership.
 pub const HEARTBEAT: Duration = Duration::from_millis(100);

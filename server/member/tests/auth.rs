@@ -20,6 +20,7 @@ use daymark_member::config::requests::Settings;
 use daymark_member::frontend::Frontend;
 use daymark_member::peers::Change;
 use daymark_state::auth::token::{Clock, TokenSpec, Tokens};
+use daymark_test_support::time_limit;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::task::Waker;
@@ -246,7 +247,7 @@ fn a_token_of_an_entry_that_never_comes_is_refused_soon() {
         users(&frontend).await;
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
         let waits = Context { token, ..Context::default() };
-        let answer = tokio::time::timeout(Duration::from_secs(3), ask(&frontend, &waits, "get a")).await;
+        let answer = tokio::time::timeout(time_limit(Duration::from_secs(3)), ask(&frontend, &waits, "get a")).await;
         assert_eq!(answer.expect("an answer").err(), Some(Error::InvalidAuthToken));
     });
     member.stop();

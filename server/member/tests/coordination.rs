@@ -17,11 +17,12 @@ use daymark_core::limits;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink, StreamRequest};
 use daymark_member::frontend::Frontend;
 use daymark_state::watch::Engine;
+use daymark_test_support::size;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use prost::Message;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, long_timeout};
 
 async fn call(frontend: &Rc<Frontend>, request: Request) -> Result<Reply, Error> {
     frontend.call(&Context::default(), request).await
@@ -56,7 +57,10 @@ async fn keys(frontend: &Rc<Frontend>) -> Vec<Bytes> {
 
 /// Lets other tasks run, to check that nothing happens.
 async fn settle() {
-    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    // Several sleeps give the other tasks several turns, even if the machine stalls during one.
+    for _ in 0..10 {
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    }
 }
 
 /// Waits until the queue has this many keys.
@@ -266,8 +270,8 @@ fn a_waiting_caller_learns_that_its_key_was_deleted() {
 /// Each caller waits for the previous one, so a release wakes only one.
 #[test]
 fn thousands_of_waiters_are_served_one_by_one() {
-    const WAITERS: i64 = 3000;
-    let member = TestMember::new();
+    const WAITERS: i64 = size(600, 3000);
+    let member = TestMember::with_settings(long_timeout());
     let engine = member.engine.clone();
     member.wait(async |frontend| {
         let grants = (1..=WAITERS).map(|id| {

@@ -20,13 +20,14 @@ use daymark_state::published::DiskSpace;
 use daymark_storage::backend::{Family, WriteBatch};
 use daymark_storage::mvcc::Revision;
 use daymark_storage::mvcc::layout::revision_key;
+use daymark_test_support::time_limit;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use futures_util::stream;
 use prost::Message;
 use std::task::Waker;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, long_timeout};
 
 fn put(key: String) -> Request {
     Request::Put(pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() })
@@ -225,7 +226,7 @@ fn a_transaction_with_a_compacted_revision_fails_at_once() {
 #[test]
 fn a_canceled_transaction_stops_its_compares() {
     const COMPARES: usize = 500_000;
-    let member = TestMember::with_settings(Settings { max_txn_ops: COMPARES, ..Settings::default() });
+    let member = TestMember::with_settings(Settings { max_txn_ops: COMPARES, ..long_timeout() });
     member.wait(async |frontend| {
         put_long_list(&frontend, b'a').await;
         // Each pair has a version above 0, so each compare reads all of them.
@@ -240,7 +241,7 @@ fn a_canceled_transaction_stops_its_compares() {
         assert!(tokio::time::timeout(Duration::from_millis(50), &mut read).await.is_err());
         drop(read);
         let list = frontend.call(&context, Request::Range(long_list()));
-        let list = tokio::time::timeout(Duration::from_secs(2), list).await;
+        let list = tokio::time::timeout(time_limit(Duration::from_secs(2)), list).await;
         assert!(list.expect("the pool is free").is_ok());
     });
     member.stop();
@@ -326,7 +327,7 @@ fn a_read_that_passes_many_records_runs_on_the_pool() {
 /// All other writes would wait while apply reads, on every member.
 #[test]
 fn a_writing_transaction_may_read_far_back_but_not_endlessly() {
-    let member = TestMember::with_settings(Settings { max_txn_ops: 100_000, ..Settings::default() });
+    let member = TestMember::with_settings(Settings { max_txn_ops: 100_000, ..long_timeout() });
     member.wait(async |frontend| {
         let first = revision(&frontend, put("k".into())).await;
         join_all((0..2000).map(|_| revision(&frontend, put("k".into())))).await;
@@ -555,7 +556,7 @@ fn a_transaction_with_many_large_keys_does_not_block_others() {
 /// Apply builds these replies, and they stay in memory until their callers take them.
 #[test]
 fn large_replies_to_writes_share_a_budget() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let value = || vec![b'v'; 1 << 20].into();
         let put = |n| pb::PutRequest { key: format!("k{n:02}").into(), value: value(), ..Default::default() };
@@ -660,7 +661,7 @@ fn a_lease_ends_with_its_keys_unless_it_is_renewed() {
         }
         let renewed = async {
             let mut ended_after = None;
-            while begin.elapsed() < Duration::from_secs(5) {
+            while ended_after.is_none() || begin.elapsed() < Duration::from_secs(5) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 let request = pb::LeaseKeepAliveRequest { id: 2 };
                 let kept = frontend.leases.keep_alive(&Context::default(), request).await.expect("it leads");
@@ -683,7 +684,7 @@ fn a_lease_ends_with_its_keys_unless_it_is_renewed() {
         };
         // The lease is younger than the leadership, so it gets no grace. The lessor checks every half second.
         assert!(ended_after >= Duration::from_millis(1950), "{ended_after:?}");
-        assert!(ended_after < Duration::from_millis(4000), "{ended_after:?}");
+        assert!(ended_after < time_limit(Duration::from_millis(4000)), "{ended_after:?}");
         let request = pb::LeaseKeepAliveRequest { id: 1 };
         assert_eq!(frontend.leases.keep_alive(&Context::default(), request).await.expect("it leads").ttl, 0);
     });
@@ -741,11 +742,14 @@ fn the_ttl_begins_with_the_reply_to_the_grant() {
         };
         // The leadership begins before the grant, so the lease gets no grace.
         assert_eq!(left().await, -1);
+        let begun = Instant::now();
         let grant = pb::LeaseGrantRequest { id: 7, ttl: 60 };
         frontend.call(&Context::default(), Request::LeaseGrant(grant)).await.expect("a lease");
         // The clock of the lessor has a resolution of one millisecond.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        assert_eq!(left().await, 59, "60 s minus the elapsed time, rounded down");
+        let left = left().await;
+        let least = 59 - (begun.elapsed() + Duration::from_millis(1)).as_secs() as i64;
+        assert!((least..=59).contains(&left), "{left} s is not 60 s minus the elapsed time, rounded down");
     });
     member.stop();
 }

@@ -16,6 +16,7 @@ use daymark_member::frontend::Frontend;
 use daymark_net::handler::Handler as _;
 use daymark_state::apply::state::lease;
 use daymark_state::published::leases::LeaseRecord;
+use daymark_test_support::time_limit;
 use prost::Message;
 
 use crate::member::TestMember;
@@ -316,7 +317,7 @@ fn a_large_lease_waits_for_disk_space_and_ends_in_parts() {
         let (renew, asked) = (pb::LeaseKeepAliveRequest { id: 7 }, Instant::now());
         let renewed = frontend.leases.keep_alive(&Context::default(), renew).await.expect("answered");
         assert_eq!(renewed.ttl, 0, "it has expired nevertheless");
-        assert!(asked.elapsed() < Duration::from_secs(2), "the renewal does not wait for the end");
+        assert!(asked.elapsed() < time_limit(Duration::from_secs(2)), "the renewal does not wait for the end");
         let before = published.keyspace.current_revision();
         published.set_free_bytes(u64::MAX);
         wait_for_end(7).await;
@@ -449,7 +450,11 @@ fn a_waiting_renewal_does_not_delay_the_next_ones() {
         });
         let begun = Instant::now();
         while frontend.shared.lessor.renewed() < OTHERS as u64 {
-            assert!(begun.elapsed() < Duration::from_secs(5), "only {} are renewed", frontend.shared.lessor.renewed());
+            assert!(
+                begun.elapsed() < time_limit(Duration::from_secs(5)),
+                "only {} are renewed",
+                frontend.shared.lessor.renewed()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(matches!(sink.take(Waker::noop()), NextMessage::Pending), "answers keep the order of the requests");

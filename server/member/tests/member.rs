@@ -30,6 +30,7 @@ use daymark_storage::backend::{Family, MemBackend, Span, for_each};
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{self, Identity, Wal, WalOptions};
+use daymark_test_support::HANG_TIMEOUT;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::LocalSet;
@@ -37,8 +38,6 @@ use tokio::task::LocalSet;
 pub const CLUSTER: u64 = 0xc1;
 pub const MEMBER: u64 = 0xa1;
 const IDENTITY: Identity = Identity { cluster_id: CLUSTER, member_id: MEMBER };
-/// A test that waits this long hangs.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running member.
 pub struct TestMember {
@@ -84,6 +83,12 @@ impl Apply for GatedApply {
 
 fn usual_tokens() -> Tokens {
     Tokens::new(TokenSpec::default(), Duration::ZERO)
+}
+
+/// Settings for requests that are much work, so that they do not time out on a busy machine. The request timeout
+/// follows from the election timeout, which also raises the shortest TTL.
+pub fn long_timeout() -> Settings {
+    Settings { election: HANG_TIMEOUT / 2, ..Settings::default() }
 }
 
 impl TestMember {
@@ -245,7 +250,7 @@ impl TestMember {
 
     /// Runs `work` together with the loop of the net thread.
     pub fn wait<T>(&self, work: impl AsyncFnOnce(Rc<Frontend>) -> T) -> T {
-        let work = async { tokio::time::timeout(WAIT_TIMEOUT, work(self.frontend.clone())).await };
+        let work = async { tokio::time::timeout(HANG_TIMEOUT, work(self.frontend.clone())).await };
         let done = self.runtime.block_on(self.net.run_until(work));
         done.unwrap_or_else(|_| panic!("no answer; the member said {:?}", self.fatal.try_recv()))
     }
@@ -286,7 +291,7 @@ impl TestMember {
 
     /// The reason why the member has stopped.
     pub fn last_words(&self) -> String {
-        self.fatal.recv_timeout(WAIT_TIMEOUT).expect("it has to stop")
+        self.fatal.recv_timeout(HANG_TIMEOUT).expect("it has to stop")
     }
 
     /// Stops all threads.

@@ -9,7 +9,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_member::frontend::Frontend;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, long_timeout};
 
 async fn call(frontend: &Rc<Frontend>, request: Request) -> Reply {
     frontend.call(&Context::default(), request).await.expect("an answer")
@@ -58,7 +58,7 @@ async fn list(
 
 #[test]
 fn each_page_counts_the_remaining_keys() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         // A page of small values is read at once, a page of large values in pieces.
         for bytes in [10, 9_000] {

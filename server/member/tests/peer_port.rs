@@ -16,11 +16,10 @@ use daymark_member::peers::dial::PeerDialer;
 use daymark_member::peers::tls::PeerTls;
 use daymark_net::listen::listener::{self, Role};
 use daymark_raft::{CallError, Handle};
+use daymark_test_support::{HANG_TIMEOUT, in_time, time_limit};
 use rustls::pki_types::ServerName;
 
 use crate::member::TestMember;
-
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Otherwise anybody who can connect to the port could cut the cluster apart.
 #[test]
@@ -35,8 +34,8 @@ fn silent_connections_do_not_block_members() {
         (0..=limits::PENDING_PEERS_MAX).map(|_| TcpStream::connect(address).expect("connected")).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_urls(&[format!("http://{address}")], None, PATIENCE, 0, None).await.expect("connected");
-        daymark_raft::ask(stream, Bytes::new(), Duration::from_secs(5)).await
+        let stream = dial_urls(&[format!("http://{address}")], None, HANG_TIMEOUT, 0, None).await.expect("connected");
+        daymark_raft::ask(stream, Bytes::new(), time_limit(Duration::from_secs(5))).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers that it does not serve this");
     drop(silent);
@@ -55,8 +54,8 @@ fn a_unix_socket_with_both_schemes_accepts_both() {
     PeerAcceptor::new(member.frontend.shared.raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_urls(&texts[..1], None, PATIENCE, 0, None).await.expect("connected");
-        daymark_raft::ask(stream, Bytes::new(), Duration::from_secs(30)).await
+        let stream = dial_urls(&texts[..1], None, HANG_TIMEOUT, 0, None).await.expect("connected");
+        daymark_raft::ask(stream, Bytes::new(), HANG_TIMEOUT).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers without TLS");
     let mut secure = UnixStream::connect(&path).expect("connected");
@@ -80,12 +79,8 @@ fn raft_does_not_wait_for_tls_handshakes() {
     let hello = client_hello();
     let ask = |mut stranger: &TcpStream| stranger.write_all(&hello).expect("written");
     let hear = |mut stranger: &TcpStream| stranger.read_exact(&mut [0]).expect("answered");
-    let mut seen: Vec<(Duration, Duration)> = Vec::new();
     // Other work of the machine may delay raft, but not in each attempt for half of the duration of the handshakes.
-    let goes_on = (0..3).any(|_| {
-        if let Some((pause, all)) = seen.last() {
-            eprintln!("retried: raft_does_not_wait_for_tls_handshakes: raft paused for {pause:?} of {all:?}");
-        }
+    in_time(3, "raft paused for half of the duration of the handshakes", |_| {
         let strangers: Vec<_> = (0..128).map(|_| TcpStream::connect(address).expect("connected")).collect();
         let (last, others) = strangers.split_last().expect("there are some");
         // All handshakes must end before the next attempt.
@@ -97,10 +92,9 @@ fn raft_does_not_wait_for_tls_handshakes() {
             others.iter().for_each(hear);
         });
         let all = begun.elapsed();
-        seen.push((pause, all));
+        println!("raft paused for {pause:?} of {all:?}");
         pause < all / 2
     });
-    assert!(goes_on, "pauses of raft, and how long the handshakes took: {seen:?}");
     member.stop();
 }
 

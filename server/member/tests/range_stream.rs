@@ -19,7 +19,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use prost::Message;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, long_timeout};
 
 const KEYS: usize = 400;
 
@@ -68,7 +68,7 @@ async fn pieces(frontend: &Rc<Frontend>, request: pb::RangeRequest) -> Result<Ve
 
 #[test]
 fn the_pieces_together_equal_a_range() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         fill(&frontend).await;
         let mut requests = vec![
@@ -104,7 +104,7 @@ fn the_pieces_together_equal_a_range() {
 
 #[test]
 fn sort_orders_and_revision_filters_are_refused() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let order = "RangeStream does not support custom sort orders";
         let filters = "RangeStream does not support revision filters";
@@ -134,7 +134,7 @@ fn sort_orders_and_revision_filters_are_refused() {
 /// The stream does not contain writes that come meanwhile, and fails if a compaction comes meanwhile.
 #[test]
 fn a_stream_reads_one_revision_until_that_is_compacted() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         fill(&frontend).await;
         let current = frontend.shared.published.keyspace.current_revision();
@@ -168,7 +168,7 @@ fn a_stream_reads_one_revision_until_that_is_compacted() {
 
 #[test]
 fn a_stream_stops_reading_for_a_slow_client() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         fill(&frontend).await;
         let sink = serve(&frontend, all());
@@ -217,7 +217,7 @@ fn a_stalled_stream_returns_its_memory() {
 #[test]
 fn a_canceled_stream_stops_reading() {
     const MANY: usize = 5000;
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     let backend = member.backend.clone();
     member.wait(async |frontend| {
         let put = |n| pb::PutRequest { key: format!("k{n}").into(), ..Default::default() };
@@ -256,7 +256,7 @@ fn a_canceled_stream_stops_reading() {
 /// The range is longer than the pairs that a sorted read keeps in memory.
 #[test]
 fn a_limited_sorted_range_is_the_start_of_the_whole() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         const MANY: usize = 5000;
         let puts = (0..MANY).map(|n| {
@@ -292,7 +292,7 @@ fn a_limited_sorted_range_is_the_start_of_the_whole() {
 /// All other requests wait while apply builds these replies.
 #[test]
 fn a_writing_transaction_with_a_large_reply_is_refused() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let value = vec![b'v'; 1 << 20];
         for n in 0..70 {

@@ -11,9 +11,10 @@ use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Request};
 use daymark_member::config::requests::Settings;
+use daymark_test_support::size;
 use futures_util::future::join_all;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, long_timeout};
 
 fn put(key: String, bytes: usize) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: vec![b'v'; bytes].into(), ..Default::default() }
@@ -39,9 +40,9 @@ fn txn(times: usize, read: pb::RangeRequest, written: pb::PutRequest) -> pb::Txn
 
 #[test]
 fn a_writing_transaction_with_long_reads_is_refused() {
-    // Many small pairs, and fewer large ones.
-    for (keys, bytes) in [(5_000, 10), (10, 1 << 20)] {
-        let member = TestMember::with_settings(Settings { max_txn_ops: 2000, ..Settings::default() });
+    // Few large pairs, and many small ones. It takes millions of the small ones to reach the limit.
+    for (keys, bytes) in [(10, 1 << 20), (5_000, 10)].into_iter().take(size(1, 2)) {
+        let member = TestMember::with_settings(Settings { max_txn_ops: 2000, ..long_timeout() });
         member.wait(async |frontend| {
             let context = Context::default();
             let puts = (0..keys).map(|n| frontend.call(&context, Request::Put(put(format!("k{n:04}"), bytes))));
@@ -84,7 +85,7 @@ fn a_writing_transaction_with_long_reads_is_refused() {
 /// The measurement finds nothing in the store, but the reads find the values that the transaction puts.
 #[test]
 fn the_puts_of_a_transaction_count_for_its_reads() {
-    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..Settings::default() });
+    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..long_timeout() });
     let call = |times| member.call(Request::Txn(txn(times, newest(), put("k".into(), 1 << 20)))).map(|_| ());
     assert_eq!(call(3600), Err(Error::ReadTooLong));
     assert_eq!(call(100), Ok(()));
@@ -96,7 +97,7 @@ fn the_puts_of_a_transaction_count_for_its_reads() {
 /// Each branch alone is within the bound, and only one of them runs.
 #[test]
 fn only_the_costlier_branch_counts() {
-    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..Settings::default() });
+    let member = TestMember::with_settings(Settings { max_txn_ops: 4_000, ..long_timeout() });
     let success = txn(1500, newest(), put("k".into(), 1 << 19)).success;
     let both = pb::TxnRequest { success: success.clone(), failure: success, ..Default::default() };
     assert_eq!(member.call(Request::Txn(both)).map(|_| ()), Ok(()));
@@ -106,7 +107,7 @@ fn only_the_costlier_branch_counts() {
 /// Long reads may occupy the whole pool.
 #[test]
 fn a_transaction_with_small_reads_does_not_wait_for_long_ones() {
-    let member = TestMember::new();
+    let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let (release, held) = mpsc::channel::<()>();
         let occupied = tokio::task::spawn_blocking(move || held.recv());

@@ -24,6 +24,7 @@ use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{SnapshotPosition, SnapshotStore};
 use daymark_storage::wal::{EntryKind, Identity, LogEntry, StepOutcome, Wal, WalOptions};
 use daymark_storage::{LogId, StorageError};
+use daymark_test_support::cases;
 use proptest::prelude::*;
 
 use crate::commands::{Generated, command, command_of_somebody, with_users};
@@ -407,7 +408,7 @@ fn after(mut first: Vec<Generated>, rest: Vec<Generated>) -> Vec<Generated> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(cases!(200))]
 
     #[test]
     fn state_and_replies_do_not_depend_on_the_grouping(
@@ -444,7 +445,7 @@ proptest! {
 
 proptest! {
     // Each case writes and syncs a few files.
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(cases!(40))]
 
     #[test]
     fn an_installed_snapshot_equals_the_applied_log(

@@ -15,6 +15,7 @@ use daymark_state::published::DiskSpace;
 use daymark_state::snapshot_writer::Export;
 use daymark_storage::disk::Disk;
 use daymark_storage::sim_disk::SimDisk;
+use daymark_test_support::time_limit;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -176,7 +177,7 @@ fn a_stalled_snapshot_does_not_block_others() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         let third = stream(frontend.clone(), async || ());
-        let heard = tokio::time::timeout(std::time::Duration::from_secs(10), third).await;
+        let heard = tokio::time::timeout(time_limit(std::time::Duration::from_secs(10)), third).await;
         assert_eq!(heard.expect("its turn").1, Ok(()));
         let is_given_up = |sink: &Sink| matches!(sink.take(Waker::noop()), NextMessage::End(Err(Error::AnswerUnread)));
         assert!(asleep.iter().any(is_given_up));

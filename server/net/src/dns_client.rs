@@ -239,6 +239,7 @@ fn records<T: Record>(answer: &[u8]) -> io::Result<Vec<T>> {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::time_limit;
     use simple_dns::ResourceRecord;
     use simple_dns::rdata::{PTR, SRV};
     use tokio::net::TcpListener;
@@ -339,7 +340,7 @@ mod tests {
             };
             let servers = [&silent, &next].map(|socket| socket.local_addr().expect("bound"));
             let answers = servers.into_iter().map(|server| exchange(server, &query)).collect();
-            let (said, ()) = tokio::join!(timeout(Duration::from_secs(2), first_good(answers)), serve);
+            let (said, ()) = tokio::join!(timeout(time_limit(Duration::from_secs(2)), first_good(answers)), serve);
             assert!(is_answer(&said.expect("in time").expect("answered"), &query));
         });
     }

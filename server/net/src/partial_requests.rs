@@ -281,18 +281,22 @@ mod tests {
     #[test]
     fn only_stalled_requests_make_room_for_others() {
         run(async {
-            let interval = Duration::from_millis(200);
+            let interval = Duration::from_millis(10);
             let all = Rc::new(PartialRequests { progress_interval: interval, ..PartialRequests::default() });
             let [mut slow, mut other] = [(); 2].map(|()| PartialRequest::new(all.clone()));
             poll_fn(|cx| slow.poll_memory(limits::LARGE_REQUESTS_BYTES_MAX, cx)).await.expect("memory");
-            let mut wait =
-                async |bytes| tokio::time::timeout(interval * 9 / 8, poll_fn(|cx| slow.poll_wait(bytes, cx))).await;
-            assert!(wait(1).await.is_err() && wait(1).await.is_err(), "nobody needs its memory");
+            // Each poll finds at most one check due, however late it comes.
+            let mut wait = async |bytes| {
+                sleep(2 * interval).await;
+                poll_fn(|cx| slow.poll_wait(bytes, cx)).now_or_never()
+            };
+            assert!(wait(1).await.is_none(), "the first interval begins");
+            assert!(wait(1).await.is_none() && wait(1).await.is_none(), "nobody needs its memory");
             assert!(poll_fn(|cx| other.poll_memory(1, cx)).now_or_never().is_none());
             for checks in 1..4 {
-                assert!(wait(1 + checks * 2 * PROGRESS_BYTES).await.is_err(), "it makes progress");
+                assert!(wait(1 + checks * 2 * PROGRESS_BYTES).await.is_none(), "it makes progress");
             }
-            assert_eq!(wait(1 + 6 * PROGRESS_BYTES).await.ok(), Some(Error::BodyStalled));
+            assert_eq!(wait(1 + 6 * PROGRESS_BYTES).await, Some(Error::BodyStalled));
         });
     }
 }

@@ -15,6 +15,7 @@ use daymark_api::v3lockpb::LockRequest;
 use daymark_core::budget::Budget;
 use daymark_core::rpc::Rpc;
 use daymark_core::values::parse_url;
+use daymark_test_support::HANG_TIMEOUT;
 use h2::client::SendRequest;
 use prost::Message;
 
@@ -243,14 +244,11 @@ fn with_server<F: Future<Output = ()>>(test: impl FnOnce(Rc<Server>) -> F) {
     assert!(server.threads.stop(), "a net thread panicked");
 }
 
-/// How long another thread may take on a busy machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(9);
-
 /// Waits for an effect of another thread.
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {what}");
+        assert!(start.elapsed() < HANG_TIMEOUT, "not within {HANG_TIMEOUT:?}: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -500,7 +498,7 @@ fn await_headers(socket: &mut StdTcpStream, wanted: u32) {
 fn a_connection_survives_bursts_of_cancelled_and_tiny_calls() {
     let server = Server::start();
     let mut socket = StdTcpStream::connect(server.address).expect("connect");
-    socket.set_read_timeout(Some(Duration::from_secs(10))).expect("timeout");
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).expect("timeout");
     let (headers, message) = (h2_put_headers(), frame(&put_request("k")));
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend(h2_frame(4, 0, 0, &[]));

@@ -386,6 +386,7 @@ impl<'a> Touched<'a> {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -552,6 +553,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!())]
+
         /// Compares merged ranges with the list of the original ones.
         #[test]
         fn merged_ranges_cover_what_the_single_ones_cover(

@@ -112,6 +112,7 @@ pub(crate) fn common_prefix(range: &KeyRange) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use daymark_test_support::seeds;
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
@@ -137,7 +138,7 @@ mod tests {
 
     #[test]
     fn finds_each_range_that_contains_a_key_once() {
-        for seed in 0..60 {
+        for seed in seeds(60) {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut matcher = Matcher::default();
             let mut model: Vec<(KeyRange, u32)> = Vec::new();

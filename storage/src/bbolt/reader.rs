@@ -350,6 +350,7 @@ impl Walk<'_> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::super::{BboltWriter, PAGE_BYTES};
@@ -509,7 +510,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(300))]
+        #![proptest_config(cases!(300))]
 
         /// The reader neither panics nor loops, whatever a file contains.
         #[test]

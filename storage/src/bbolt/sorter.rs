@@ -343,12 +343,15 @@ impl FileReader {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::{cases, size};
     use proptest::prelude::*;
 
     use super::*;
     use crate::sim_disk::SimDisk;
 
     proptest! {
+        #![proptest_config(cases!(size(64, 256)))]
+
         #[test]
         fn records_are_sorted_with_any_memory_and_disk_space(
             records in prop::collection::btree_map((0..1000_i64, 0..4_u32), prop_oneof![60 => 0..300_usize, 1 => 0..3 * READ_AHEAD_BYTES], 0..200),

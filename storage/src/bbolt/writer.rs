@@ -301,6 +301,7 @@ fn put_meta(out: &mut Vec<u8>, root: u64, pages: u64, transaction: u64) {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -409,7 +410,7 @@ mod tests {
 
     proptest! {
         // Each case writes up to a megabyte.
-        #![proptest_config(ProptestConfig::with_cases(12))]
+        #![proptest_config(cases!(12))]
 
         #[test]
         fn any_pairs_are_read_back(sizes in prop::collection::vec((1..9000_usize, 0..20_000_usize), 0..40)) {

@@ -399,13 +399,14 @@ impl Import {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
     use crate::backend::mem::MemBackend;
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(cases!(64))]
 
         /// Each step changes one of four keys. It deletes the key, or puts it with a lease and a value of some length.
         #[test]

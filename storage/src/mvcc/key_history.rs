@@ -235,8 +235,8 @@ fn expected_bytes(key: &[u8], newest: &Record<'_>, from: i64) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use daymark_test_support::cases;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
     use crate::backend::MemBackend;
@@ -272,7 +272,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(100) })]
+        #![proptest_config(cases!(100))]
 
         #[test]
         fn the_events_equal_those_of_a_scan(

@@ -473,6 +473,7 @@ fn decode_meta(modified: Revision, rest: &mut &[u8]) -> Option<Meta> {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -493,6 +494,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!())]
+
         #[test]
         fn records_round_trip(meta in meta(), value: Vec<u8>, key: Vec<u8>) {
             let reference = reference(value.len(), 7 << 90);

@@ -150,15 +150,15 @@ pub fn revision_at(keyspace: &Keyspace, unix_secs: i64, give_up: &dyn Fn() -> bo
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
     use crate::LogId;
     use crate::backend::MemBackend;
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 200, rng_seed: RngSeed::Fixed(55), ..Default::default() })]
+        #![proptest_config(cases!(200))]
 
         /// The times jump back and forth, and some are unknown. An earlier version has made those with -1.
         #[test]

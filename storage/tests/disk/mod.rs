@@ -8,6 +8,7 @@ use std::path::Path;
 use daymark_storage::StorageError;
 use daymark_storage::disk::{Disk, OpenMode, RealDisk};
 use daymark_storage::sim_disk::{SECTOR_BYTES, SimDisk};
+use daymark_test_support::seeds;
 
 /// The guarantees of every disk, beginning with an empty directory.
 fn check_guarantees(disk: &dyn Disk, root: &Path) {
@@ -81,7 +82,7 @@ fn half_written(seed: u64) -> SimDisk {
 #[test]
 fn a_power_cut_keeps_any_unsynced_sectors_and_all_synced_ones() {
     let (mut outcomes, mut halves) = (BTreeSet::new(), 0);
-    for seed in 0..400 {
+    for seed in seeds(400) {
         let content = half_written(7).after_power_cut(seed).contents();
         let bytes = &content[Path::new("/d/f")];
         assert_eq!(bytes.len(), 8 * SECTOR_BYTES);
@@ -109,7 +110,7 @@ fn a_process_exit_keeps_what_was_written() {
 #[test]
 fn names_are_lost_unless_their_directory_is_synced() {
     let (mut kept, mut lost) = (0, 0);
-    for seed in 0..40 {
+    for seed in seeds(40) {
         let disk = half_written(seed);
         disk.rename("/d/f".as_ref(), "/d/g".as_ref()).unwrap();
         let found = disk.after_power_cut(seed);

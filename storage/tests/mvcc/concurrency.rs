@@ -10,6 +10,7 @@ use bytes::Bytes;
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, MemBackend};
 use daymark_storage::mvcc::{EventKind, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Writer};
+use daymark_test_support::size;
 
 const KEYS: usize = 7;
 const READERS: u64 = 3;
@@ -27,7 +28,7 @@ fn rocks_readers_see_whole_revisions() {
     use daymark_storage::backend::{RocksBackend, RocksOptions};
     let dir = tempfile::tempdir().unwrap();
     let options = RocksOptions { memory_budget_bytes: 16 << 20, ..RocksOptions::new(dir.path()) };
-    run(RocksBackend::open(options).unwrap(), 40_000);
+    run(RocksBackend::open(options).unwrap(), size(3_000, 40_000));
 }
 
 /// Revision `r` sets every key to `r`, but every eleventh one deletes all keys.

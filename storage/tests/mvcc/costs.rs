@@ -12,8 +12,8 @@ use daymark_storage::mvcc::{
     KeyHistoryBounds, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer,
     are_all_separate, note_all_separate,
 };
+use daymark_test_support::{cases, size};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 struct Store {
     backend: Arc<MemBackend>,
@@ -111,7 +111,7 @@ fn the_history_of_a_range_has_a_key_that_was_created_among_deleted_ones() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(24) })]
+    #![proptest_config(cases!(size(8, 24)))]
 
     /// Each step puts or deletes a stretch of keys, and then scans a stretch at some revision. The stretches are long
     /// enough for the keyspace to remember runs of deleted keys.

@@ -12,18 +12,19 @@ use daymark_storage::backend::{Backend, Family, MemBackend, WriteBatch};
 use daymark_storage::mvcc::hash::{self, verify};
 use daymark_storage::mvcc::layout::{self, Meta, Record, Value};
 use daymark_storage::mvcc::{KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Writer};
+use daymark_test_support::{seeds, setting, size};
 
 use super::model::{Model, Version};
 
 #[test]
 fn mem_agrees_with_model() {
-    run_seeds(60, 120, || Box::new(MemStore { backend: MemBackend::new() }));
+    run_seeds(size(8, 60), 120, || Box::new(MemStore { backend: MemBackend::new() }));
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
 fn rocks_agrees_with_model() {
-    run_seeds(5, 80, || Box::new(rocks::RocksStore::new()));
+    run_seeds(size(2, 5), 80, || Box::new(rocks::RocksStore::new()));
 }
 
 /// A backend that can be opened again after a stop or a crash.
@@ -130,10 +131,7 @@ mod rocks {
 }
 
 fn run_seeds(cases: u64, batches: u64, store: impl Fn() -> Box<dyn Store>) {
-    let variable = |name: &str| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    let cases = variable("DAYMARK_CASES").unwrap_or(cases);
-    let seeds = variable("DAYMARK_SEED").map_or(0..cases, |seed| seed..seed + 1);
-    for seed in seeds {
+    for seed in seeds(setting("DAYMARK_CASES", cases)) {
         let run = std::panic::AssertUnwindSafe(|| Run::new(seed, store()).run(batches));
         if let Err(panic) = std::panic::catch_unwind(run) {
             eprintln!("failed with seed {seed}; repeat with DAYMARK_SEED={seed} and the name of the test");

@@ -10,8 +10,7 @@ use daymark_storage::mvcc::{
     EventKind, KeyRange, Keyspace, RangeOptions, ReadError, Revision, TxnOptions, Writer, layout,
 };
 use daymark_storage::{LogId, StorageError};
-
-use crate::retry;
+use daymark_test_support::in_time;
 
 fn b(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
@@ -278,7 +277,7 @@ fn events_of_repeated_changes_cost_few_reads() {
         begun.elapsed()
     };
     let is_quick = || took(TxnOptions::default()) < 8 * took(TxnOptions { without_events: true });
-    retry::in_time(5, "it took far longer with events", |_| is_quick());
+    in_time(5, "it took far longer with events", |_| is_quick());
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! The disk space that a compaction frees on real files.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, Direction, Family, RocksBackend, RocksOptions, Span};
 use daymark_storage::mvcc::layout::{self, FORMAT_LARGE_VALUES};
 use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, Revision, Writer, hash};
+use xxhash_rust::xxh3::xxh3_64;
 
 struct Store {
     _dir: tempfile::TempDir,
@@ -13,6 +14,14 @@ struct Store {
     keyspace: Arc<Keyspace>,
     writer: Writer,
     index: u64,
+}
+
+/// Bytes that do not compress: a slice of one random block, so large that neighbouring values seldom overlap.
+fn noise(seed: u64, len: usize) -> Vec<u8> {
+    static BLOCK: LazyLock<Vec<u8>> =
+        LazyLock::new(|| (0..1_u64 << 19).flat_map(|n| xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect());
+    let start = xxh3_64(&seed.to_le_bytes()) as usize % (BLOCK.len() - len);
+    BLOCK[start..start + len].to_vec()
 }
 
 impl Store {
@@ -37,9 +46,7 @@ impl Store {
     /// Changes each of some keys, with values that do not compress.
     fn round(&mut self, round: u64) {
         for number in 0..1000u64 {
-            let seed = (round * 1000 + number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let value: Vec<u8> =
-                (1..=60).flat_map(|n| seed.wrapping_mul(2 * n + 1).rotate_left(29).to_le_bytes()).collect();
+            let value = noise(round * 1000 + number, 480);
             let mut txn = self.writer.begin();
             txn.put(format!("key{number:04}").into(), value.into(), 0).unwrap();
             txn.finish();
@@ -59,14 +66,7 @@ impl Store {
     /// Puts values that do not compress.
     fn put(&mut self, numbers: impl Iterator<Item = u64>, bytes: u64) {
         for number in numbers {
-            let mut state = (self.index << 32 | number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-            let mut next = |_| {
-                state ^= state << 13;
-                state ^= state >> 7;
-                state ^= state << 17;
-                state.to_le_bytes()
-            };
-            let value: Vec<u8> = (0..bytes / 8).flat_map(&mut next).collect();
+            let value = noise(self.index << 32 | number, bytes as usize);
             let mut txn = self.writer.begin();
             txn.put(format!("key{number:06}").into(), value.into(), 0).unwrap();
             txn.finish();

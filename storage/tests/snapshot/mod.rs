@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use daymark_test_support::{cases, seeds};
 use proptest::prelude::*;
 
 use daymark_storage::backend::{Backend, CopyMode, Family, MemBackend};
@@ -278,7 +279,7 @@ fn a_crash_at_any_point_leaves_the_old_state_or_the_new_one() {
     assert!(check_whole(&whole) && operations > 15, "{operations}");
     let (mut old, mut new) = (0, 0);
     for crash_at in 1..=operations {
-        for seed in 0..12 {
+        for seed in seeds(12) {
             let disk = sim_member(seed);
             disk.crash_at(crash_at);
             receive_all(&disk).unwrap_err();
@@ -536,6 +537,8 @@ fn names_that_lead_elsewhere_are_refused() {
 }
 
 proptest! {
+    #![proptest_config(cases!())]
+
     #[test]
     fn any_bytes_decode_without_panic(mut bytes: Vec<u8>) {
         let _ = Manifest::decode(&bytes);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{Done, EntryKind, LogEntry, StepOutcome, Vote, Wal, WalWorker};
 use daymark_storage::{LogId, Result};
+use daymark_test_support::{seeds, size};
 use parking_lot::Mutex;
 
 use super::support::*;
@@ -186,7 +187,7 @@ fn operations_of(disk: &SimDisk, before: &Naive, seed: u64) -> u64 {
 #[test]
 fn a_power_cut_anywhere_loses_nothing_acknowledged() {
     let mut cuts = 0;
-    for seed in seeds(24) {
+    for seed in seeds(size(3, 24)) {
         let _repeat = Repeat(seed, "a_power_cut_anywhere");
         let all = operations_of(&SimDisk::new(seed), &Naive::default(), seed);
         for crash_at in 1..=all {
@@ -203,7 +204,7 @@ fn a_power_cut_anywhere_loses_nothing_acknowledged() {
             }
         }
     }
-    assert!(cuts > 1000 || std::env::var("DAYMARK_SEED").is_ok(), "only {cuts} cuts");
+    assert!(cuts > size(125, 1000), "only {cuts} cuts");
 }
 
 /// Continues after the first power cut, with a second one at some places. Stale frames behind the first cut must stay
@@ -222,7 +223,7 @@ fn second_cut(found: &SimDisk, before: &Naive, seed: u64, what: &str) {
 
 #[test]
 fn a_dead_process_leaves_a_log_that_opens() {
-    for seed in seeds(12) {
+    for seed in seeds(size(4, 12)) {
         let _repeat = Repeat(seed, "a_dead_process");
         let all = operations_of(&SimDisk::new(seed), &Naive::default(), seed);
         for crash_at in 1..=all {

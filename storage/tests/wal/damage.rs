@@ -6,6 +6,7 @@ use std::sync::Arc;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{LogEntry, Recovered, Wal, WalOptions};
 use daymark_storage::{LogId, StorageError};
+use daymark_test_support::size;
 
 use super::support::*;
 
@@ -402,11 +403,13 @@ fn no_flipped_bit_is_ever_taken_for_other_content() {
     drain(&mut worker).unwrap();
     let before = content(&wal).unwrap();
     stop(wal, worker);
+    // Every seventh bit still hits each byte.
+    let step = size(7, 1);
     let (mut refused, mut same) = (0, 0);
     for (path, bytes) in disk.contents() {
-        for bit in 0..bytes.len() * 8 {
+        for bit in (0..bytes.len() * 8).step_by(step) {
             // Behind the end of the log some places are enough, because there is nothing to damage.
-            let unused = bytes[(bit / 8).saturating_sub(600)..(bit / 8 + 600).min(bytes.len())].iter().all(|b| *b == 0);
+            let unused = [0; 1200].starts_with(&bytes[(bit / 8).saturating_sub(600)..(bit / 8 + 600).min(bytes.len())]);
             if unused && bit % 997 != 0 {
                 continue;
             }
@@ -426,7 +429,7 @@ fn no_flipped_bit_is_ever_taken_for_other_content() {
             }
         }
     }
-    assert!(refused > 8 * 4000 && same > 8 * 512, "refused {refused}, same {same}");
+    assert!(refused * step > 8 * 4000 && same * step > 8 * 512, "refused {refused}, same {same}");
 }
 
 /// Damage that occurs while the log is open is found by the next read of the entry.

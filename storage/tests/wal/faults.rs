@@ -6,6 +6,7 @@ use daymark_storage::StorageError;
 use daymark_storage::disk::{DirLock, Disk, DiskFile, OpenMode};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{Wal, run};
+use daymark_test_support::seeds;
 
 use super::support::*;
 
@@ -56,7 +57,7 @@ fn a_second_stop_is_refused() {
 #[test]
 fn the_end_of_the_log_is_rewritten_after_a_failed_sync() {
     let mut read_back = 0;
-    for seed in 0..40 {
+    for seed in seeds(40) {
         let disk = SimDisk::new(seed);
         let (wal, mut worker, _) = open(&disk).unwrap();
         append(&wal, &mut worker, vec![entry(1, 1, 100)]);
@@ -274,7 +275,7 @@ fn unsafe_no_fsync_never_syncs() {
 fn after_unsafe_no_fsync_the_next_open_makes_everything_durable() {
     let mut unsafe_options = options();
     unsafe_options.unsafe_no_fsync = true;
-    for seed in 0..40 {
+    for seed in seeds(40) {
         let disk = SimDisk::new(seed);
         let (wal, mut worker, _) = Wal::open(Arc::new(disk.clone()), unsafe_options.clone()).unwrap();
         for index in 0..30 {

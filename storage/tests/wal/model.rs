@@ -3,6 +3,7 @@
 use daymark_storage::LogId;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::wal::{LogEntry, Vote};
+use daymark_test_support::seeds;
 
 use super::support::*;
 

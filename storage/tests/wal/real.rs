@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use daymark_storage::StorageError;
 use daymark_storage::disk::RealDisk;
 use daymark_storage::wal::{Wal, WalOptions, run};
+use daymark_test_support::HANG_TIMEOUT;
 
 use super::support::*;
 
@@ -108,7 +109,7 @@ fn an_idle_worker_marks_its_last_write_without_a_sync() {
         wal.append(vec![entry(1, index, 100)], ignore()).unwrap();
         let expected = [*b"DMRKMARK", end.to_le_bytes()].concat();
         while !std::fs::read(options.dir.join("durable-mark")).is_ok_and(|mark| mark.starts_with(&expected)) {
-            assert!(begun.elapsed().as_secs() < 30, "entry {index} is not marked");
+            assert!(begun.elapsed() < HANG_TIMEOUT, "entry {index} is not marked");
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
     }

@@ -36,7 +36,9 @@ pub fn entry(term: u64, index: u64, length: usize) -> LogEntry {
         _ => EntryKind::Commands,
     };
     let length = if kind == EntryKind::Blank { 0 } else { length };
-    let payload: Vec<u8> = (0..length).map(|at| (term * 31 + index * 7 + at as u64) as u8).collect();
+    let period: Vec<u8> = (0..length.min(256)).map(|at| (term * 31 + index * 7 + at as u64) as u8).collect();
+    let mut payload = period.repeat(length.div_ceil(256));
+    payload.truncate(length);
     LogEntry { id: id(term, index), kind, payload: Bytes::from(payload) }
 }
 
@@ -162,14 +164,6 @@ impl Dice {
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
         (self.0 >> 16) % bound
-    }
-}
-
-/// Seeds of a randomized test: `count` from 0 on, or only the one in `DAYMARK_SEED`.
-pub fn seeds(count: u64) -> Vec<u64> {
-    match std::env::var("DAYMARK_SEED") {
-        Ok(seed) => vec![seed.parse().expect("DAYMARK_SEED is a number")],
-        Err(_) => (0..count).collect(),
     }
 }
 

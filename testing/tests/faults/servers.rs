@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use daymark_client::Error;
+use daymark_client::{Client, Config, Error};
 use daymark_testing::Server;
 use tokio::task::JoinSet;
 
@@ -44,9 +44,11 @@ async fn unusable_flags_are_errors() {
 async fn the_log_takes_the_largest_requests() {
     run(async {
         for (flag, bytes_max) in [("--name=usual", 1536 << 10), ("--max-request-bytes=5242880", 5 << 20)] {
-            let server = Server::start_with(&[flag]).await.unwrap();
+            // The election timeout extends the time that the server allows for a request.
+            let server = Server::start_with(&[flag, "--election-timeout=50000"]).await.unwrap();
             let link = server.link().unwrap();
-            let (client, sizes) = (link.client(), [1000 << 10, bytes_max - 100].repeat(3));
+            let client = Client::new(Config { request_timeout: None, ..Config::new([link.endpoint()]) }).unwrap();
+            let sizes = [1000 << 10, bytes_max - 100].repeat(3);
             let puts = sizes.iter().enumerate().map(|(key, size)| client.put(key.to_string(), vec![7; *size]));
             for written in JoinSet::from_iter(puts).join_all().await {
                 written.unwrap();

@@ -3,12 +3,9 @@
 use std::panic::catch_unwind;
 
 use daymark_fuzz::{INPUT_BYTES_MAX, TARGETS, Target};
+use daymark_test_support::{seed, setting};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
-}
 
 fn hex(input: &[u8]) -> String {
     input.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -33,7 +30,8 @@ fn every_seed_is_accepted() {
 
 #[test]
 fn mutated_seeds_break_no_rule() {
-    let (mutations, first) = (setting("DAYMARK_FUZZ_MUTATIONS", 300), setting("DAYMARK_SEED", 1));
+    let mutations = setting("DAYMARK_FUZZ_MUTATIONS", 300);
+    let first = seed();
     println!("DAYMARK_SEED={first}");
     let fuzz = |target: &Target| {
         let (seeds, mut random, mut refused) = ((target.seeds)(), StdRng::seed_from_u64(first), 0);

@@ -2,6 +2,8 @@
 
 use std::sync::RwLock;
 
+use daymark_test_support::in_time;
+
 use super::*;
 use crate::faults::HeldDisk;
 
@@ -153,7 +155,7 @@ fn round_trips_are_short_though_disks_are_slow() {
     });
     *held.write().unwrap() = Duration::ZERO;
     let (short, all) = since;
-    assert!(2 * short > all, "{short} of {all} took less than a sync");
+    in_time(1, &format!("{short} of {all} took less than a sync"), |_| 2 * short > all);
     cluster.stop();
 }
 

@@ -1,5 +1,7 @@
 //! Which leaders are replaced, and which are not.
 
+use daymark_test_support::time_limit;
+
 use super::*;
 
 /// Its heartbeats arrive and prevent an election, but it cannot commit.
@@ -14,7 +16,7 @@ fn a_leader_that_receives_nothing_is_replaced() {
     eventually("the deaf leader knows", || cluster.members[&old].handle.status().leader.is_none());
     let new = cluster.leader_of(&others);
     println!("replaced after {:?}", begun.elapsed());
-    assert!(begun.elapsed() < 20 * ELECTION);
+    assert!(begun.elapsed() < time_limit(20 * ELECTION));
     acknowledged.extend([cluster.write(new).0, cluster.write(others[0]).0]);
     cluster.net.heal();
     acknowledged.push(cluster.write(old).0);
@@ -59,7 +61,7 @@ fn an_unreachable_leader_is_replaced() {
     let begun = Instant::now();
     eventually("another one leads", || cluster.members[&others[0]].handle.status().leader.is_some_and(|id| id != old));
     println!("replaced after {:?}", begun.elapsed());
-    assert!(begun.elapsed() < 5 * ELECTION);
+    assert!(begun.elapsed() < time_limit(5 * ELECTION));
     let new = cluster.leader_of(&others);
     acknowledged.extend([cluster.write(new).0, cluster.write(others[0]).0]);
     cluster.net.heal();
@@ -116,7 +118,7 @@ fn an_unreachable_busy_leader_is_replaced() {
     while cluster.members[&old].handle.status().is_leader {
         cluster.propose(old);
         std::thread::sleep(Duration::from_micros(200));
-        assert!(begun.elapsed() < 10 * ELECTION, "nobody replaces it");
+        assert!(begun.elapsed() < time_limit(10 * ELECTION), "nobody replaces it");
     }
     println!("replaced after {:?}", begun.elapsed());
     cluster.net.heal();
@@ -169,7 +171,10 @@ fn a_member_far_behind_does_not_end_a_term() {
     cluster.write(old);
     let term = cluster.members[&old].handle.term();
     cluster.net.clog(behind);
-    for _ in 0..2000 {
+    for _ in 0..100 {
+        for _ in 1..20 {
+            cluster.propose(old);
+        }
         cluster.write(old);
     }
     cluster.net.hide(old);

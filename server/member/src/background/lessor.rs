@@ -274,16 +274,18 @@ mod tests {
         let lessor = Lessor::new(published.clone(), Duration::ZERO);
         lessor.look(Some(1)).expect("followed");
         let busy = lessor.times.lock();
-        std::thread::scope(|scope| {
+        let granted = std::thread::scope(|scope| {
             let looks = scope.spawn(|| lessor.look(Some(1)));
             // The thread first waits for the lock, and then more than a second longer.
             std::thread::sleep(Duration::from_millis(1500));
+            let granted = Instant::now();
             published.leases.push(LeaseChange::Granted(record(7, 2)));
             drop(busy);
             looks.join().expect("no panic").expect("followed");
+            granted
         });
         let left = lessor.remaining(7, 1).expect("followed").expect("granted");
-        assert!(left.remaining_secs >= 1, "{left:?}");
+        assert!(left.remaining_secs >= 1 || granted.elapsed() > Duration::from_millis(990), "{left:?}");
     }
 
     #[test]

@@ -670,6 +670,10 @@ mod tests {
         panic!("the discovery service was asked")
     }
 
+    fn small_log(identity: Identity) -> WalOptions {
+        WalOptions { segment_bytes: 1 << 20, ..WalOptions::new("/log", identity) }
+    }
+
     fn start_on(config: &Config, disk: &SimDisk) -> Bootstrapped {
         bootstrap(
             config,
@@ -723,7 +727,7 @@ mod tests {
     fn discovery_runs_again_only_if_the_log_is_empty() {
         let (disk, config) = (SimDisk::new(1), config(DISCOVERING));
         let identity = Identity { cluster_id: ETCDS_CLUSTER, member_id: ETCDS_IDS[0].1 };
-        let log = Wal::open(Arc::new(disk.clone()), WalOptions::new("/log", identity)).expect("a log");
+        let log = Wal::open(Arc::new(disk.clone()), small_log(identity)).expect("a log");
         let (_log, _never_works, recovered) = log;
         assert!(discover(&config, &disk, "/log".as_ref(), ask_nobody).expect("it knows who it is").is_none());
         let cut_off = discover_again(start_on(&config, &disk), &config, &recovered, find_three).expect("found again");
@@ -738,7 +742,7 @@ mod tests {
     #[test]
     fn a_joining_member_with_an_empty_log_asks_if_it_was_removed() {
         let (disk, identity) = (SimDisk::new(1), Identity { cluster_id: 0xc, member_id: 0xd });
-        let log = Wal::open(Arc::new(disk.clone()), WalOptions::new("/log", identity)).expect("a log");
+        let log = Wal::open(Arc::new(disk.clone()), small_log(identity)).expect("a log");
         let (_log, _never_works, recovered) = log;
         let config = config(&format!("{} --initial-cluster-state existing", member(3)));
         let again = |recovered: Recovered| {
@@ -758,7 +762,7 @@ mod tests {
         const ALONE: &str = "--name m4 --initial-advertise-peer-urls http://h:1";
         let restart = |identity| {
             let disk = SimDisk::new(1);
-            let _log = Wal::open(Arc::new(disk.clone()), WalOptions::new("/log", identity)).expect("a log");
+            let _log = Wal::open(Arc::new(disk.clone()), small_log(identity)).expect("a log");
             let start = start_on(&config(ALONE), &disk);
             assert_eq!(start.identity, identity);
             start.raft
@@ -786,7 +790,7 @@ mod tests {
         let of_a_token = format!("{} --initial-cluster-token other", member(1));
         for (flags, known) in [(member(1), 3), (of_a_token, 0)] {
             let disk = SimDisk::new(1);
-            let _log = Wal::open(Arc::new(disk.clone()), WalOptions::new("/log", identity)).expect("a log");
+            let _log = Wal::open(Arc::new(disk.clone()), small_log(identity)).expect("a log");
             let start = start_on(&config(&flags), &disk);
             assert!(matches!(start.raft, Bootstrap::Joining), "{flags}");
             assert_eq!((start.identity, start.members.len()), (identity, known), "{flags}");

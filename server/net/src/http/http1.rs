@@ -249,6 +249,7 @@ impl AsyncWrite for Http1Socket {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::HANG_TIMEOUT;
     use tokio::io::AsyncWriteExt;
     use tokio::net::UnixStream;
 
@@ -264,7 +265,8 @@ mod tests {
                 socket.0.borrow_mut().unread_timeout = Duration::from_millis(20);
                 socket.set_must_be_read(must_be_read);
                 let large = vec![0; 8 << 20];
-                let written = timeout(Duration::from_millis(200), socket.write_all(&large)).await;
+                let wait = if must_be_read { HANG_TIMEOUT } else { Duration::from_millis(200) };
+                let written = timeout(wait, socket.write_all(&large)).await;
                 let failure = written.ok().map(|written| written.expect_err("too large").kind());
                 assert_eq!(failure, must_be_read.then_some(io::ErrorKind::TimedOut));
             }

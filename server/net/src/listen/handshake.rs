@@ -205,7 +205,7 @@ mod tests {
     fn every_handshake_gets_its_turn() {
         const COUNT: usize = 25 * IN_PROGRESS_MAX;
         run(async {
-            let queue = Rc::new(HandshakeQueue { timeout: Duration::from_secs(1), ..HandshakeQueue::default() });
+            let queue = Rc::new(HandshakeQueue { timeout: Duration::from_secs(4), ..HandshakeQueue::default() });
             let begun = Arc::new(AtomicUsize::new(0));
             let handshakes: Vec<_> = (0..COUNT)
                 .map(|_| {
@@ -214,7 +214,7 @@ mod tests {
                         let handshake = async move {
                             assert!(begun.fetch_add(1, SeqCst) < IN_PROGRESS_MAX);
                             // All handshakes together take longer than the timeout of one.
-                            sleep(Duration::from_millis(50)).await;
+                            sleep(Duration::from_millis(200)).await;
                             begun.fetch_sub(1, SeqCst);
                             Ok(())
                         };
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn silent_clients_do_not_block_the_queue() {
         run(async {
-            let timeout = Duration::from_millis(200);
+            let timeout = Duration::from_secs(3);
             let queue = Rc::new(HandshakeQueue { timeout, ..HandshakeQueue::default() });
             let begun = Instant::now();
             let silent: Vec<_> = (0..IN_PROGRESS_MAX)

@@ -6,14 +6,17 @@ use super::*;
 fn a_deadline_ends_a_call_and_drops_its_work() {
     with_server(async |server| {
         let client = server.connect().await;
-        let start = Instant::now();
-        let body = frame(&put_request("never"));
-        let answer = client.raw("/etcdserverpb.KV/Put", &[("grpc-timeout", "50m")], body).await.expect("call");
-        assert_eq!((answer.code, &*answer.text), (4, "context deadline exceeded"));
-        assert!(start.elapsed() >= Duration::from_millis(50));
+        // A call whose deadline passes before the server gets to it begins no work.
+        while server.seen.calls.load(Ordering::SeqCst) == 0 {
+            let start = Instant::now();
+            let body = frame(&put_request("never"));
+            let answer = client.raw("/etcdserverpb.KV/Put", &[("grpc-timeout", "50m")], body).await.expect("call");
+            assert_eq!((answer.code, &*answer.text), (4, "context deadline exceeded"));
+            assert!(start.elapsed() >= Duration::from_millis(50));
+        }
         eventually("the call is dropped", || server.seen.ended.load(Ordering::SeqCst) == 1).await;
         let body = frame(&put_request("later"));
-        let answer = client.raw("/etcdserverpb.KV/Put", &[("grpc-timeout", "5S")], body).await.expect("call");
+        let answer = client.raw("/etcdserverpb.KV/Put", &[("grpc-timeout", "120S")], body).await.expect("call");
         assert_eq!(answer.code, 0, "in time");
     });
 }
@@ -32,7 +35,7 @@ fn calls_end_at_their_deadlines_whoever_asked_first() {
         let ends = tokio::join!(
             put("never", "300m"),
             put("never", "60m"),
-            put("k", "5S"),
+            put("k", "120S"),
             put("never", "150m"),
             put("never", "1n"),
         );
@@ -55,12 +58,12 @@ fn each_call_has_its_own_deadline_and_its_own_head() {
         for round in 0..3 {
             // The calls differ only in their timeouts.
             for left in 0..20 {
-                let left = format!("{}u", 4_999_999 - 20 * round - left);
+                let left = format!("{}u", 99_999_999 - 20 * round - left);
                 assert_eq!(put(&client, "k", &[("grpc-timeout", &left)]).await.code, 0);
             }
-            let answer = put(&client, "token", &[("token", "one"), ("grpc-timeout", "5S")]).await;
+            let answer = put(&client, "token", &[("token", "one"), ("grpc-timeout", "120S")]).await;
             assert_eq!(answer.text, "one false None");
-            let answer = put(&client, "token", &[("token", "two"), ("grpc-timeout", "4S")]).await;
+            let answer = put(&client, "token", &[("token", "two"), ("grpc-timeout", "119S")]).await;
             assert_eq!(answer.text, "two false None", "heads are not confused");
             let start = Instant::now();
             assert_eq!(put(&client, "never", &[("grpc-timeout", "30m")]).await.code, 4);
@@ -69,7 +72,7 @@ fn each_call_has_its_own_deadline_and_its_own_head() {
             assert_eq!((answer.code, &*answer.text), (13, "malformed grpc-timeout"));
             assert_eq!(put(&client, "k", &[("grpc-timeout", "0m")]).await.code, 4);
             assert_eq!(
-                put(&client, "later", &[("grpc-timeout", "5S")]).await.code,
+                put(&client, "later", &[("grpc-timeout", "120S")]).await.code,
                 0,
                 "none keeps a deadline that is over"
             );

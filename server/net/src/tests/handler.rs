@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::LockResponse;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, MessageParts, Reply, Request, RequestStream, Sink, StreamRequest};
+use daymark_test_support::HANG_TIMEOUT;
 use futures_util::StreamExt;
 use prost::Message;
 use tokio::sync::Notify;
@@ -76,7 +77,7 @@ impl Handler for FakeHandler {
                 b"never" => std::future::pending().await,
                 // The thread pool has work that ignores the end.
                 b"deaf" => {
-                    let work = tokio::task::spawn_blocking(|| std::thread::sleep(Duration::from_secs(30)));
+                    let work = tokio::task::spawn_blocking(|| std::thread::sleep(2 * HANG_TIMEOUT));
                     work.await.map_err(|_| Error::Stopped)?;
                     Ok(Reply::Put(pb::PutResponse::default()))
                 }

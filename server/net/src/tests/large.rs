@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::request::{MessageParts, Sink};
+use daymark_test_support::size;
 use prost::Message;
 
 use super::{Client, Seen, Server, answer, eventually, frame, put_request, status, with_server};
@@ -196,7 +197,7 @@ fn a_stream_that_nobody_reads_ends_with_the_reason() {
 
 #[test]
 fn answers_as_json_count_until_they_are_read() {
-    const BYTES: usize = 50_000_000;
+    const BYTES: usize = size(12_000_000, 50_000_000);
     let answers = Budget::new(1 << 30, 1 << 30);
     let server = Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");

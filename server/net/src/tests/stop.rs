@@ -2,6 +2,7 @@
 
 use std::os::unix::net::UnixStream;
 
+use daymark_test_support::time_limit;
 use socket2::SockRef;
 
 use super::*;
@@ -9,7 +10,7 @@ use crate::listen::listener::{AcceptedSocket, Security};
 
 /// A server that waits for its clients when it stops: they may be held up, too.
 fn start_patient() -> Server {
-    let options = NetOptions { grace: WAIT_TIMEOUT, ..Server::options(Server::transport()) };
+    let options = NetOptions { grace: HANG_TIMEOUT, ..Server::options(Server::transport()) };
     Server::start_as(options, &["http://127.0.0.1:0"])
 }
 
@@ -41,7 +42,7 @@ fn stopping_ends_streams_and_answers_calls_in_progress() {
 fn the_last_answer_arrives_although_the_client_goes_on_to_speak() {
     let server = start_patient();
     let mut socket = StdTcpStream::connect(server.address).expect("connect");
-    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("timeout");
+    socket.set_read_timeout(Some(HANG_TIMEOUT)).expect("timeout");
     let large = (1_u32 << 24).to_be_bytes();
     let hello = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
@@ -134,6 +135,6 @@ fn stopping_does_not_wait_for_what_the_pool_does() {
         let begun = Instant::now();
         let stopped = tokio::task::spawn_blocking(move || server.threads.stop());
         assert!(stopped.await.expect("stop"));
-        assert!(begun.elapsed() < Duration::from_secs(10), "it took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < time_limit(Duration::from_secs(10)), "it took {:?}", begun.elapsed());
     });
 }

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use daymark_test_support::time_limit;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -235,13 +237,7 @@ fn calls_and_plain_http_are_served_over_either_version_of_http() {
             text.contains("daymark_tls_handshake_failures_total 1\n")
                 && text.contains("daymark_tls_handshakes_total 4\n")
         };
-        for _ in 0..500 {
-            if counted(&server.metrics.text()) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("not counted: {}", server.metrics.text());
+        eventually("four handshakes and one failure are counted", || counted(&server.metrics.text())).await;
     });
 }
 
@@ -308,7 +304,7 @@ fn bundles_may_be_shown_and_what_leads_nowhere_holds_nobody_up() {
         mallory.certificate.extend((0..100).map(|_| Authority::new("other").certificate));
         let begun = Instant::now();
         Connect::new(&authority).showing(&mallory).refusal(&server).await;
-        assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < time_limit(Duration::from_secs(3)), "{:?}", begun.elapsed());
     });
 }
 
@@ -603,12 +599,17 @@ fn a_self_made_certificate_is_kept_and_good_for_its_hosts() {
 
 #[test]
 fn half_open_connections_block_nobody() {
+    // As a member does at its start. The usual soft limit is 1024 open files.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("anybody may raise the soft limit");
+    // Both ends of each connection are in this process, and other tests need files too.
+    let connections = maximum.map_or(2500, |files| (files / 3).min(2500));
     let authority = Authority::new("ca");
     let files = Files::new();
     let server = serve(&files.options(&authority.issue("server", |_| {})));
     run(server, |server| async move {
         let mut silent = Vec::new();
-        for number in 0..2500 {
+        for number in 0..connections {
             let mut stream = TcpStream::connect(server.address).await.expect("connect");
             if number % 2 == 0 {
                 // The beginning of a handshake that never continues.

@@ -1,5 +1,7 @@
 //! Compressed messages, idle connections and pings.
 
+use daymark_test_support::time_limit;
+
 use super::*;
 use crate::grpc::compression::{deflate, inflate};
 
@@ -103,10 +105,16 @@ const PREFIX: usize = 5;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0pingping";
 
-/// What the server sends until it closes the connection or is silent.
-fn says(stream: &mut StdTcpStream) -> Vec<u8> {
-    stream.set_read_timeout(Some(Duration::from_secs(2))).expect("timeout");
+/// What the server sends: the answers to three pings, and then all until it closes the connection or is silent.
+fn says(stream: &mut StdTcpStream, silence: Duration) -> Vec<u8> {
+    stream.set_read_timeout(Some(HANG_TIMEOUT)).expect("timeout");
     let mut said = Vec::new();
+    while said.windows(8).filter(|window| window == b"pingping").count() < 3 {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).expect("the pings are answered");
+        said.extend(byte);
+    }
+    stream.set_read_timeout(Some(silence)).expect("timeout");
     // It ends with an error if nothing comes.
     let _ = stream.read_to_end(&mut said);
     said
@@ -122,9 +130,7 @@ fn a_client_that_pings_too_often_is_told_so_and_closed() {
             stream.write_all(PING).expect("write");
             std::thread::sleep(Duration::from_millis(20));
         }
-        let said = says(&mut stream);
-        let answered = said.windows(8).filter(|window| window == b"pingping").count();
-        assert!(answered >= 3, "the pings are answered: {said:?}");
+        let said = says(&mut stream, if is_too_much { HANG_TIMEOUT } else { Duration::from_secs(2) });
         // GOAWAY of 22 bytes, after no stream, with ENHANCE_YOUR_CALM.
         let goodbye = b"\0\0\x16\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0btoo_many_pings";
         assert_eq!(said.ends_with(goodbye), is_too_much, "{pings} pings: {said:?}");
@@ -168,7 +174,7 @@ fn a_connection_that_does_not_answer_pings_is_closed() {
     let mut dead = StdTcpStream::connect(server.address).expect("connect");
     // Preface and empty settings, then silence: pings go unanswered.
     dead.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").expect("write");
-    dead.set_read_timeout(Some(Duration::from_secs(5))).expect("timeout");
+    dead.set_read_timeout(Some(time_limit(Duration::from_secs(5)))).expect("timeout");
     let mut bytes = Vec::new();
     dead.read_to_end(&mut bytes).expect("the server closes");
     assert!(start.elapsed() >= Duration::from_secs(1), "not before the interval");

@@ -96,6 +96,7 @@ pub fn cover<'a>(sets: impl Iterator<Item = &'a Intervals> + Clone, key: &'a [u8
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -111,6 +112,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!())]
+
         #[test]
         fn several_sets_cover_what_their_union_covers(
             ranges in prop::collection::vec(("[a-d]{1,2}", "[a-d]{0,2}|\0"), 0..9),
@@ -204,6 +207,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!())]
+
         /// Compares a union with its ranges, key by key.
         #[test]
         fn a_union_covers_what_its_ranges_cover(

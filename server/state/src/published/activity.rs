@@ -95,6 +95,7 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::in_time;
     use futures_util::FutureExt;
 
     use super::*;
@@ -124,10 +125,7 @@ mod tests {
 
     #[test]
     fn new_work_ends_the_long_pause_of_a_thread() {
-        let ends_early = |attempt| {
-            if attempt > 0 {
-                eprintln!("retried: new_work_ends_the_long_pause_of_a_thread: the pause took a second");
-            }
+        in_time(5, "the pause took a second", |_| {
             let activity = idle();
             thread::scope(|scope| {
                 scope.spawn(|| activity.pause_thread(SHORT));
@@ -137,8 +135,6 @@ mod tests {
                 activity.note();
             });
             activity.begun.elapsed().as_secs() == IDLE_AFTER.as_secs()
-        };
-        // A busy machine may delay one attempt for a second.
-        assert!((0..5).any(ends_early));
+        });
     }
 }

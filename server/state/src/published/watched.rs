@@ -76,6 +76,7 @@ fn prefix_of(range: &KeyRange) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use daymark_test_support::seed;
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     fn no_watched_key_is_missed_and_removed_ranges_are_gone() {
-        let mut rng = SmallRng::seed_from_u64(1);
+        let mut rng = SmallRng::seed_from_u64(seed());
         let mut key = || -> Bytes {
             let stem = vec![b'k'; [0, 0, 61, 70][rng.random_range(0..4)]];
             stem.into_iter()

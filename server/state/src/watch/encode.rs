@@ -206,6 +206,7 @@ pub fn message(response: &pb::WatchResponse) -> MessageParts {
 mod tests {
     use daymark_api::mvccpb;
     use daymark_storage::mvcc::{EventKind, KeyValue};
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -244,6 +245,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!())]
+
         #[test]
         fn responses_equal_those_of_prost(
             events in prop::collection::vec(event(), 1..5),

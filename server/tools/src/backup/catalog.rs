@@ -411,6 +411,7 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -500,7 +501,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(cases!())]
 
         /// Each step writes some revisions, and may begin with a full backup.
         #[test]

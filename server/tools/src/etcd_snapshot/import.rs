@@ -312,6 +312,7 @@ mod tests {
     use daymark_api::mvccpb;
     use daymark_storage::bbolt::BboltWriter;
     use daymark_storage::disk::OpenMode;
+    use daymark_test_support::cases;
     use proptest::prelude::*;
     use prost::Message;
 
@@ -351,7 +352,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 24, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(cases!(24))]
 
         /// The sorter spills after a few records, and may run out of space.
         #[test]

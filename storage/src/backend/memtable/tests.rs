@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::*};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use daymark_test_support::seeds;
+
 use super::cursor::Cursor;
 use super::key::Key;
 use super::node::{Arena, BETWEEN};
@@ -166,7 +168,7 @@ fn listed(model: &BTreeMap<(Vec<u8>, u64), ()>) -> Vec<Owned> {
 fn it_is_a_sorted_map() {
     let rounds = size(6000, 1500);
     for (kind, key) in KINDS {
-        for seed in 0..size(3, 1) {
+        for seed in seeds(size(3, 1)) {
             let (table, mut numbers, mut model) = (Table::new(), Numbers(seed), BTreeMap::new());
             for sequence in 1..=rounds {
                 let user = key(numbers.next(rounds));
@@ -298,7 +300,7 @@ const QUESTIONS: [Question; 6] = [
 fn a_reader_that_is_overtaken_anywhere_sees_what_was_there() {
     // (entries before, entries that overtake): one leaf; two levels; a root that splits; three levels.
     let sizes = [(20, 40), (32, 1), (200, 100), (500, 300), (560, 900), (1200, 400)];
-    for (before, overtaking) in sizes.into_iter().take(size(6, 2) as usize) {
+    for (before, overtaking) in sizes.into_iter().take(size(daymark_test_support::size(3, 6), 2) as usize) {
         for in_order in [false, true] {
             let name = if in_order { "behind all others" } else { "anywhere" };
             // Even numbers before and odd ones later, or all of the later ones behind.

@@ -243,6 +243,7 @@ impl Intervals {
 mod tests {
     use std::collections::BTreeSet;
 
+    use daymark_test_support::{cases, size};
     use proptest::prelude::*;
 
     use super::*;
@@ -271,6 +272,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(cases!(size(64, 256)))]
+
         #[test]
         fn counts_match_the_keys(
             changes in prop::collection::vec((key(), any::<bool>()), 0..300),

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use daymark_test_support::size;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
@@ -13,7 +14,7 @@ use super::journal::{self, fail};
 use super::node::Node;
 use super::setup::Setup;
 
-const ROUNDS: usize = 10;
+const ROUNDS: usize = size(3, 10);
 /// How much longer a sync of a slow disk takes.
 const SLOWNESS_MILLIS: std::ops::Range<u64> = 500..2_000;
 /// Enough for one split vote and the election after it. Each takes a sync of the candidates, one of the voters, and a timeout.

@@ -38,7 +38,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use daymark_tests::{seed, setting};
+use daymark_test_support::{seed, setting, size};
 use tokio::task::LocalSet;
 
 use self::lies::{CONTROLS, Control, Lie, Workload};
@@ -50,7 +50,7 @@ const INSIDE: &str = "DAYMARK_SIM_INSIDE";
 /// Set to see what happens in a run that does not fail.
 const SHOW: &str = "DAYMARK_SIM_SHOW";
 
-/// The hours of faults to simulate, with as many random seeds as that takes.
+/// The hours of faults to simulate, with as many seeds as that takes.
 const HOURS: &str = "DAYMARK_SIM_HOURS";
 
 /// Begins the line with the counts of a run.
@@ -59,10 +59,10 @@ const COUNTS: &str = "counts: ";
 /// A run of hours ends after so many failed seeds.
 const FAILED_MAX: usize = 20;
 
-/// A run takes about a second. One that has not ended by then goes round in circles.
-const RUN_MAX: Duration = Duration::from_secs(300);
+/// A run takes about a second, or 15 unoptimised. One that has not ended by then goes round in circles.
+const RUN_MAX: Duration = Duration::from_secs(size(900, 300));
 
-/// Unless told otherwise, the seeds up to this one.
+/// The default number of seeds in the release profile.
 const USUAL_SEEDS: u64 = 24;
 
 /// One of so many runs has to show what is wrong.
@@ -88,8 +88,8 @@ const USUAL_KINDS: [(&str, &str); 16] = [
     ("runs", "with checkpoints of leases"),
 ];
 
-/// The seeds up to this one each run ten elections on slow disks.
-const ELECTION_SEEDS: u64 = 16;
+/// This many seeds each run several elections on slow disks.
+const ELECTION_SEEDS: u64 = size(1, 16);
 
 /// What the process of a seed does.
 #[derive(Copy, Clone)]
@@ -141,13 +141,10 @@ fn clusters_keep_their_promises_whatever_happens() {
         Ok(hours) if hours > 0.0 => hours,
         _ => panic!("{HOURS}={text} is not a positive number"),
     });
-    // Others each time. Small numbers are easier to talk about.
-    let random = u64::from(seed() as u32) + 1;
     let (first, count) = match (setting("DAYMARK_SIM_SEED", 0), setting("DAYMARK_SIM_SEEDS", 0)) {
-        (0, 0) if hours.is_some() => (random, u64::MAX),
-        // The same each time: what a new seed finds is seldom the fault of the change that is tested.
-        (0, 0) => (1, USUAL_SEEDS),
-        (0, count) => (random, count),
+        (0, 0) if hours.is_some() => (seed(), u64::MAX),
+        (0, 0) => (seed(), size(1, USUAL_SEEDS)),
+        (0, count) => (seed(), count),
         (seed, count) => (seed, count.max(1)),
     };
     let results = Mutex::new(Results::default());
@@ -198,8 +195,8 @@ fn slow_disks_do_not_keep_a_leader_from_being_elected() {
 
 #[test]
 fn a_seed_gives_the_same_run_each_time() {
-    // Both have authentication, and the second one runs in a tenant.
-    for seed in [1, 3] {
+    // Both have authentication, and the first one runs in a tenant.
+    for seed in [3, 1].into_iter().take(size(1, 2)) {
         let [first, second] = [(); 2].map(|()| run(seed, Scenario::Faults).unwrap_or_else(|told| panic!("{told}")));
         assert_eq!(first, second);
     }
@@ -208,7 +205,8 @@ fn a_seed_gives_the_same_run_each_time() {
 /// Control of what checks the answers: here they are wrong.
 #[test]
 fn each_check_notices_what_is_wrong_on_purpose() {
-    let controls = Mutex::new(CONTROLS.iter());
+    // A control that needs faults may take many whole runs, so those are left to the release profile.
+    let controls = Mutex::new(CONTROLS.iter().filter(|control| size(!control.needs_faults, true)));
     let next = || controls.lock().expect("no holder panics").next();
     on_all_cores(next, |Control { lie, workload, message, .. }| {
         // Odd seeds have authentication. Only visitors need a tenant; the lies about the lessor work outside one.
@@ -224,7 +222,7 @@ fn each_check_notices_what_is_wrong_on_purpose() {
 
 /// Runs so many seeds, unless the environment names others. Each has to pass.
 fn expect_all_pass(count: u64, run: impl Fn(u64) -> Outcome + Sync) {
-    let first = setting("DAYMARK_SIM_SEED", 1);
+    let first = setting("DAYMARK_SIM_SEED", seed());
     let seeds = Mutex::new(first..first + setting("DAYMARK_SIM_SEEDS", count));
     let next = || seeds.lock().expect("no holder panics").next();
     on_all_cores(next, |seed| match run(seed) {

@@ -1,6 +1,7 @@
 //! Properties of the JSON form: any message survives the conversion, prost-reflect agrees in both directions, and
 //! random bytes are refused without harm.
 
+use daymark_test_support::{cases, size, time_limit};
 use proptest::prelude::*;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, ReflectMessage, SerializeOptions, Value};
@@ -71,7 +72,7 @@ fn printed(message: &DynamicMessage) -> String {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
+    #![proptest_config(cases!(size(50, 300)))]
 
     #[test]
     fn any_message_survives_its_json_form(seed: u64) {
@@ -162,6 +163,7 @@ fn what_is_hostile_costs_little() {
         let begun = std::time::Instant::now();
         check(body.as_bytes(), &range).expect("bounded");
         // This takes much less time even on a busy machine, unless the time grows with the square of the length.
-        assert!(begun.elapsed().as_secs() < 5, "{} took {:?}", &body[..20], begun.elapsed());
+        let took = begun.elapsed();
+        assert!(took < time_limit(std::time::Duration::from_secs(5)), "{} took {took:?}", &body[..20]);
     }
 }

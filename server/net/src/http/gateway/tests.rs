@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use daymark_api::etcdserverpb::WatchResponse;
+use daymark_test_support::{HANG_TIMEOUT, in_time};
 use prost::Message as _;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -108,12 +109,11 @@ fn refusals_arrive_although_their_requests_go_on() {
 fn a_refusal_arrives_although_its_request_goes_on_for_long() {
     // On a busy machine, the client may be delayed so long that the server takes it for silent. Only then the test is
     // tried again.
-    for _ in 0..3 {
-        let Err(pause) = is_told_after_a_long_request() else { return };
+    in_time(3, "the client was delayed", |_| {
+        let Err(pause) = is_told_after_a_long_request() else { return true };
         assert!(pause > CLOSE_TIMEOUT / 2, "it does not arrive, though the client paused for at most {pause:?}");
-        eprintln!("retried: a_refusal_arrives_although_its_request_goes_on_for_long: the client paused for {pause:?}");
-    }
-    panic!("the client was delayed in each try");
+        false
+    });
 }
 
 /// If the refusal does not arrive, returns the longest pause between two writes of the client.
@@ -173,7 +173,7 @@ fn who_waits_for_a_lock_and_goes_does_not_get_it() {
     let wait = |what: &str, count: &AtomicUsize| {
         let begun = Instant::now();
         while count.load(Ordering::SeqCst) == 0 {
-            assert!(begun.elapsed() < Duration::from_secs(9), "{what}");
+            assert!(begun.elapsed() < HANG_TIMEOUT, "{what}");
             std::thread::sleep(Duration::from_millis(5));
         }
     };
@@ -218,7 +218,7 @@ fn each_line_of_a_stream_is_one_chunk() {
     let wanted = format!("{{\"result\":{{\"cancel_reason\":\"{reason}\"}}}}\n");
     // The first line of a response takes another way than the later ones.
     let stream = open(&server, "/v3/watch", &request.repeat(2));
-    stream.get_ref().set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout");
+    stream.get_ref().set_read_timeout(Some(HANG_TIMEOUT)).expect("a timeout");
     let mut body = stream.lines().map(|line| line.expect("read")).skip_while(|line| !line.is_empty()).skip(1);
     for _ in 0..2 {
         assert_eq!(body.next(), Some(format!("{:X}", wanted.len())), "the size of the chunk");
@@ -366,7 +366,7 @@ fn half_messages_of_websockets_have_a_bound_together() {
         if open <= open_max {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "{open} wait for the rest");
+        assert!(begun.elapsed() < HANG_TIMEOUT, "{open} wait for the rest");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert!(close_frames > 0, "refused clients are told so");

@@ -1,5 +1,7 @@
 //! Floods and random frames: nothing panics, and nothing exceeds its bound.
 
+use daymark_test_support::{cases, size};
+
 use super::*;
 
 /// Sends the same bytes until the connection ends with ENHANCE_YOUR_CALM. Returns how often.
@@ -259,7 +261,7 @@ fn run(said: &[Vec<u8>], actions: &[(u32, Action)], cut: usize) -> Result<(), Co
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
+    #![proptest_config(cases!(size(200, 2000)))]
 
     #[test]
     fn random_frames_do_no_harm(

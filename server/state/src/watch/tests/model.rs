@@ -6,6 +6,7 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb;
 use daymark_storage::mvcc::{EventKind, KeyValue};
+use daymark_test_support::{seeds, size};
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedMutRandom, IndexedRandom};
 use rand::{RngExt, SeedableRng};
@@ -70,11 +71,11 @@ struct Run {
 #[test]
 fn watchers_receive_the_events_of_the_model() {
     let mut checked = 0;
-    for seed in 0..600 {
+    for seed in seeds(size(120, 600)) {
         checked += Run::new(seed).run();
     }
     // The run is useless if hardly anything was compared.
-    assert!(checked > 100_000, "{checked} events compared");
+    assert!(checked > size(20_000, 100_000), "{checked} events compared");
 }
 
 impl Run {

@@ -94,11 +94,14 @@ pub fn words(line: &str) -> anyhow::Result<Vec<OsString>> {
 
 #[cfg(test)]
 mod tests {
+    use daymark_test_support::cases;
     use proptest::prelude::*;
 
     use super::*;
 
     proptest! {
+        #![proptest_config(cases!())]
+
         #[test]
         fn quoted_bytes_are_read_back(text: String, bytes: Vec<u8>) {
             let bytes = [text.as_bytes(), &bytes].concat();

@@ -1,5 +1,7 @@
 //! Members work together across firewalls, slow name servers, and long or narrow links.
 
+use daymark_test_support::size;
+
 use super::*;
 use crate::net::Firewall;
 
@@ -13,7 +15,9 @@ fn others(id: u64) -> impl Iterator<Item = u64> {
 /// Each role in turn is behind a firewall. `close` gets that member and another one.
 fn with_firewall(close: fn(&Net, u64, u64, Firewall)) {
     on_every_seed(async move |trio| {
-        for (firewall, is_leader) in [Firewall::Drops, Firewall::Rejects].map(|it| [(it, false), (it, true)]).concat() {
+        let cases = [Firewall::Drops, Firewall::Rejects].map(|it| [(it, false), (it, true)]).concat();
+        // The first and the last case cover both firewalls and both roles.
+        for (firewall, is_leader) in cases.into_iter().step_by(size(3, 1)) {
             let Roles { leader, followers: [follower, _], .. } = trio.settle().await;
             let walled = if is_leader { leader } else { follower };
             others(walled).for_each(|other| close(&trio.net, walled, other, firewall));

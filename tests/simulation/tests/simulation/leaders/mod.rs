@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_raft::{Handle, ProposeError};
+use daymark_test_support::size;
 use daymark_tests::retry::this_test;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -41,7 +42,8 @@ fn on_every_seed(script: impl AsyncFnOnce(&Trio) + Send + 'static) {
     on_seeds(SEEDS, script);
 }
 
-/// Runs the calling test's script with the seeds up to `seeds`. The process of each seed runs that test again.
+/// Runs the calling test's script with this many seeds, or with one if it is unoptimised. The process of each seed runs
+/// that test again.
 fn on_seeds(seeds: u64, script: impl AsyncFnOnce(&Trio) + Send + 'static) {
     match crate::inside() {
         Some((seed, _)) => crate::simulate(seed, async move || {
@@ -51,7 +53,7 @@ fn on_seeds(seeds: u64, script: impl AsyncFnOnce(&Trio) + Send + 'static) {
         }),
         None => {
             let test = this_test();
-            crate::expect_all_pass(seeds, |seed| crate::run_test(&test, seed, "script"));
+            crate::expect_all_pass(size(1, seeds), |seed| crate::run_test(&test, seed, "script"));
         }
     }
 }

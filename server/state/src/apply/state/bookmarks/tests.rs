@@ -10,6 +10,7 @@ use daymark_storage::LogId;
 use daymark_storage::backend::MemBackend;
 use daymark_storage::mvcc::Event;
 use daymark_storage::mvcc::layout::{FORMAT_KEY, FORMAT_VERSION_MAX};
+use daymark_test_support::seeds;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -165,7 +166,7 @@ fn read_pages(keyspace: &Keyspace, record: &Record, bytes_max: usize) -> Vec<u8>
 #[test]
 fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
     let (mut lost, mut checked, mut rewound) = (0, 0, 0);
-    for seed in 0..20 {
+    for seed in seeds(20) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut member, mut other, mut history) = (Member::new(), Member::new(), Vec::new());
         let mut before: Vec<Bookmark> = Vec::new();
