@@ -2,7 +2,7 @@
 //! It can cut or freeze connections, lose the answer to a write, or delay a write. This file accepts the connections
 //! and controls the faults; the module `relay` forwards the traffic.
 //!
-//! The tests of `daymark-client` also compile this file and `relay.rs`, to put links in front of servers in other
+//! The system tests also compile this file and `relay.rs`, to put links in front of servers in other
 //! processes. So neither file may depend on the server crate.
 
 use std::{
