@@ -121,16 +121,18 @@ check() {
 build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}"
 [ "$level" = quick ] || stage tools tests/tools/install.sh ci
 [ -n "$is_run" ] || exit 0
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
 if ! (install_nextest); then
     [ "$level" = quick ] || exit 1
     say "cargo-nextest is not available, for the reason above: running the same tests with cargo test, which takes longer"
-    cargo_test "${targets[@]}" -- "${arguments[@]}"
+    [[ " ${arguments[*]} " != *' -'* && -z $filter ]] || fail "these arguments need cargo-nextest; call cargo test directly"
+    cargo_test "${targets[@]}" -- "${arguments[@]}" | tee "$work/output.log"
+    grep -q '^test result: ok. [1-9]' "$work/output.log" || fail "no test ran"
     exit
 fi
 install_nextest
 
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
 # The runner retries no test.
 unset NEXTEST_RETRIES
 # For files that several tests need and only the first one has to make.

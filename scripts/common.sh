@@ -168,7 +168,11 @@ claim_target_dir() {
     local checkout owner
     checkout=$(realpath "$scripts_dir/..") owner=$(target_owner)
     [ "$owner" != "$checkout" ] || return 0
-    [ -z "$owner" ] || rm -rf "$CARGO_TARGET_DIR"/{debug,release}/.fingerprint/daymark-*
+    if [ -n "$owner" ]; then
+        rm -rf "$CARGO_TARGET_DIR"/{debug,release}/.fingerprint/daymark-*
+        # Plain Cargo does not ask who owns the directory, so in that checkout it goes back to ./target.
+        [ ! -w "$owner/.cargo/local.toml" ] || sed -i '/^build\.target-dir = /d' "$owner/.cargo/local.toml"
+    fi
     mkdir -p "$CARGO_TARGET_DIR" && echo "$checkout" >"$CARGO_TARGET_DIR/built-from"
 }
 

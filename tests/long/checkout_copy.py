@@ -170,6 +170,11 @@ class CheckoutCopy:
                 fingerprints.rename(aside)
             mirror(theirs, ours, [fingerprints.name, aside.name, ".cargo-lock", "incremental"])
             mirror(theirs / fingerprints.name, aside)
+            # As claim_target_dir of scripts/common.sh does, keep only the libraries of another checkout's build.
+            owner = TARGET / "built-from"
+            if owner.exists() and owner.read_bytes() != os.fsencode(f"{ROOT}\n"):
+                for crate in aside.glob("daymark-*"):
+                    remove(crate)
             aside.rename(fingerprints)
         return True
 

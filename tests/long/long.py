@@ -43,6 +43,7 @@ class Suite:
     only: str = ""
     again: str = ""
     crate: str = SYSTEM_TESTS
+    build: str = ""
     command: str = ""
     env: dict[str, str] = field(default_factory=dict)
     tools: list[str] = field(default_factory=list)
@@ -174,6 +175,9 @@ def run_job(job: Job, copy: CheckoutCopy) -> tuple[bool, str]:
     # No test has failed, so the record stays as it is.
     if suite.tools and not succeeds(["tests/tools/install.sh", *suite.tools], job, copy):
         return False, f"FAILED: its tools could not be installed. To repeat it: {job.command_line()}"
+    build = "./test.sh --system --no-run" if suite.only or suite.again else suite.build
+    if build and not succeeds(["bash", "-euc", build], job, copy):
+        return False, f"FAILED: it could not be built. To repeat it: {job.command_line()}"
     began = time.monotonic()
     has_passed = all(succeeds(step, job, copy) for step in suite.steps(job.arguments))
     minutes = round((time.monotonic() - began) / 60, 1)

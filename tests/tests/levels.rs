@@ -90,7 +90,7 @@ END
     chmod +x runner tests/tools/install.sh
     cat >>scripts/common.sh <<'END'
 prepare_build() { :; }
-cargo() { echo "cargo $*" >>log; [ "$1" != "${CARGO_FAILS:-}" ]; }
+cargo() { echo "cargo $*" >>log; echo "test result: ok. ${PASSED:-1} passed"; [ "$1" != "${CARGO_FAILS:-}" ]; }
 install_nextest() { nextest=./runner; [ -z "${NO_NEXTEST:-}" ] || fail "no nextest"; }
 END"#;
 
@@ -113,6 +113,8 @@ fn no_failure_beside_the_tests_is_lost() {
         ("CARGO_FAILS=test NO_NEXTEST=1 ./test.sh", "cargo test"),
         ("DURING='echo other >target/debug/daymark' ./test.sh", "has replaced the program"),
         ("DURING='echo other >target/release/daymark' ./test.sh --system", "has replaced the program"),
+        ("PASSED=0 NO_NEXTEST=1 ./test.sh typo", "no test ran"),
+        ("NO_NEXTEST=1 ./test.sh -E x", "need cargo-nextest"),
         ("TOOLS=1 ./test.sh --system", "tools ci"),
         ("NO_NEXTEST=1 ./test.sh --system", "no nextest"),
     ] {

@@ -80,6 +80,14 @@ fn a_pass_outlasts_a_failed_download() {
 }
 
 #[test]
+fn a_failed_build_is_no_failure_of_the_suite() {
+    let checkout = ToyCheckout::create();
+    let printed = checkout.fails("echo \"build = 'false'\" >>tests/long/suites.toml; ./test.sh --long");
+    assert!(printed.contains("it could not be built"), "{printed}");
+    assert_eq!(checkout.due(), "two (never run)");
+}
+
+#[test]
 fn a_suite_runs_the_tests_that_it_takes_from_ci() {
     let checkout = ToyCheckout::create();
     let printed = checkout.passes(
@@ -141,6 +149,12 @@ fn the_copy_reuses_builds_but_never_a_stale_one() {
         ("true", "2a", false),
         ("echo b >input; touch -d '1 minute ago' input", "2b", true),
         ("sed -i s/2/3/ src/main.rs; echo c >input; cargo build --offline", "3c", false),
+        // Another checkout builds into the same directory.
+        (
+            "cp -r . ../b; cd ../b; sed -i s/3/4/ src/main.rs; cargo build --offline; pwd >../target/built-from",
+            "3c",
+            true,
+        ),
     ] {
         checkout.passes(change);
         let printed = checkout.passes("DURING='cargo run --offline' ./test.sh --long one");

@@ -265,12 +265,14 @@ fn a_checkout_never_runs_the_build_of_another() {
     let work = tempfile::tempdir().expect("a directory");
     let script = r#"cd "$1"; cp "$scripts_dir/../rust-toolchain.toml" .; CARGO_TARGET_DIR=$1/target
         for name in a b; do
-            mkdir -p $name/{scripts,src}; printf '[package]\nname = "daymark-x"\n[workspace]' >$name/Cargo.toml
+            mkdir -p $name/{.cargo,scripts,src}; cp "$scripts_dir/../.cargo/config.toml" $name/.cargo
+            printf '[package]\nname = "daymark-x"\n[workspace]' >$name/Cargo.toml
             echo "fn main() { print!(\"$name\") }" >$name/src/main.rs
         done
-        for name in a b; do (cd $name; scripts_dir=$PWD/scripts claim_target_dir; cargo run --offline); done"#;
+        for name in a b; do (cd $name; scripts_dir=$PWD/scripts; configure_cargo; claim_target_dir; cargo run --offline); done
+        cd a; env -u CARGO_TARGET_DIR cargo run --offline"#;
     let done = run(script, &[work.path()]);
-    assert_eq!(done.stdout, b"ab", "{done:?}");
+    assert_eq!(done.stdout, b"aba", "{done:?}");
 }
 
 /// Otherwise the system tests would compile a library and all above it again, and test another program.

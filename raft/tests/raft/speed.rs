@@ -2,7 +2,7 @@
 //! of the threads "raft" and "wal" per entry. Prints figures (`--nocapture`), and asserts only what must hold on any
 //! machine.
 //!
-//! `./test.sh -p daymark-raft speed:: --no-capture`
+//! `./test.sh --release -p daymark-raft speed:: --no-capture`
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

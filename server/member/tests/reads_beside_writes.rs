@@ -40,8 +40,10 @@ fn txn(times: usize, read: pb::RangeRequest, written: pb::PutRequest) -> pb::Txn
 
 #[test]
 fn a_writing_transaction_with_long_reads_is_refused() {
-    // Few large pairs, and many small ones. It takes millions of the small ones to reach the limit.
-    for (keys, bytes) in [(10, 1 << 20), (5_000, 10)].into_iter().take(size(1, 2)) {
+    // Few large pairs, and many small ones. It takes millions of the small ones to reach the limit, so without
+    // optimisation that case runs only with the other seeds of the long suite `crates`.
+    let cases = if daymark_test_support::seed() == 1 { size(1, 2) } else { 2 };
+    for (keys, bytes) in [(10, 1 << 20), (5_000, 10)].into_iter().take(cases) {
         let member = TestMember::with_settings(Settings { max_txn_ops: 2000, ..long_timeout() });
         member.wait(async |frontend| {
             let context = Context::default();

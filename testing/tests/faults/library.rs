@@ -1,4 +1,4 @@
-//! The client library behind a network that falls silent. `client/tests/cluster` has the faults that need several
+//! The client library behind a network that falls silent. `tests/system` has the faults that need several
 //! members, or a process.
 
 use std::time::Duration;
