@@ -6,6 +6,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/scripts/common.sh"
 
 prepare_build
+# shellcheck disable=SC2119  # The arguments are for the member.
 (cd "$here" && build_program)
 say "starting a member; stop it with Ctrl-C"
 exec "$CARGO_TARGET_DIR/release/daymark" "$@"

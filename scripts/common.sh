@@ -95,11 +95,11 @@ install_packages() {
 
 # unpack_debian_package NAME=VERSION DIR [SHA256]: puts the files of a package into DIR without installing it. Needs no root.
 unpack_debian_package() (
-    work=$(mktemp -d) && cd "$work" && mkdir -p lists/partial cache || exit 1
-    trap 'rm -rf "$work"' EXIT
+    download=$(mktemp -d) && cd "$download" && mkdir -p lists/partial cache || exit 1
+    trap 'rm -rf "$download"' EXIT
     exec </dev/null >&2
     # Container images come without package lists, and only root may update those of the system.
-    own=(-qq -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work/cache" -o APT::Sandbox::User=root)
+    own=(-qq -o "Dir::State::Lists=$download/lists" -o "Dir::Cache=$download/cache" -o APT::Sandbox::User=root)
     apt-get -qq download "$1" 2>/dev/null || { apt-get "${own[@]}" update; apt-get "${own[@]}" download "$1"; } || exit 1
     [ -z "${3:-}" ] || [[ $(sha256sum ./*.deb) == "$3 "* ]] || fail "$1 has a wrong checksum"
     dpkg-deb -x ./*.deb "$2"
@@ -177,7 +177,10 @@ claim_target_dir() {
 }
 
 # toml_string TEXT
-toml_string() { printf '"%s"' "$(sed 's/["\]/\\&/g' <<<"$1")"; }
+toml_string() {
+    local text=${1//\\/\\\\}
+    printf '"%s"' "${text//\"/\\\"}"
+}
 
 # configure_cargo: gives plain Cargo in this checkout the same target directory and libraries as the scripts have.
 configure_cargo() {

@@ -32,6 +32,10 @@ impl MixedFleet {
         println!("{} {line}", program.binary.display());
         let mut command = program.command();
         clear_settings(&mut command);
+        if program.binary != Program::daymark().binary {
+            // The release is built without optimisation, and its futures then exceed a thread's default stack.
+            command.env("RUST_MIN_STACK", "16777216");
+        }
         command.args(line.split(' ')).args(["--endpoints", &self.members.endpoint(DIRECTORY), "--command-timeout=30s"]);
         command.run().expect(0, &[]);
     }
