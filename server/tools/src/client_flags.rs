@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+pub use daymark_admin::{Caller, new_client, server_error};
 use daymark_client::config::{Config, Tls};
 use daymark_client::dial::{Dialer, tcp};
 use daymark_client::{Client, ClientError, tenant};
@@ -45,27 +46,6 @@ const TENANT_ID: &str = "selected_tenant";
 
 /// The ids of the flags that say which store is meant.
 const SELECTING_IDS: [&str; 3] = [TENANT_ID, "in_fleet", "selected_cell"];
-
-/// What a client needs beside its [`Config`].
-#[derive(Copy, Clone, Default)]
-pub struct Caller<'a> {
-    /// A token that takes the place of the configuration's user.
-    pub token: Option<&'a str>,
-    /// The tenant that the calls go to.
-    pub tenant: Option<&'a str>,
-}
-
-/// Creates a client. Must be called within a tokio runtime.
-pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
-    let mut builder = Client::builder(config);
-    if let Some(token) = caller.token {
-        builder = builder.token(token);
-    }
-    if let Some(tenant) = caller.tenant {
-        builder = builder.tenant(tenant);
-    }
-    builder.build()
-}
 
 /// The flags that etcdctl has for every command, and `--tenant`.
 #[derive(Args, Clone, Debug)]
@@ -499,13 +479,6 @@ pub fn endpoint(given: &str) -> Result<String, Infallible> {
 /// Leaves out the empty entries of a list. A script that builds the list in a loop ends it with a comma.
 fn named(endpoints: &[String]) -> Vec<&str> {
     endpoints.iter().map(String::as_str).filter(|endpoint| !endpoint.is_empty()).collect()
-}
-
-/// The server's error, if `error` is one. etcd's API identifies an error by its whole text, which thus cannot contain
-/// a key or a name.
-pub fn server_error(error: &ClientError) -> Option<ServerError> {
-    let (ClientError::Refused { message, .. } | ClientError::Unavailable(message)) = error else { return None };
-    ServerError::of_text(message.split(" [tenant=").next().unwrap_or_default())
 }
 
 /// Parses the value of a boolean flag for clap. It accepts Go's notation, such as `true`, `F` or `0`.

@@ -27,7 +27,8 @@ pub mod saved_text;
 mod sieve;
 #[allow(clippy::disallowed_methods, reason = "it waits for members")]
 mod silent_members;
-pub mod source;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
 mod times;
+
+use daymark_admin::source;

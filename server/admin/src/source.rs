@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::anyhow;
 use bytes::Bytes;
 use daymark_api::daymark::v1::ListedTenant;
 use daymark_api::etcdserverpb::ResponseHeader;
@@ -14,7 +13,7 @@ use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_core::error::{Code, Error};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::client_flags::{Caller, new_client, server_error};
+use crate::{Caller, ErrorKind, new_client, server_error};
 
 /// The smallest possible key. It is used for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
@@ -70,8 +69,9 @@ pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, Clien
 
 /// Returns the first of `endpoints` whose member belongs to the cluster of `header` and has reached the revision of
 /// `header`. A snapshot of that member contains this revision.
-pub async fn member_with(client: &Client, endpoints: &[String], header: &ResponseHeader) -> anyhow::Result<String> {
-    let mut failure = anyhow!("no member has reached revision {}", header.revision);
+pub async fn member_with(client: &Client, endpoints: &[String], header: &ResponseHeader) -> crate::Result<String> {
+    let mut failure =
+        crate::Error::new(ErrorKind::Unavailable, format!("no member has reached revision {}", header.revision));
     for endpoint in endpoints {
         match client.maintenance().status(endpoint).await.map(|status| status.header.unwrap_or_default()) {
             Ok(own) if own.cluster_id == header.cluster_id && own.revision >= header.revision => {
