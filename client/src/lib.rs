@@ -73,6 +73,7 @@ pub use {
     config::Config,
     error::{ClientError, Result},
     key_range::KeyRange,
+    low_level::refusal::Refusal,
 };
 
 use crate::low_level::channel::Pool;

@@ -13,13 +13,14 @@ use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 use tracing::Instrument;
 
-use super::failure::{Error, NO_LEADER};
+use super::failure::Error;
 use crate::low_level::{
     channel::{Pool, Route},
     config::REQUEST_TIMEOUT,
     error::ClientError,
     member::Member,
     methods::Method,
+    refusal::Refusal,
     retry,
     unary::{self, EncodedCall},
 };
@@ -210,7 +211,7 @@ async fn answer_of<T>(
         Ok(_) => member.trust(),
         Err(error) => {
             tracing::debug!(member = %member.address(), %error, "attempt failed");
-            if matches!(error, ClientError::Unavailable(text) if text == NO_LEADER) {
+            if error.refusal() == Some(Refusal::NoLeader) {
                 member.suspect();
             }
         }

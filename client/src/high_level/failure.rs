@@ -1,21 +1,11 @@
 //! [`Error`], the error of the high-level API ([`Namespace`](crate::Namespace) and the types built on it). Its variants
-//! are divided by what the caller can do about them. This file derives them from the low-level [`ClientError`], mostly
-//! by etcd's error texts. The module `attempt` uses them to decide which calls are retried.
+//! are divided by what the caller can do about them. This file derives them from the low-level [`ClientError`].
+//! The module `attempt` uses them to decide which calls are retried.
 
 use tonic::Code;
 
 use super::entry::{Entry, Key};
-use crate::low_level::error::{ClientError, NOT_NOW};
-
-/// The text with which a member without a leader refuses a call that requires one.
-pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
-
-const DENIED: [&str; 4] = [
-    "etcdserver: permission denied",
-    "etcdserver: user name is empty",
-    "etcdserver: invalid auth token",
-    "etcdserver: authentication failed",
-];
+use crate::low_level::{error::ClientError, refusal::Refusal};
 
 /// Why a call failed. A write that fails has not been executed, unless [`outcome_unknown`](Self::outcome_unknown) says
 /// that it may have been.
@@ -136,16 +126,19 @@ impl From<ClientError> for Error {
             other => other.to_string(),
         };
         let has = |texts: &[&str]| texts.iter().any(|part| text.contains(part));
+        match error.refusal() {
+            Some(Refusal::NoLeader) => return Self::NoLeader,
+            Some(Refusal::Compacted) => return Self::Compacted,
+            Some(Refusal::LeaseNotFound) => return Self::LeaseGone,
+            Some(Refusal::PermissionDenied | Refusal::InvalidToken | Refusal::AuthenticationFailed) => {
+                return Self::Denied(text);
+            }
+            Some(_) if error.is_transient() => return Self::Unavailable(text),
+            _ => {}
+        }
         match error {
             ClientError::Config(_) | ClientError::Local(_) => Self::Local(text),
             ClientError::Unreachable(reason) => Self::Unreachable { endpoints: Vec::new(), reason },
-            ClientError::Compacted { .. } => Self::Compacted,
-            ClientError::LeaseNotFound(_) => Self::LeaseGone,
-            _ if text == NO_LEADER => Self::NoLeader,
-            _ if has(&NOT_NOW) => Self::Unavailable(text),
-            _ if has(&DENIED) => Self::Denied(text),
-            _ if has(&["requested lease not found"]) => Self::LeaseGone,
-            _ if has(&["required revision has been compacted"]) => Self::Compacted,
             _ if has(&["database space exceeded"]) => Self::NoSpace,
             // The server does not say which branch of a transaction it has executed.
             _ if has(&["daymark: the request was carried out"]) => Self::OutcomeUnknown(text),
@@ -166,7 +159,8 @@ mod tests {
     #[test]
     fn only_a_write_that_was_not_executed_is_transient() {
         for (code, text, is_transient, is_unknown) in [
-            (Code::Unavailable, NO_LEADER, true, false),
+            (Code::Unavailable, "etcdserver: no leader", true, false),
+            (Code::Unavailable, "daymark: the store has moved to another cluster", true, false),
             (Code::Unknown, "etcdserver: too many requests", true, false),
             (Code::Unavailable, "etcdserver: request timed out", false, true),
             (Code::Unavailable, "etcdserver: server stopped", false, true),

@@ -12,6 +12,7 @@ use tonic::{Streaming, transport::Channel};
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
+    refusal::Refusal,
     retry, unary,
 };
 
@@ -101,7 +102,7 @@ impl Election {
                 // A learner's refusal would also come too late to try another member. So a unary call asks first.
                 if self.pool.members() > 1
                     && let Err(status) = client.leader(request()).await
-                    && ClientError::from(status.clone()).is_from_learner()
+                    && ClientError::from(status.clone()).refusal() == Some(Refusal::Learner)
                 {
                     return Err(status);
                 }

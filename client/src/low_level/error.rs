@@ -6,15 +6,19 @@ use std::time::Duration;
 use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
-/// The text with which a learner refuses nearly all calls and streams. A voter serves them.
-const NOT_FOR_LEARNERS: &str = "etcdserver: rpc not supported for learner";
+use super::refusal::{Recovery, Refusal};
 
-/// Texts with which a member refuses a call before it executes anything, although another attempt may succeed.
-pub(crate) const NOT_NOW: [&str; 4] = [
-    "etcdserver: too many requests",
-    NOT_FOR_LEARNERS,
-    "daymark: too many streams",
-    "daymark: the answers under way need more than",
+/// How the messages of interrupted calls begin. They may have the code `Unknown`, and always do in the Lock and Election
+/// services.
+const INTERRUPTIONS: [&str; 8] = [
+    "etcdserver: request timed out",
+    "etcdserver: leader changed",
+    "etcdserver: server stopped",
+    "context deadline exceeded",
+    "context canceled",
+    "raft proposal dropped",
+    "raft: stopped",
+    "not a primary lessor",
 ];
 
 /// Result of a client call.
@@ -59,7 +63,8 @@ pub enum ClientError {
     /// take it. A write has not happened.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// No member could serve the call now, or the connection broke. The outcome of a write is unknown.
+    /// No member could serve the call now, or the connection broke. The outcome of a write is unknown, unless the
+    /// error is a [refusal](ClientError::refusal).
     #[error("unavailable: {0}")]
     Unavailable(String),
     /// No answer in time. The outcome of a write is unknown.
@@ -105,6 +110,7 @@ impl ClientError {
     /// Whether a write that failed with this error may have been executed.
     pub fn outcome_unknown(&self) -> bool {
         match self {
+            _ if self.refusal().is_some() => false,
             Self::Unavailable(_) | Self::TimedOut(_) | Self::Protocol(_) => true,
             Self::Refused { code, .. } => {
                 matches!(code, Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
@@ -113,19 +119,55 @@ impl ClientError {
         }
     }
 
-    /// Whether the failure is temporary, so that another attempt may succeed. For a write, this does not mean that a
-    /// retry is safe: see [`outcome_unknown`](Self::outcome_unknown).
-    pub(crate) fn is_transient(&self) -> bool {
+    /// Why the server has refused the call, if this library knows the reason. See [`Refusal`] for an example.
+    pub fn refusal(&self) -> Option<Refusal> {
         match self {
-            Self::Unreachable(_) | Self::Unavailable(_) | Self::TimedOut(_) => true,
-            Self::Refused { message, .. } => NOT_NOW.iter().any(|text| message.contains(text)),
-            _ => false,
+            Self::Refused { code: Code::Unimplemented, .. } => Some(Refusal::Unimplemented),
+            Self::Refused { code: Code::PermissionDenied, message } => {
+                Refusal::from_message(message).or(Some(Refusal::PermissionDenied))
+            }
+            Self::Refused { message, .. } | Self::Unavailable(message) | Self::WatchCanceled(message) => {
+                Refusal::from_message(message)
+            }
+            Self::Compacted { .. } => Some(Refusal::Compacted),
+            Self::LeaseNotFound(_) => Some(Refusal::LeaseNotFound),
+            _ => None,
         }
     }
 
-    /// Whether the member has refused the call because it is a learner. The code depends on the version of etcd.
-    pub(crate) fn is_from_learner(&self) -> bool {
-        matches!(self, Self::Refused { message, .. } | Self::Unavailable(message) if message == NOT_FOR_LEARNERS)
+    /// Whether the same call may succeed later without anybody's intervention: a member or the network has failed, or
+    /// the cluster is busy or electing a leader. See [`Refusal`] for an example.
+    ///
+    /// A write is only safe to retry if it is idempotent, or if [`outcome_unknown`](Self::outcome_unknown) is false.
+    pub fn is_retryable(&self) -> bool {
+        self.recovery() == Recovery::Automatic
+    }
+
+    /// Whether the error [is retryable](Self::is_retryable), or the tenant is suspended or has moved, which lasts until
+    /// an operator acts. Watches, sessions and other tasks that run indefinitely wait for that, too.
+    ///
+    /// ```
+    /// let error = daymark_client::ClientError::Unavailable("daymark: the tenant is suspended".into());
+    /// assert!(error.is_transient() && !error.is_retryable());
+    /// ```
+    pub fn is_transient(&self) -> bool {
+        self.recovery() != Recovery::None
+    }
+
+    fn recovery(&self) -> Recovery {
+        if let Some(refusal) = self.refusal() {
+            return refusal.recovery();
+        }
+        match self {
+            Self::Unreachable(_) | Self::Unavailable(_) | Self::TimedOut(_) => Recovery::Automatic,
+            Self::Refused { code: Code::Cancelled | Code::DeadlineExceeded | Code::Internal, .. } => {
+                Recovery::Automatic
+            }
+            Self::Refused { message, .. } if INTERRUPTIONS.iter().any(|start| message.starts_with(start)) => {
+                Recovery::Automatic
+            }
+            _ => Recovery::None,
+        }
     }
 }
 
@@ -189,6 +231,22 @@ mod tests {
         let refused = ClientError::from(Status::invalid_argument("etcdserver: key is not provided"));
         assert!(!refused.outcome_unknown());
         assert_eq!(refused.to_string(), "etcdserver: key is not provided (InvalidArgument)");
+    }
+
+    #[test]
+    fn retries_and_outcomes_do_not_depend_on_the_code_that_the_lock_service_replaces() {
+        for (code, message, recovery, is_unknown) in [
+            (Code::Unavailable, "etcdserver: no leader", Recovery::Automatic, false),
+            (Code::Unavailable, "etcdserver: request timed out", Recovery::Automatic, true),
+            (Code::Unavailable, "daymark: the store has moved to another cluster", Recovery::ByOperator, false),
+            (Code::NotFound, "etcdserver: requested lease not found", Recovery::None, false),
+            (Code::Unknown, "mutex: session is expired", Recovery::None, true),
+        ] {
+            for code in [code, Code::Unknown] {
+                let error = ClientError::from(Status::new(code, message));
+                assert_eq!((error.recovery(), error.outcome_unknown()), (recovery, is_unknown), "{error}");
+            }
+        }
     }
 
     #[test]

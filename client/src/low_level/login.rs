@@ -17,13 +17,10 @@ use super::{
     channel::{Pool, Route},
     config::{Credentials, REQUEST_TIMEOUT},
     error::{ClientError, Result},
+    refusal::Refusal,
     retry,
-    tenant::{self, Selection},
+    tenant::Selection,
 };
-
-/// The server's answer to a login while authentication is off. Calls then need no token.
-const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-const BUSY: &str = "etcdserver: too many requests";
 
 /// Identifies the token that a call was sent with. It grows with every login.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -139,8 +136,9 @@ impl Login {
         loop {
             match retry::until_sent(pool, &call).await {
                 Ok(answer) => return token_value(&answer.token).map(Some),
-                Err(ClientError::Refused { message, .. }) if message == NOT_ENABLED => return Ok(None),
-                Err(error) if attempt < pool.config().read_retries && may_pass(&error) => {
+                Err(error) if error.refusal() == Some(Refusal::AuthNotEnabled) => return Ok(None),
+                Err(error @ ClientError::Unreachable(_)) => return Err(error),
+                Err(error) if attempt < pool.config().read_retries && error.is_retryable() => {
                     attempt += 1;
                     tokio::time::sleep(pool.backoff(attempt)).await;
                 }
@@ -151,16 +149,6 @@ impl Login {
 
     fn now(&self) -> Token {
         self.token.lock().expect("nobody panics while holding it").clone()
-    }
-}
-
-/// Whether to repeat a login that failed with this error. A second login does no harm.
-fn may_pass(error: &ClientError) -> bool {
-    match error {
-        ClientError::Unavailable(_) => !tenant::is_suspended(error),
-        // The server answers with `DeadlineExceeded` while there is no leader.
-        ClientError::Refused { code, message } => message.starts_with(BUSY) || *code == Code::DeadlineExceeded,
-        _ => false,
     }
 }
 
@@ -175,18 +163,7 @@ fn token_value(token: &str) -> Result<MetadataValue<Ascii>> {
 /// Whether the server has refused a call because its token is missing, invalid or outdated. Nothing was executed, so
 /// the call may be repeated after a new login.
 pub(crate) fn is_token_refused(error: &ClientError) -> bool {
-    const TEXTS: [&str; 3] = [
-        "etcdserver: invalid auth token",
-        "etcdserver: revision of auth store is old",
-        // The call was sent without a token, because authentication was off.
-        "etcdserver: user name is empty",
-    ];
-    match error {
-        ClientError::Refused { message, .. } => TEXTS.contains(&message.as_str()),
-        // The reason for which a watch is canceled ends with the same text.
-        ClientError::WatchCanceled(reason) => TEXTS.iter().any(|text| reason.ends_with(text)),
-        _ => false,
-    }
+    !matches!(error, ClientError::Unavailable(_)) && error.refusal() == Some(Refusal::InvalidToken)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub mod maintenance;
 pub(crate) mod member;
 pub(crate) mod methods;
 pub mod raw;
+pub(crate) mod refusal;
 pub(crate) mod retry;
 pub mod tenant;
 pub mod txn;

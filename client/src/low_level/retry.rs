@@ -15,10 +15,14 @@ use super::{
     channel::{Pool, Route},
     error::{ClientError, Result},
     login::is_token_refused,
+    refusal::Refusal,
 };
 
 /// A read asks a second member when the first has been silent for the request timeout divided by this.
 const SILENCE_DIVISOR: u32 = 4;
+
+/// How often one call logs in again. Each change of users or roles outdates a JWT, so even a new token may be refused.
+const TOKEN_RENEWALS_MAX: u32 = 3;
 
 /// Makes a call that is safe to execute twice. It is retried, up to `read_retries` times, while it fails as
 /// unavailable. If its member is silent, it is also sent to a second member.
@@ -51,7 +55,7 @@ where
 }
 
 /// Logs in if the client has a user but no token yet, and runs `attempt`. If the server refuses the token, logs in
-/// again and runs `attempt` once more. Before the first call to a tenant, checks that the server has tenants.
+/// again and repeats `attempt`. Before the first call to a tenant, checks that the server has tenants.
 pub(crate) async fn with_token<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
     F: Fn() -> Fut,
@@ -65,13 +69,14 @@ where
         attempt().await
     };
     let Some(login) = pool.login() else { return attempt().await };
-    let used = login.ensure(pool).await.map_err(not_sent)?;
-    match attempt().await {
-        Err(error) if is_token_refused(&error) => {
-            login.renew(pool, used).await.map_err(not_sent)?;
-            attempt().await
+    let mut renewals = 0;
+    loop {
+        let used = login.ensure(pool).await.map_err(not_sent)?;
+        match attempt().await {
+            Err(error) if is_token_refused(&error) && renewals < TOKEN_RENEWALS_MAX => renewals += 1,
+            outcome => return outcome,
         }
-        outcome => outcome,
+        login.renew(pool, used).await.map_err(not_sent)?;
     }
 }
 
@@ -165,7 +170,7 @@ where
         let route = pool.next();
         let member = route.member.clone();
         match attempt(route).await {
-            Err(error) if others > 0 && error.is_from_learner() => {
+            Err(error) if others > 0 && error.refusal() == Some(Refusal::Learner) => {
                 // Concurrent calls share the round robin, so it could pick the learner again.
                 member.suspect();
                 others -= 1;

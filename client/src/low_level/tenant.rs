@@ -27,13 +27,9 @@ use super::{
     channel::{ANSWER_BYTES_MAX, Pool, Route},
     error::{ClientError, Result},
     login::is_token_refused,
+    refusal::Refusal,
     retry, unary,
 };
-
-/// The text with which a member refuses the calls to a suspended tenant.
-const SUSPENDED: &str = "daymark: the tenant is suspended";
-/// The start of the text with which a member refuses the calls to an unknown or foreign tenant.
-const NO_SUCH_TENANT: &str = "daymark: no such tenant";
 
 /// How often [`Tenants::update`] reads the settings again because somebody else has changed them.
 const UPDATE_ATTEMPTS_MAX: u32 = 8;
@@ -211,7 +207,7 @@ impl Tenants {
         loop {
             let answer = unary::write(&self.pool, message.clone());
             match answer.await {
-                Err(error) if error.is_transient() && attempt < self.pool.config().read_retries => attempt += 1,
+                Err(error) if error.is_retryable() && attempt < self.pool.config().read_retries => attempt += 1,
                 outcome => return tenant_of(outcome?),
             }
             // An election takes about a second.
@@ -343,7 +339,7 @@ impl Selection {
 /// # }
 /// ```
 pub fn is_suspended(error: &ClientError) -> bool {
-    matches!(error, ClientError::Unavailable(message) if message.starts_with(SUSPENDED))
+    error.refusal() == Some(Refusal::Suspended)
 }
 
 /// Whether a call was refused because its tenant does not exist, or because the caller may not use it. The server does
@@ -355,5 +351,5 @@ pub fn is_suspended(error: &ClientError) -> bool {
 /// # }
 /// ```
 pub fn is_unknown(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused { message, .. } if message.starts_with(NO_SUCH_TENANT))
+    error.refusal() == Some(Refusal::NoSuchTenant)
 }
