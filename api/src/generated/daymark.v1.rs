@@ -1871,6 +1871,36 @@ pub struct TenantResponse {
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
+/// The request of Proxies.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProxiesRequest {
+    /// In a heartbeat, the id of the proxy. The response is then empty.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// In a heartbeat, the name of the proxy.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+/// A running proxy of a fleet.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectedProxy {
+    /// A random number that the proxy chooses when it starts.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its host name and process id.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+/// The response of Proxies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProxiesResponse {
+    /// It has no revision.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    /// The proxies, ordered by id.
+    #[prost(message, repeated, tag = "2")]
+    pub proxies: ::prost::alloc::vec::Vec<ConnectedProxy>,
+}
 /// Generated client implementations.
 pub mod tenants_client {
     #![allow(
@@ -2096,6 +2126,31 @@ pub mod tenants_client {
             let path = http::uri::PathAndQuery::from_static("/daymark.v1.Tenants/Fence");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Tenants", "Fence"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the fleet proxies that have reached this member in the last few seconds. Proxies call it as their heartbeat.
+        pub async fn proxies(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ProxiesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ProxiesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Tenants/Proxies",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("daymark.v1.Tenants", "Proxies"));
             self.inner.unary(req, path, codec).await
         }
     }

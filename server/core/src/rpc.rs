@@ -269,6 +269,7 @@ rpcs! {
         TenantBranch "daymark.v1.Tenants" "Branch" [Tenants Always Data] (Box<v1::BranchTenantRequest>) -> Box<v1::TenantResponse>;
         TenantFill "daymark.v1.Tenants" "Fill" [Tenants Never Data] (Box<v1::FillTenantRequest>) -> Box<v1::TenantResponse>;
         TenantFence "daymark.v1.Tenants" "Fence" [Tenants Always Tables] (Box<v1::FenceRequest>) -> Box<v1::TenantResponse>;
+        TenantProxies "daymark.v1.Tenants" "Proxies" [Tenants Never Nothing] (Box<v1::ProxiesRequest>) -> Box<v1::ProxiesResponse>;
         Top "daymark.v1.Load" "Top" [Cluster Never Nothing] (Box<v1::TopRequest>) -> Box<v1::TopResponse>;
         Times "daymark.v1.History" "Times" [Store ByRequest Nothing] (v1::TimesRequest) -> v1::TimesResponse;
     }

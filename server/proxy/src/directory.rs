@@ -178,8 +178,8 @@ impl Directory {
         }
     }
 
-    /// Returns false if the record no longer has `revision`.
-    async fn replace(&self, name: &str, revision: i64, old: Option<&Tenant>, new: Option<&Tenant>) -> Result<bool> {
+    /// Replaces the record `old` of the tenant `name`. Returns false if it no longer has `revision`.
+    pub async fn replace(&self, name: &str, revision: i64, old: Option<&Tenant>, new: Option<&Tenant>) -> Result<bool> {
         let (before, after, own) = (claims(old), claims(new), key(TENANTS, name));
         // Tenants and parts share their names, because a part is a tenant in its cell.
         let mut free: Vec<_> = after.difference(&before).copied().collect();

@@ -21,6 +21,7 @@ pub mod directory;
 mod follower;
 mod forward;
 mod handler;
+mod heartbeats;
 mod link;
 pub mod records;
 mod session;
@@ -35,6 +36,7 @@ use std::sync::Arc;
 
 use daymark_client::config::Tls;
 use daymark_core::metrics::Metrics;
+pub use daymark_net::listen::forwarding::HEARTBEAT_TTL;
 use daymark_net::{NetOptions, NetThreads};
 
 use directory::Directory;
@@ -69,6 +71,7 @@ pub fn start(table: Arc<Table>, options: Options, net: NetOptions) -> std::io::R
         let proxy = Rc::new(Proxy { forwarder, advertised: options.advertised.clone() });
         if thread == 0 {
             tokio::task::spawn_local(switches::follow_all(proxy.clone()));
+            tokio::task::spawn_local(heartbeats::send_all(proxy.clone()));
         }
         proxy
     })

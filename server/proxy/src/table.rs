@@ -197,6 +197,10 @@ impl Table {
         self.entries.read().cells.get(name).cloned()
     }
 
+    pub(crate) fn cells(&self) -> Vec<Arc<CellEntry>> {
+        self.entries.read().cells.values().cloned().collect()
+    }
+
     /// The tenant that `route` leads to, as far as this proxy knows.
     #[inline]
     pub(crate) fn select(&self, route: &Route) -> Option<Arc<Entry>> {

@@ -520,6 +520,7 @@ impl Frontend {
             | Request::TenantDelete(_)
             | Request::TenantList(_)
             | Request::TenantBranch(_)
+            | Request::TenantProxies(_)
             | Request::TenantFence(_)
             | Request::TenantFill(_) => Err(Error::NotInTenant),
             Request::Put(_)

@@ -79,6 +79,10 @@ impl Admin {
             Request::TenantList(it) => {
                 Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..self.list(*it).await? }))
             }
+            Request::TenantProxies(_) => {
+                let proxies = self.tenants.proxies.lock().list(Instant::now());
+                Reply::TenantProxies(Box::new(v1::ProxiesResponse { header, proxies }))
+            }
             _ => return Err(Error::NotInTenant),
         })
     }

@@ -16,6 +16,7 @@ pub mod gate;
 mod guest;
 mod kamaji;
 mod listing;
+mod proxies;
 mod receipts;
 pub mod router;
 mod select;
@@ -61,6 +62,7 @@ pub struct Tenants {
     work: SharedWork,
     /// Those that have had a call or periodic work.
     hosted: Mutex<BTreeMap<u64, Arc<Hosted>>>,
+    proxies: Mutex<proxies::Heartbeats>,
 }
 
 /// What the net threads share of one tenant.
@@ -78,7 +80,7 @@ impl Tenants {
         let settings =
             Arc::new(Settings { quota_bytes: -1, delete_memory_bytes_max, ..Settings::clone(&zero.settings) });
         let work = SharedWork { exports: zero.work.exports.clone(), ..SharedWork::default() };
-        Arc::new(Self { registry, options, zero, settings, work, hosted: Mutex::default() })
+        Arc::new(Self { registry, options, zero, settings, work, hosted: Mutex::default(), proxies: Mutex::default() })
     }
 
     /// Call this every few seconds. It samples the rates of the tenants.

@@ -172,6 +172,10 @@ impl Router {
                 self.zero.reader.read_barrier().await.map(|_| Reply::MemberList(Default::default()))
             }
             Request::TenantFence(it) => Ok(Reply::TenantFence(Box::new(receipts::answer(&self.admin, *it).await?))),
+            Request::TenantProxies(it) => {
+                self.tenants.proxies.lock().record(*it, tokio::time::Instant::now());
+                Ok(Reply::TenantProxies(Box::default()))
+            }
             _ => Err(Error::NoSuchTenant),
         }
     }

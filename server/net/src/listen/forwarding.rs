@@ -12,6 +12,7 @@
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Route};
@@ -27,6 +28,10 @@ pub const NO_TENANT: &str = "-";
 pub const PROBE: &str = "-";
 /// In `--daymark-proxy-names`: every caller may act as a proxy.
 pub const ANY_PROXY: &str = "*";
+/// How often a proxy sends a heartbeat to each member.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a member lists a proxy after its last heartbeat.
+pub const HEARTBEAT_TTL: Duration = Duration::from_secs(6);
 
 /// Below so many callers, none is forgotten.
 const CALLERS_KEPT_MIN: usize = 1024;

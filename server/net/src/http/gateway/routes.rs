@@ -86,6 +86,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("tenant/delete", Rpc::TenantDelete),
     ("tenant/list", Rpc::TenantList),
     ("tenant/branch", Rpc::TenantBranch),
+    ("tenant/proxies", Rpc::TenantProxies),
     ("tenant/fill", Rpc::TenantFill),
     ("tenant/fence", Rpc::TenantFence),
     ("load/top", Rpc::Top),

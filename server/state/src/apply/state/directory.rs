@@ -375,8 +375,8 @@ impl Directory {
             0 => Ok(Arc::new(v1::Tenant { fence: self.fence.clone(), ..Default::default() })),
             id => self.records.get(&id).filter(|record| !record.filling).cloned().ok_or(Error::TenantNotFound),
         }?;
-        let is_deciding = request.action() == Action::HandOver && fence_state(&old) != FenceState::Moved;
-        if (is_deciding && ![0, old.version].contains(&request.version)) || self.changed.filled.contains(&old.id) {
+        fence::check_version(&old, request)?;
+        if self.changed.filled.contains(&old.id) {
             return Err(Error::TenantVersion.into());
         }
         let revision = if old.id == 0 { around.writer.latest_revision() } else { (around.revision_of)(old.id)? };

@@ -22,8 +22,14 @@ use daymark_core::parts;
 
 use crate::published::tenancy::{departures, fence_state, has_departed, is_part};
 
+/// Fails if `request` hands the tenant `old` over, and names an outdated version of it.
+pub fn check_version(old: &Tenant, request: &FenceRequest) -> Result<(), Error> {
+    let is_deciding = request.action() == Action::HandOver && fence_state(old) != State::Moved;
+    if is_deciding && ![0, old.version].contains(&request.version) { Err(Error::TenantVersion) } else { Ok(()) }
+}
+
 /// The fence after `request`, of a store that has `fence` and `revision`. `None` stands for a store that serves.
-pub(super) fn step(
+pub fn step(
     fence: Option<&Fence>,
     request: &FenceRequest,
     revision: i64,
@@ -48,12 +54,7 @@ pub(super) fn step(
 }
 
 /// The tenant `old`, which has `revision`, after the split that `request` asks for. `None` if it was made before.
-pub(super) fn split(
-    old: &Tenant,
-    request: &FenceRequest,
-    revision: i64,
-    unix_seconds: i64,
-) -> Result<Option<Tenant>, Error> {
+pub fn split(old: &Tenant, request: &FenceRequest, revision: i64, unix_seconds: i64) -> Result<Option<Tenant>, Error> {
     let (frozen, given) = (old.fence.clone().unwrap_or_default(), request.fence.clone().unwrap_or_default());
     let (prefix, destination_epoch) = (request.key.clone(), given.destination_epoch);
     if departures(old).iter().any(|it| it.prefix == prefix && it.destination_epoch == destination_epoch) {
