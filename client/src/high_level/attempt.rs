@@ -15,10 +15,10 @@ use tracing::Instrument;
 
 use super::failure::Error;
 use crate::low_level::{
-    channel::{Pool, Route},
+    channel::Pool,
     config::REQUEST_TIMEOUT,
     error::ClientError,
-    member::Member,
+    member::{Channel, Member},
     methods::Method,
     refusal::Refusal,
     retry,
@@ -132,13 +132,15 @@ impl Caller {
     ) -> Result<Bytes, Error> {
         let (pool, begun) = (&self.pool, Instant::now());
         let limit = pool.config().request_timeout.unwrap_or(REQUEST_TIMEOUT);
-        let ask = |route: Route| {
+        let ask = |channel: Channel| {
             on_send();
-            answer_of(route.member, call.send(pool, route.channel))
+            answer_of(channel.member.clone(), call.send(pool, channel))
         };
         let attempt = || async {
             match effect {
-                Effect::Read => retry::in_time(pool, read(&pool.preferring_replicas(), &ask)).await,
+                Effect::Read => {
+                    retry::in_time(pool, retry::hedged_after(&pool.preferring_replicas(), SILENCE_MAX, &ask)).await
+                }
                 Effect::Write => retry::in_time(pool, write(pool, &ask)).await,
             }
         };
@@ -219,51 +221,39 @@ async fn answer_of<T>(
     outcome
 }
 
-/// Asks one more member whenever all that were asked stay silent, and returns the first answer.
-async fn read<T, Fut>(pool: &Pool, ask: &impl Fn(Route) -> Fut) -> Result<T, ClientError>
+/// Asks one member. Stops waiting early only if that member is frozen: it sends nothing and fails a probe, while
+/// another member passes one. If all fail, the client's own link is slow.
+async fn write<T, Fut>(pool: &Pool, ask: &impl Fn(Channel) -> Fut) -> Result<T, ClientError>
 where
     Fut: Future<Output = Result<T, ClientError>>,
 {
-    let mut pending = FuturesUnordered::new();
-    loop {
-        let mut asked = None;
-        if pending.len() < pool.members() {
-            let route = pool.next();
-            asked = Some(route.member.clone());
-            pending.push(ask(route));
-        }
-        let until = Instant::now() + SILENCE_MAX;
-        while let Ok(Some(outcome)) = tokio::time::timeout_at(until, pending.next()).await {
-            if pending.is_empty() || !outcome.as_ref().is_err_and(ClientError::is_transient) {
-                return outcome;
-            }
-        }
-        if let Some(member) = asked.filter(|_| pool.members() > 1) {
-            tracing::info!(member = %member.address(), "member is silent; asking another one");
-            member.suspect();
-        }
-    }
-}
-
-/// Asks one member. Stops waiting early only if that member fails a probe and another one may serve the next call.
-async fn write<T, Fut>(pool: &Pool, ask: &impl Fn(Route) -> Fut) -> Result<T, ClientError>
-where
-    Fut: Future<Output = Result<T, ClientError>>,
-{
-    let route = pool.next();
-    let member = route.member.clone();
+    let channel = pool.next().await?;
+    let member = channel.member.clone();
     let frozen = async {
         loop {
             let since = Instant::now();
             sleep(SILENCE_MAX).await;
-            if !member.probe(since).await && !pool.is_lost() {
-                break;
+            channel.report_silence();
+            if member.probe(since).await {
+                member.trust();
+                continue;
+            }
+            let mut others = FuturesUnordered::new();
+            for (_, other) in pool.endpoints() {
+                if !Arc::ptr_eq(other, &member) {
+                    others.push(other.probe(since));
+                }
+            }
+            while let Some(has_answered) = others.next().await {
+                if has_answered && channel.is_stalled() {
+                    return;
+                }
             }
         }
     };
     tokio::select! {
         biased;
-        outcome = ask(route) => outcome,
+        outcome = ask(channel.clone()) => outcome,
         () = frozen, if pool.members() > 1 => {
             tracing::warn!(member = %member.address(), "member does not answer");
             Err(ClientError::Unavailable(format!("{} does not answer", member.address())))

@@ -126,7 +126,7 @@ pub struct Events {
     target: Option<Check>,
     /// When the next check begins, or the next tick if there is a target.
     wake_at: Instant,
-    /// Ticks since the watch last advanced; `stalled_ticks < stall_ticks_max`. Ticks pass only while the caller waits,
+    /// Ticks since the watch last advanced or received data. Ticks pass only while the caller waits,
     /// so a slow caller does not look like a silent member.
     stalled_ticks: u32,
     stall_ticks_max: u32,
@@ -139,6 +139,7 @@ pub struct Events {
 #[derive(Copy, Clone, Debug)]
 struct Check {
     begun: Instant,
+    round_trip: Duration,
     revision: i64,
 }
 
@@ -303,7 +304,11 @@ impl Events {
             let begun = Instant::now();
             let answer = caller.range(RangeRequest { key, keys_only: true, ..Default::default() }).await?;
             let revision = revision_of(answer.header.as_ref());
-            if revision < seen { Err(Error::Compacted) } else { Ok(Check { begun, revision }) }
+            if revision < seen {
+                Err(Error::Compacted)
+            } else {
+                Ok(Check { begun, round_trip: begun.elapsed(), revision })
+            }
         });
     }
 
@@ -320,12 +325,15 @@ impl Events {
     }
 
     fn handle_timer(&mut self) {
-        if self.target.is_none() {
-            return self.begin_check();
-        }
+        let Some(check) = self.target else { return self.begin_check() };
         self.wake_at = Instant::now() + TICK;
+        if self.watcher.is_receiving(2 * TICK) {
+            self.stalled_ticks = 0;
+            return;
+        }
         self.stalled_ticks += 1;
-        if self.stalled_ticks < self.stall_ticks_max {
+        // On a slow link, the response to a progress request takes as long as the read did.
+        if TICK * self.stalled_ticks < TICK * self.stall_ticks_max + check.round_trip {
             return self.watcher.try_request_progress();
         }
         tracing::info!(key = ?self.first_key, "the watch is behind; continuing at another member");

@@ -12,6 +12,7 @@ use daymark_api::{
     etcdserverpb::RangeRequest,
     mvccpb::{self, KeyValue, event::EventType},
 };
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::{
@@ -22,6 +23,7 @@ use super::{
     read::Listing,
 };
 use crate::low_level::{
+    config::REQUEST_TIMEOUT,
     history::{Difference, Fingerprint, Hash, History, Summary, Verdict, digest},
     key_range::KeyRange,
 };
@@ -29,6 +31,9 @@ use crate::low_level::{
 /// The most changes and bytes in one transaction. They leave room below the server's defaults of 128 and 1.5 MiB.
 const BATCH_CHANGES_MAX: usize = 120;
 const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The lower bound of [`Mirror::batch_bytes`].
+const BATCH_BYTES_MIN: usize = 16 << 10;
 
 /// Where the target keeps the positions of its mirrors. These keys are not copied or deleted.
 const POSITIONS: &[u8] = b".mirror/";
@@ -183,6 +188,8 @@ struct Mirror {
     fingerprint_key: Key,
     /// The `mod_revision` of the position.
     guard: i64,
+    /// The size up to which changes that need not be atomic share a transaction. It adapts to the link to the target.
+    batch_bytes: usize,
     consent: Consent,
 }
 
@@ -195,6 +202,7 @@ impl Mirror {
             position_key: Key::new([POSITIONS, prefix].concat()),
             fingerprint_key: Key::new([POSITIONS, prefix, FINGERPRINT_ENDING].concat()),
             guard: 0,
+            batch_bytes: BATCH_BYTES_MAX,
             consent,
         }
     }
@@ -377,7 +385,7 @@ impl Mirror {
                 batch
                     .extend(revision.iter().map(|event| (event.key.clone(), value(event))).collect::<BTreeMap<_, _>>());
                 let repeats_key = revision.iter().any(|event| keys.contains(&event.key));
-                if before > 0 && (repeats_key || fitting(&batch) < batch.len()) {
+                if before > 0 && (repeats_key || fitting(&batch, self.batch_bytes) < batch.len()) {
                     self.write_in_parts(&batch[..before], position, &original).await?;
                     batch.drain(..before);
                     keys.clear();
@@ -394,7 +402,9 @@ impl Mirror {
     /// The position moves from `before` to `after` with the last part.
     async fn write_in_parts(&mut self, mut updates: &[Update], before: i64, after: &Original) -> Result<(), Error> {
         loop {
-            let (part, rest) = updates.split_at(fitting(updates));
+            // Position 0 marks a copy. A single revision stays atomic on any link.
+            let bytes_max = if before == 0 { self.batch_bytes } else { BATCH_BYTES_MAX };
+            let (part, rest) = updates.split_at(fitting(updates, bytes_max));
             // A value near the limit of a request leaves no room for the fingerprint.
             if rest.is_empty() && part.iter().all(|update| bytes_of(update) <= BATCH_BYTES_MAX) {
                 return self.write(part, after.fingerprint.revision, Some(after)).await;
@@ -415,7 +425,18 @@ impl Mirror {
                 None => self.target.delete(key),
             });
         }
-        self.guard = write.await?.revision;
+        let begun = Instant::now();
+        let written = write.await;
+        let bytes: usize = updates.iter().map(bytes_of).sum();
+        let timeout = self.target.caller.pool.config().request_timeout.unwrap_or(REQUEST_TIMEOUT);
+        match &written {
+            Err(Error::OutcomeUnknown(_)) => self.batch_bytes = (bytes / 4).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX),
+            Ok(_) if begun.elapsed() < timeout / 4 => {
+                self.batch_bytes = (2 * bytes).clamp(self.batch_bytes, BATCH_BYTES_MAX)
+            }
+            _ => {}
+        }
+        self.guard = written?.revision;
         Ok(())
     }
 }
@@ -454,11 +475,11 @@ fn bytes_of((key, value): &Update) -> usize {
 }
 
 /// How many of the first updates fit into one transaction; at least one if there are any.
-fn fitting(updates: &[Update]) -> usize {
+fn fitting(updates: &[Update], bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fit = updates.iter().take(BATCH_CHANGES_MAX).take_while(|update| {
         bytes += bytes_of(update);
-        bytes <= BATCH_BYTES_MAX
+        bytes <= bytes_max
     });
     fit.count().max(1).min(updates.len())
 }

@@ -13,16 +13,19 @@ use serde_core::de::DeserializeOwned;
 use tonic::Code;
 
 use super::{
+    attempt::Caller,
     entry::{Decoder, Entry, Key, from_json},
     failure::Error,
     namespace::{Namespace, revision_of},
     observe::Observation,
     task::Lazy,
 };
-use crate::low_level::key_range::KeyRange;
+use crate::low_level::{key_range::KeyRange, refusal::Refusal};
 
 /// The number of keys in the first page of a list.
 const PAGE_KEYS: i64 = 1000;
+/// After a timeout, pages grow by this factor, and stay below the page that timed out by the same factor.
+const PAGE_FACTOR: i64 = 4;
 /// The directories of a namespace in which this library keeps markers and positions.
 const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b".stm", b".feed", b".mirror"];
 
@@ -97,6 +100,7 @@ impl<T: 'static> Future for Get<T> {
 }
 
 /// The read of a prefix: a future of a [`Listing`]. It reads in pages, which all have the same revision.
+/// A page does not time out while its data keeps arriving.
 ///
 /// ```no_run
 /// # async fn example(client: daymark_client::Client) -> Result<(), daymark_client::Error> {
@@ -207,23 +211,34 @@ impl Query {
     async fn list(self) -> Result<Listing, Error> {
         let (first, range_end) = KeyRange::Prefix(self.key).into_wire();
         let (mut key, mut revision, mut limit) = (first.clone(), self.revision.max(0), PAGE_KEYS);
+        let mut limit_max = limit;
+        let caller = Caller { pool: self.namespace.caller.pool.for_transfer(), ..self.namespace.caller.clone() };
         let mut entries = Vec::new();
         loop {
             let range_end = range_end.clone();
             let request = RangeRequest { key: key.clone(), range_end, revision, limit, ..Default::default() };
-            let page = match self.namespace.caller.range(request).await {
+            let page = match caller.range(request).await {
                 // Larger pages finish sooner, so that frequent compactions cannot restart the list for ever.
                 Err(Error::Compacted) if self.revision <= 0 => {
-                    (key, revision, limit) = (first.clone(), 0, limit.saturating_mul(2));
+                    limit_max = limit_max.saturating_mul(2);
+                    (key, revision, limit) = (first.clone(), 0, limit_max);
                     entries.clear();
                     continue;
                 }
                 Err(Error::Refused { code: Code::ResourceExhausted, .. }) if limit > 1 => {
                     limit /= 2;
+                    limit_max = limit;
+                    continue;
+                }
+                // The page has timed out. A single key shows whether its size was the reason.
+                Err(Error::Unavailable(reason)) if limit > 1 && Refusal::from_message(&reason).is_none() => {
+                    limit_max = (limit / PAGE_FACTOR).max(1);
+                    limit = 1;
                     continue;
                 }
                 page => page?,
             };
+            limit = limit.saturating_mul(PAGE_FACTOR).min(limit_max);
             if revision == 0 {
                 revision = revision_of(page.header.as_ref());
             }

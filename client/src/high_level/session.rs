@@ -75,7 +75,7 @@ impl Session {
         let ttl = Duration::from_secs(ttl_secs.unsigned_abs());
         let ((renewals, stop), (alive, end)) = (lifetime(), lifetime());
         tokio::spawn(async move {
-            if let Some(error) = stop.limit(lease::keep(caller.pool.clone(), id, ttl_secs, sent)).await {
+            if let Some(error) = stop.limit(lease::keep(caller.pool.clone(), id, ttl_secs, sent, drop)).await {
                 tracing::warn!(lease = id, %error, "the session is lost");
             }
             drop(alive);

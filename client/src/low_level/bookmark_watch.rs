@@ -11,12 +11,14 @@ use daymark_api::{
 };
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
-use tonic::{Code, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::{Code, Streaming, metadata::MetadataValue};
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
     history::digest,
+    member::Channel,
+    refusal::Refusal,
     retry, unary,
     watch::{Update, end_of_stream},
 };
@@ -83,7 +85,14 @@ impl BookmarkWatcher {
     pub(super) fn new(pool: Pool, bookmark: &Bookmark, start_revision: i64) -> Self {
         let (name, id) = (bookmark.name.clone(), bookmark.id);
         let start = WatchStart { name, id, start_revision, fragment: true, ..Default::default() };
-        Self { pool, start, acknowledged: watch::Sender::new(0), open: None, returned: None, attempts: 0 }
+        Self {
+            pool: pool.for_transfer(),
+            start,
+            acknowledged: watch::Sender::new(0),
+            open: None,
+            returned: None,
+            attempts: 0,
+        }
     }
 
     /// Asks for an [`Update::Progress`] at this interval while the watcher has caught up. So a consumer of a quiet
@@ -119,7 +128,7 @@ impl BookmarkWatcher {
     }
 
     /// As [`next`](Self::next), but returns `None` instead of opening another stream after a failure.
-    pub(crate) async fn next_of_stream(&mut self) -> Result<Option<Update>> {
+    async fn next_of_stream(&mut self) -> Result<Option<Update>> {
         loop {
             match self.receive().await {
                 Ok(Some(update)) => return Ok(Some(update)),
@@ -134,6 +143,12 @@ impl BookmarkWatcher {
                 }
             }
         }
+    }
+
+    /// As [`Self::next_of_stream`], but returns `None` once nothing has arrived for `limit`.
+    pub(crate) async fn next_unless_silent(&mut self, limit: Duration) -> Option<Result<Option<Update>>> {
+        let pool = self.pool.clone();
+        retry::within(&pool, limit, Box::pin(async { Ok(self.next_of_stream().await) })).await.ok()
     }
 
     async fn receive(&mut self) -> Result<Option<Update>> {
@@ -190,7 +205,7 @@ impl BookmarkWatcher {
             }
         }
         let (pool, acknowledged) = (&self.pool.preferring_replicas(), watch::Sender::new(0));
-        let open = || retry::reach(pool, |route| open(route.channel, pool, &start, acknowledged.subscribe()));
+        let open = || retry::hedged(pool, |channel| open(channel, pool, &start, acknowledged.subscribe()));
         let opened = retry::in_time(pool, retry::with_token(pool, open)).await;
         let (responses, created) = opened.map_err(|error| overtaken(error, expected.is_some()))?;
         if self.returned.is_none() {
@@ -300,7 +315,9 @@ fn replaced() -> ClientError {
 /// no failure of the watcher: the next stream begins later.
 fn overtaken(error: ClientError, is_repeating: bool) -> ClientError {
     match error {
-        ClientError::Refused { message, .. } if is_repeating && message.contains("has advanced beyond") => {
+        ClientError::Refused { message, .. }
+            if is_repeating && Refusal::from_message(&message) == Some(Refusal::BookmarkAhead) =>
+        {
             ClientError::Unavailable(message)
         }
         error => error,

@@ -1,4 +1,4 @@
-//! The connection pool of a client. `Pool` holds the gRPC channels to all configured endpoints, and picks one for each
+//! The connection pool of a client. `Pool` holds the connections to all configured endpoints, and picks one for each
 //! attempt of a call: round robin among the members that can be reached. It also adds the auth token to requests. The
 //! modules `retry` and `attempt` decide whether a failed call gets another attempt.
 
@@ -10,34 +10,24 @@ use std::{
     time::Duration,
 };
 
-use tonic::{
-    Request,
-    metadata::MetadataValue,
-    transport::{Channel, Endpoint},
-};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tonic::{Request, metadata::MetadataValue};
 
 use super::{
     config::{Config, Pem},
+    connection::Activity,
     dial::Dialer,
     error::{ClientError, Result},
     login::Login,
-    member::{Connector, Member},
+    member::{Channel, Member},
     tenant::Selection,
 };
 
 /// Maximum size of an answer, as in etcd's client. The server bounds what it sends.
 pub(crate) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Bytes that a stream may receive before they are read.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// The maximum, because streams that nobody reads must not block the other calls on the connection.
-const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
-
-/// A connection for one attempt, and the member that it leads to.
-pub(crate) struct Route {
-    pub(crate) channel: Channel,
-    pub(crate) member: Arc<Member>,
-}
+/// How long a call waits for the connection to one member before it also tries the next one.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The connections of one client, with its configuration and its login. Clones share all of them.
 #[derive(Clone, Debug)]
@@ -47,23 +37,30 @@ pub(crate) struct Pool {
     requires_leader: bool,
     /// Whether the calls prefer the replicas. Otherwise they prefer the other endpoints.
     prefers_replicas: bool,
+    /// See [`Pool::on_spare_connections`].
+    uses_spare_connections: bool,
+    /// See [`Pool::for_transfer`].
+    transfer: Option<Arc<Activity>>,
     /// The tenant that the calls name.
     tenant: Option<Arc<Selection>>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    config: Config,
+    config: Arc<Config>,
     /// One for each endpoint.
     members: Vec<Arc<Member>>,
     /// For each endpoint, whether the program has named it as a replica.
     is_replica: Vec<bool>,
-    /// One connection to each member, then the second one to each, and so on. So consecutive calls go to different
-    /// members.
-    connections: Vec<Channel>,
     next: AtomicUsize,
     /// Present if there is a user or a token.
     login: Option<Arc<Login>>,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.members.iter().for_each(|member| member.shut_down());
+    }
 }
 
 impl Pool {
@@ -79,17 +76,25 @@ impl Pool {
         if config.endpoints.is_empty() {
             return Err(ClientError::Config("no endpoint given".to_owned()));
         }
-        let endpoints = config.endpoints.iter().map(|e| endpoint(e, &config, pem)).collect::<Result<Vec<_>>>()?;
-        let rounds = config.connections_per_endpoint.max(1);
-        let connect = |(endpoint, member): &(Endpoint, Arc<Member>)| {
-            endpoint.connect_with_connector_lazy(Connector::new(member.clone()))
+        config.connections_per_endpoint = config.connections_per_endpoint.max(1);
+        let config = Arc::new(config);
+        let member = |endpoint: &String| {
+            let dialer = Dialer::with_pem(endpoint, config.tls.as_ref(), pem)?;
+            // The last slot is for the spare connection.
+            Member::new(dialer, config.clone(), config.connections_per_endpoint + 1).map(Arc::new)
         };
-        let connections = (0..rounds).flat_map(|_| endpoints.iter().map(connect)).collect();
-        let members = endpoints.into_iter().map(|(_, member)| member).collect();
+        let members = config.endpoints.iter().map(member).collect::<Result<_>>()?;
         let (next, login) = (AtomicUsize::new(0), login.map(Arc::new));
         let requires_leader = config.require_leader;
-        let shared = Arc::new(Shared { config, members, is_replica, connections, next, login });
-        Ok(Self { shared, requires_leader, prefers_replicas: false, tenant: None })
+        let shared = Arc::new(Shared { config, members, is_replica, next, login });
+        Ok(Self {
+            shared,
+            requires_leader,
+            prefers_replicas: false,
+            uses_spare_connections: false,
+            transfer: None,
+            tenant: None,
+        })
     }
 
     /// The same connections and the same login, for calls to `tenant`.
@@ -111,6 +116,23 @@ impl Pool {
         Self { prefers_replicas: true, ..self.clone() }
     }
 
+    /// The same members, over one further connection to each. An urgent call can thus overtake a large response, or get
+    /// past a load balancer whose first backend is frozen.
+    pub(crate) fn on_spare_connections(&self) -> Self {
+        Self { uses_spare_connections: true, ..self.clone() }
+    }
+
+    /// The same connections, for a list or a watch. Their responses take any time on a narrow link, so timeouts count
+    /// from the last piece that has arrived.
+    pub(crate) fn for_transfer(&self) -> Self {
+        Self { transfer: Some(Arc::default()), ..self.clone() }
+    }
+
+    /// The activity of all calls since [`Pool::for_transfer`].
+    pub(crate) fn transfer(&self) -> Option<&Activity> {
+        self.transfer.as_deref()
+    }
+
     /// Avoids a replica that has failed a call, because all further attempts would go there, too. Other members share
     /// their calls anyway.
     pub(crate) fn note_unavailable(&self, failed: &Arc<Member>) {
@@ -125,12 +147,57 @@ impl Pool {
         self.config().endpoints.iter().zip(&self.shared.members)
     }
 
-    /// Picks the connection for the next attempt, round robin. A member that is unreachable or still connecting is
+    /// Returns an established connection for the next attempt, or [`ClientError::Unreachable`] if no member has one.
+    pub(crate) async fn next(&self) -> Result<Channel> {
+        let (mut member, slot) = self.pick();
+        if !self.shared.members[member].is_connected(slot) {
+            member = Box::pin(self.connect_any(member, slot)).await?;
+        }
+        Ok(self.channel(member, slot))
+    }
+
+    /// Connects to `first`, and to further members while that fails or takes long. Returns the first that answers.
+    async fn connect_any(&self, first: usize, slot: usize) -> Result<usize> {
+        let Shared { members, is_replica, config, .. } = &*self.shared;
+        let tier = |member: usize| (members[member].is_lost(), is_replica[member] != self.prefers_replicas);
+        let mut order: Vec<_> = (first..members.len()).chain(0..first).map(|member| (tier(member), member)).collect();
+        order.sort_by_key(|(tier, _)| *tier);
+        let mut waiting = order.into_iter().peekable();
+        let mut running = FuturesUnordered::new();
+        let mut failures = Vec::new();
+        loop {
+            let mut head_start = HEAD_START;
+            if let Some((tier, member)) = waiting.next() {
+                running.push(async move { (member, members[member].connect(slot).await) });
+                // A distant member is still better than a lost one, or than one of the other kind.
+                if waiting.peek().is_some_and(|(next, _)| *next != tier) {
+                    head_start = config.connect_timeout;
+                }
+            }
+            tokio::select! {
+                biased;
+                ended = running.next() => match ended {
+                    Some((member, Ok(_))) => return Ok(member),
+                    Some((member, Err(cause))) => failures.push((cause, members[member].address().to_string())),
+                    None => return Err(ClientError::Unreachable(summarize(failures))),
+                },
+                () = tokio::time::sleep(head_start), if waiting.len() > 0 => {}
+            }
+        }
+    }
+
+    fn channel(&self, member: usize, slot: usize) -> Channel {
+        Channel { member: self.shared.members[member].clone(), slot, activity: Activity::within(self.transfer.clone()) }
+    }
+
+    /// Picks a member and one of its slots, round robin. A member that is unreachable or still connecting is
     /// skipped if another one is in a better state (see [`Member::rank`]). Among equals, the preferred kind is taken.
-    pub(crate) fn next(&self) -> Route {
-        let Shared { members, is_replica, connections, .. } = &*self.shared;
+    fn pick(&self) -> (usize, usize) {
+        let Shared { members, is_replica, config, .. } = &*self.shared;
         let turn = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let (round, mut member) = (turn / members.len(), turn % members.len());
+        let slots = config.connections_per_endpoint;
+        let slot = if self.uses_spare_connections { slots } else { round % slots };
         let rank = |member: usize| {
             let (is_preferred, of) = (is_replica[member] == self.prefers_replicas, &members[member]);
             // Else a watch that opens while the first call connects to the only replica would stay at a voter.
@@ -140,15 +207,14 @@ impl Pool {
         let best = (0..members.len()).map(rank).min();
         if best != Some(rank(member)) {
             if members[member].rank() != 0 {
-                members[member].search();
+                members[member].search(slot);
             }
             let better: Vec<_> = (0..members.len()).filter(|other| Some(rank(*other)) == best).collect();
             // Each round takes another one, so that they share the calls. There may be none, because the ranks may just
             // have changed.
             member = better.get(round % better.len().max(1)).copied().unwrap_or(member);
         }
-        let channel = connections[(round * members.len() + member) % connections.len()].clone();
-        Route { channel, member: members[member].clone() }
+        (member, slot)
     }
 
     /// The first connection to `endpoint`, for calls to one specific member. Fails unless `endpoint` is spelled exactly
@@ -156,7 +222,7 @@ impl Pool {
     pub(crate) fn to(&self, endpoint: &str) -> Result<Channel> {
         let position = self.config().endpoints.iter().position(|e| e == endpoint);
         let position = position.ok_or_else(|| ClientError::Config(format!("{endpoint} is not an endpoint")))?;
-        Ok(self.shared.connections[position].clone())
+        Ok(self.channel(position, 0))
     }
 
     /// The number of configured endpoints, at least 1.
@@ -196,24 +262,20 @@ impl Pool {
 
     /// The pause before retry number `attempt`, which counts from 1. It doubles from `backoff_min` to `backoff_max`.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
-        let Config { backoff_min, backoff_max, .. } = self.shared.config;
+        let Config { backoff_min, backoff_max, .. } = *self.shared.config;
         backoff_min.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(backoff_max)
     }
 }
 
-fn endpoint(address: &str, config: &Config, pem: &Pem) -> Result<(Endpoint, Arc<Member>)> {
-    let dialer = Dialer::with_pem(address, config.tls.as_ref(), pem)?;
-    let refused = |error: &dyn std::fmt::Display| ClientError::Config(format!("endpoint {address:?}: {error}"));
-    // Tonic does not connect by itself, so it does not use this address. Requests name the origin.
-    let endpoint = Endpoint::from_shared(format!("http://{}", dialer.authority())).map_err(|error| refused(&error))?;
-    let origin = format!("{}://{}", dialer.scheme(), dialer.authority()).parse().map_err(|error| refused(&error))?;
-    let endpoint = endpoint
-        .origin(origin)
-        .http2_keep_alive_interval(config.keepalive_interval)
-        .keep_alive_timeout(config.keepalive_timeout)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok((endpoint, Arc::new(Member::new(dialer, config))))
+/// Gives each cause once, with the addresses that it concerns unless it concerns all.
+fn summarize(mut failures: Vec<(String, String)>) -> String {
+    failures.sort();
+    let describe = |group: &[(String, String)]| {
+        let cause = &group[0].0;
+        let addresses: Vec<_> = group.iter().map(|(_, address)| address.as_str()).collect();
+        if group.len() == failures.len() { cause.clone() } else { format!("{}: {cause}", addresses.join(", ")) }
+    };
+    failures.chunk_by(|one, other| one.0 == other.0).map(describe).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

@@ -22,7 +22,8 @@ pub struct Config {
     /// TCP connections to each endpoint, at least 1. One is enough, unless the flow control of a single connection
     /// limits the throughput.
     pub connections_per_endpoint: usize,
-    /// How long opening a connection may take.
+    /// How long a call waits for a TCP connection and its TLS handshake. A slower attempt continues in the background,
+    /// so that a retry can use it.
     pub connect_timeout: Duration,
     /// How long one attempt of a unary call may take; 10 seconds by default. With `None` attempts have no limit, except
     /// that logins keep the default. The outcome of a write that times out is unknown.

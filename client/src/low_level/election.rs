@@ -7,11 +7,12 @@ use daymark_api::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse, election_client::ElectionClient,
 };
-use tonic::{Streaming, transport::Channel};
+use tonic::Streaming;
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
+    member::Channel,
     refusal::Refusal,
     retry, unary,
 };

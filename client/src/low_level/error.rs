@@ -203,16 +203,13 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'st
     std::iter::successors(std::error::Error::source(status), |&cause| cause.source())
 }
 
-/// The text of a status with its causes, because a failed connection cannot be understood without them.
+/// The server's message, or the root cause of a failed connection. The layers in between add nothing for a reader.
 fn describe(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    for cause in causes(status) {
-        let words = cause.to_string();
-        if !text.contains(&words) {
-            text.push_str(": ");
-            text.push_str(&words);
-        }
-    }
+    let mut text = match causes(status).last() {
+        Some(cause) if causes(status).any(|cause| cause.is::<ConnectError>()) => cause.to_string(),
+        Some(cause) => format!("the connection has failed: {cause}"),
+        None => status.message().to_owned(),
+    };
     // Programs construct and match `ClientError` with all its fields, so the text is the only place for the trailer.
     if let Some(limit) = status.metadata().get("daymark-limit").and_then(|limit| limit.to_str().ok()) {
         text.push_str(&format!(" [{limit}]"));

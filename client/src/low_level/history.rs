@@ -21,6 +21,7 @@ use super::{
     error::{ClientError, Result},
     key_range::KeyRange,
     kv::{GetOptions, Kv},
+    refusal::Refusal,
     retry,
 };
 
@@ -315,7 +316,7 @@ impl History {
     pub async fn check(&self, fingerprint: &Fingerprint) -> Result<Verdict> {
         match self.compare(fingerprint).await {
             // The cluster was replaced between two of the reads.
-            Err(ClientError::Refused { message, .. }) if message.contains("future revision") => {
+            Err(error) if error.refusal() == Some(Refusal::FutureRevision) => {
                 Ok(Verdict::Replaced(Difference::Revision))
             }
             verdict => verdict,
@@ -405,11 +406,12 @@ impl History {
             let request = self.pool.request(HashKvRequest { revision });
             async move {
                 // The call is not linearizable. A member that is behind has the revision soon, or another one has it.
-                let is_behind = |status: &tonic::Status| status.message().contains("future revision");
+                let is_behind =
+                    |status: &tonic::Status| Refusal::from_message(status.message()) == Some(Refusal::FutureRevision);
                 let answer = MaintenanceClient::new(channel).hash_kv(request).await;
-                answer.map_err(
-                    |status| if is_behind(&status) { tonic::Status::unavailable(status.message()) } else { status },
-                )
+                answer.map_err(|status| {
+                    if is_behind(&status) { tonic::Status::unavailable("the member is behind") } else { status }
+                })
             }
         }));
         match answer.await {
@@ -422,7 +424,7 @@ impl History {
     /// The futures of calls are boxed here. They are large, and a check would otherwise overflow the stack of a program
     /// that is built without optimization.
     async fn get(&self, range: KeyRange, options: GetOptions) -> Result<RangeResponse> {
-        Box::pin(Kv::new(self.pool.clone()).get_with(range, options)).await
+        Box::pin(Kv::new(self.pool.for_transfer()).get_with(range, options)).await
     }
 }
 
@@ -445,7 +447,7 @@ fn judge_compacted(fingerprint: &Fingerprint, now: &[Option<KeyValue>]) -> Verdi
 
 fn unless_compacted<T>(outcome: Result<T>) -> Result<Option<T>> {
     match outcome {
-        Err(ClientError::Refused { message, .. }) if message.contains("has been compacted") => Ok(None),
+        Err(error) if error.refusal() == Some(Refusal::Compacted) => Ok(None),
         outcome => outcome.map(Some),
     }
 }

@@ -8,12 +8,13 @@ use daymark_api::etcdserverpb::{
     kv_client::KvClient,
     range_request::{SortOrder, SortTarget},
 };
-use tonic::{Response, Status, Streaming, transport::Channel};
+use tonic::{Response, Status, Streaming};
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::Result,
     key_range::KeyRange,
+    member::Channel,
     retry,
     txn::Txn,
     unary::{self, Policy},

@@ -8,19 +8,26 @@ use daymark_api::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     lease_client::LeaseClient,
 };
-use futures_util::stream;
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::JoinHandle,
-    time::Instant,
+use futures_util::{
+    StreamExt,
+    stream::{self, FuturesUnordered},
 };
-use tonic::{Streaming, transport::Channel};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::JoinHandle,
+    time::{Instant, sleep_until},
+};
+use tonic::Streaming;
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
+    member::{Channel, when_overdue},
     retry, unary,
 };
+
+/// How long the first renewal waits for one member before it also asks another. The shortest TTL is usually 2 seconds.
+const FIRST_SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// Grants, renews, inspects and revokes leases.
 ///
@@ -91,8 +98,13 @@ impl Lease {
     /// # Errors
     /// [`ClientError::LeaseNotFound`] when it does not exist any more.
     pub async fn renew(&self, id: i64) -> Result<i64> {
-        let (_, ttl_secs) = retry::in_time(&self.pool, Renewals::open(&self.pool, id)).await?;
-        Ok(ttl_secs)
+        Ok(self.renew_once(id).await?.response.ttl)
+    }
+
+    async fn renew_once(&self, id: i64) -> Result<Renewed> {
+        let pool = &self.pool;
+        let attempt = || retry::hedged_after(pool, FIRST_SILENCE_MAX, |channel| Renewals::open(channel, pool, id));
+        Box::pin(retry::with_token(pool, || retry::until_served(pool, &attempt))).await
     }
 
     /// Renews a lease at once. The returned [`Keeper`] then renews it in the background, whenever a third of the TTL
@@ -109,16 +121,17 @@ impl Lease {
     /// # Errors
     /// When the first renewal fails.
     pub async fn keep_alive(&self, id: i64) -> Result<Keeper> {
-        let sent = Instant::now();
-        let ttl_secs = self.renew(id).await?;
+        let Renewed { sent, response, .. } = self.renew_once(id).await?;
+        let (publish, mut responses) = watch::channel(response);
+        responses.mark_changed();
         let (tell, lost) = oneshot::channel();
         let pool = self.pool.clone();
         let task = tokio::spawn(async move {
-            let error = keep(pool, id, ttl_secs, sent).await;
+            let error = keep(pool, id, response.ttl, sent, |response| _ = publish.send(response)).await;
             // An error means that the keeper was dropped.
             let _ = tell.send(error);
         });
-        Ok(Keeper { id, lost, end: None, task })
+        Ok(Keeper { id, responses, lost, end: None, task })
     }
 }
 
@@ -135,6 +148,7 @@ impl Lease {
 #[derive(Debug)]
 pub struct Keeper {
     id: i64,
+    responses: watch::Receiver<LeaseKeepAliveResponse>,
     lost: oneshot::Receiver<ClientError>,
     /// Why the lease was lost, once [`Keeper::lost()`] has returned it.
     end: Option<ClientError>,
@@ -145,6 +159,25 @@ impl Keeper {
     /// The id of the lease.
     pub fn id(&self) -> i64 {
         self.id
+    }
+
+    /// Returns the response to the latest renewal, or waits for the next one if that was already returned.
+    ///
+    /// ```no_run
+    /// # async fn example(mut keeper: daymark_client::lease::Keeper) {
+    /// while let Ok(response) = keeper.renewed().await {
+    ///     println!("renewed for {} s", response.ttl);
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The reason why the lease was [lost](Self::lost()).
+    pub async fn renewed(&mut self) -> Result<LeaseKeepAliveResponse> {
+        match self.responses.changed().await {
+            Ok(()) => Ok(*self.responses.borrow_and_update()),
+            Err(_) => Err(self.lost().await),
+        }
     }
 
     /// Waits until the lease is lost, and returns the reason: the lease does not exist any more, or it could not be
@@ -167,43 +200,43 @@ impl Drop for Keeper {
 
 /// One keepalive stream.
 struct Renewals {
+    channel: Channel,
     id: i64,
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     answers: Streaming<LeaseKeepAliveResponse>,
 }
 
+/// A renewal that has succeeded.
+struct Renewed {
+    /// The TTL counts from when the request was sent, because the server has received it only later.
+    sent: Instant,
+    response: LeaseKeepAliveResponse,
+    stream: Renewals,
+}
+
 impl Renewals {
-    /// Opens a stream, which renews the lease once. Also returns the TTL.
-    async fn open(pool: &Pool, id: i64) -> Result<(Self, i64)> {
-        retry::with_token(pool, || Self::try_open(pool, id)).await
-    }
-
-    async fn try_open(pool: &Pool, id: i64) -> Result<(Self, i64)> {
-        retry::reach(pool, |route| Self::open_on(route.channel, pool, id)).await
-    }
-
-    async fn open_on(channel: Channel, pool: &Pool, id: i64) -> Result<(Self, i64)> {
+    /// Opens a stream, which renews the lease once.
+    async fn open(channel: Channel, pool: &Pool, id: i64) -> Result<Renewed> {
+        let sent = Instant::now();
         let (requests, mut queue) = mpsc::channel(1);
         requests
             .try_send(LeaseKeepAliveRequest { id })
             .map_err(|_| ClientError::Protocol("no room for the first request"))?;
         let outgoing = pool.request(stream::poll_fn(move |cx| queue.poll_recv(cx)));
-        let answers = client(channel).lease_keep_alive(outgoing).await?.into_inner();
-        let mut renewals = Self { id, requests, answers };
-        let ttl_secs = renewals.answer().await?;
-        Ok((renewals, ttl_secs))
+        let answers = client(channel.clone()).lease_keep_alive(outgoing).await?.into_inner();
+        Self { channel, id, requests, answers }.answer(sent).await
     }
 
-    async fn renew(&mut self) -> Result<i64> {
-        let sent = self.requests.send(LeaseKeepAliveRequest { id: self.id }).await;
-        sent.map_err(|_| ClientError::Unavailable("keepalive stream ended".to_owned()))?;
-        self.answer().await
+    async fn renew(self) -> Result<Renewed> {
+        let sent = Instant::now();
+        // If the stream has ended, its response says why.
+        let _ = self.requests.send(LeaseKeepAliveRequest { id: self.id }).await;
+        self.answer(sent).await
     }
 
-    async fn answer(&mut self) -> Result<i64> {
-        let answer = self.answers.message().await?;
-        match answer.map(|answer| answer.ttl) {
-            Some(ttl_secs) if ttl_secs > 0 => Ok(ttl_secs),
+    async fn answer(mut self, sent: Instant) -> Result<Renewed> {
+        match self.answers.message().await? {
+            Some(response) if response.ttl > 0 => Ok(Renewed { sent, response, stream: self }),
             Some(_) => Err(ClientError::LeaseNotFound(self.id)),
             None => Err(ClientError::Unavailable("keepalive stream ended".to_owned())),
         }
@@ -212,46 +245,73 @@ impl Renewals {
 
 /// Renews lease `id` until it is gone or a whole TTL has passed without a renewal, and returns the reason. `renewed` is
 /// the time at which the grant or the last renewal was sent.
-pub(crate) async fn keep(pool: Pool, id: i64, mut ttl_secs: i64, mut renewed: Instant) -> ClientError {
-    let mut renewals: Option<Renewals> = None;
-    let (mut failures, mut last_failure) = (0, None);
+///
+/// A renewal is due a third of the TTL after that time. While the newest renewal is unanswered, another one follows
+/// every sixth of the TTL, preferably at another member. None is abandoned while its response could still extend the
+/// lease, so the lease survives round trips of up to two thirds of its TTL.
+pub(crate) async fn keep(
+    pool: Pool,
+    id: i64,
+    ttl_secs: i64,
+    mut renewed: Instant,
+    on_renewal: impl Fn(LeaseKeepAliveResponse),
+) -> ClientError {
+    let spare = pool.on_spare_connections();
+    let mut ttl = Duration::from_secs(ttl_secs.unsigned_abs());
+    let mut due = renewed + ttl / 3;
+    let mut last_begun = renewed;
+    let mut pending = FuturesUnordered::new();
+    let mut idle_stream = None;
+    let mut failures = 0;
+    let mut last_failure = None;
     loop {
-        let ttl = Duration::from_secs(ttl_secs.unsigned_abs());
-        let end = renewed + ttl;
-        let pause = if failures == 0 { ttl / 3 } else { pool.backoff(failures) };
-        tokio::time::sleep_until(end.min(Instant::now() + pause)).await;
-        // The TTL counts from when the last renewal was sent, because the server has received it only later.
-        let sent = Instant::now();
-        let left = end.saturating_duration_since(sent);
-        if left.is_zero() {
-            return last_failure.unwrap_or(ClientError::TimedOut(ttl));
-        }
-        // A member may be silent: time must be left to ask others.
-        let limit = pool.config().request_timeout.map_or(left / 3, |timeout| timeout.min(left / 3));
-        let renewal = tokio::time::timeout(limit, attempt(&pool, id, &mut renewals)).await;
-        match renewal {
-            Ok(Ok(ttl_now)) => {
-                (ttl_secs, renewed) = (ttl_now, sent);
-                (failures, last_failure) = (0, None);
-            }
-            Ok(Err(error @ ClientError::LeaseNotFound(_))) => return error,
-            failure => {
-                renewals = None;
-                failures += 1;
-                // A timeout does not replace an earlier error, because it explains less.
-                last_failure = failure.ok().and_then(Result::err).or(last_failure);
+        tokio::select! {
+            biased;
+            Some(outcome) = pending.next() => match outcome {
+                Ok(Ok(Renewed { sent, response, stream })) if sent > renewed => {
+                    renewed = sent;
+                    ttl = Duration::from_secs(response.ttl.unsigned_abs());
+                    idle_stream = Some(stream);
+                    failures = 0;
+                    last_failure = None;
+                    if sent >= last_begun {
+                        pending.clear();
+                        due = sent + ttl / 3;
+                    }
+                    on_renewal(response);
+                }
+                Ok(Err(error @ ClientError::LeaseNotFound(_))) => return error,
+                Ok(Err(error)) => {
+                    failures += 1;
+                    last_failure = Some(error);
+                    due = due.min(Instant::now() + pool.backoff(failures));
+                }
+                // A later renewal has overtaken this one.
+                Ok(Ok(_)) | Err(_) => {}
+            },
+            () = sleep_until(renewed + ttl) => return last_failure.unwrap_or(ClientError::TimedOut(ttl)),
+            () = sleep_until(due) => {
+                last_begun = Instant::now();
+                due = last_begun + ttl / 6;
+                let pool = if pending.len() == pool.members() { &spare } else { &pool };
+                // A silent member is reported before the next attempt chooses one.
+                pending.push(tokio::time::timeout(ttl, attempt(pool, id, idle_stream.take(), ttl / 8)));
             }
         }
     }
 }
 
-async fn attempt(pool: &Pool, id: i64, renewals: &mut Option<Renewals>) -> Result<i64> {
-    if let Some(renewals) = renewals {
-        return renewals.renew().await;
+/// Renews the lease once, on `stream` or else on a new one.
+async fn attempt(pool: &Pool, id: i64, stream: Option<Renewals>, silence_max: Duration) -> Result<Renewed> {
+    if let Some(stream) = stream {
+        let channel = stream.channel.clone();
+        return when_overdue(silence_max, || channel.report_silence(), stream.renew()).await;
     }
-    let (opened, ttl_secs) = Renewals::open(pool, id).await?;
-    *renewals = Some(opened);
-    Ok(ttl_secs)
+    let open = |channel: Channel| {
+        let opened = Box::pin(Renewals::open(channel.clone(), pool, id));
+        when_overdue(silence_max, move || channel.report_silence(), opened)
+    };
+    retry::with_token(pool, || retry::reach(pool, &open)).await
 }
 
 fn client(channel: Channel) -> LeaseClient<Channel> {

@@ -14,9 +14,10 @@ use tonic::{
 };
 
 use super::{
-    channel::{Pool, Route},
+    channel::Pool,
     config::{Credentials, REQUEST_TIMEOUT},
     error::{ClientError, Result},
+    member::Channel,
     refusal::Refusal,
     retry,
     tenant::Selection,
@@ -102,7 +103,7 @@ impl Login {
             // A login always has a timeout, because all other calls wait for it.
             let limit = pool.config().request_timeout.unwrap_or(REQUEST_TIMEOUT);
             let task = tokio::spawn(async move {
-                let outcome = retry::within(limit, login.log_in(&pool)).await;
+                let outcome = retry::within(&pool, limit, login.log_in(&pool)).await;
                 if let Err(error) = &outcome {
                     *last_failure = Some((Instant::now(), error.clone()));
                 }
@@ -125,16 +126,16 @@ impl Login {
             let message = "etcdserver: invalid auth token".to_owned();
             return Err(ClientError::Refused { code: Code::Unauthenticated, message });
         };
-        let call = |route: Route| {
+        let call = |channel: Channel| {
             let mut request = Request::new(AuthenticateRequest { name: user.clone(), password: password.clone() });
             if let Some(tenant) = &self.tenant {
                 tenant.add_to(&mut request);
             }
-            retry::answer(async move { AuthClient::new(route.channel).authenticate(request).await })
+            retry::answer(async move { AuthClient::new(channel).authenticate(request).await })
         };
         let mut attempt = 0;
         loop {
-            match retry::until_sent(pool, &call).await {
+            match retry::until_sent(pool, &|| retry::hedged(pool, &call)).await {
                 Ok(answer) => return token_value(&answer.token).map(Some),
                 Err(error) if error.refusal() == Some(Refusal::AuthNotEnabled) => return Ok(None),
                 Err(error @ ClientError::Unreachable(_)) => return Err(error),

@@ -7,11 +7,11 @@ use daymark_api::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, MoveLeaderRequest, SnapshotRequest, StatusRequest,
     StatusResponse, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
 };
-use tonic::transport::Channel;
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
+    member::Channel,
     retry,
     unary::{self, Policy},
 };

@@ -1,33 +1,41 @@
-//! The client's view of one cluster member: how to connect to it, and whether it currently responds.
+//! The client's view of one cluster member: the connections to it, and whether it currently responds.
 //!
-//! The connection pool in `channel` has one [`Member`] for each endpoint, and sends calls to those with the best
-//! [rank](Member::rank). Tonic opens its connections through [`Connector`], so every attempt to connect updates the
-//! rank.
+//! The pool in `channel` has one [`Member`] for each endpoint, and sends calls to those with the best
+//! [rank](Member::rank). Connections are opened by background tasks, so an attempt outlives the call that began it.
 
 use std::{
-    future::Future,
     io,
-    pin::Pin,
+    pin::pin,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicU8, Ordering},
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
 };
 
-use hyper_util::rt::TokioIo;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    runtime::Handle,
-    task::JoinHandle,
-    time::Instant,
+use futures_util::future::BoxFuture;
+use hyper::{
+    Request, Response, Uri,
+    header::{HeaderValue, USER_AGENT},
 };
-use tonic::codegen::{Service, http::Uri};
+use tokio::{
+    runtime::Handle,
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{
+    ConnectError,
+    body::Body,
+    codegen::{Service, StdError},
+};
 
 use super::{
     config::Config,
-    dial::{Dialer, Stream},
+    connection::{Activity, Connection, ObservedBody},
+    dial::Dialer,
+    error::ClientError,
 };
 
 /// The rank of a member; calls prefer the lowest. A member that nobody has tried to reach yet is `GOOD`.
@@ -35,49 +43,47 @@ const GOOD: u8 = 0;
 const CONNECTING: u8 = 1;
 const LOST: u8 = 2;
 
-/// By how much an attempt may exceed its time limit. If it takes longer, nobody has polled it for a while.
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// A dial that has timed out continues for this many further connect timeouts, so that a retry can use it. Otherwise a
+/// slow link would never get a connection. With the default, that makes the 20 seconds that gRPC allows.
+const LATE_DIAL_TIMEOUTS: u32 = 9;
 
-/// The first bytes of an HTTP/2 client: the preface and empty settings. A server answers with its own settings.
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-/// The greeting before a new connection may take the limit of a connection divided by this. Silence says nothing: a
-/// member that is starting answers later.
-const GREETING_SHARE: u32 = 4;
-
-/// The address and the health of one member. All connections to that member share this value.
+/// The address, the connections and the health of one member.
 #[derive(Debug)]
 pub(crate) struct Member {
     dialer: Dialer,
-    /// How long an attempt to connect may take. Tonic's own limit is not used, because its error does not say that
-    /// nothing was sent.
-    limit: Duration,
-    /// Pause before each background check; see [`Member::search`].
-    pause: Duration,
-    /// The runtime on which the background check runs.
+    origin: Uri,
+    config: Arc<Config>,
+    /// The runtime of the connections and of `tasks`.
     runtime: Handle,
     rank: AtomicU8,
-    /// When the last attempt ended, if it ran out of time.
-    timed_out_at: Mutex<Option<Instant>>,
-    /// The task that checks whether the member answers again.
-    search: Mutex<Option<JoinHandle<()>>>,
-    /// Locked during a probe. Has the end and the outcome of the last one.
-    probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    slots: Vec<watch::Sender<Slot>>,
+    is_searching: AtomicBool,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+/// The place of one connection.
+#[derive(Debug, Default)]
+struct Slot {
+    connection: Option<Connection>,
+    is_dialing: bool,
+    /// When the last attempt to connect ended, and its result.
+    last_dial: Option<(Instant, Result<(), String>)>,
 }
 
 impl Member {
-    /// Creates a member that counts as healthy, without connecting to it. Must be called inside a tokio runtime.
-    pub(crate) fn new(dialer: Dialer, config: &Config) -> Self {
-        Self {
+    /// Creates a member with room for `slots` connections, without connecting. Must be called inside a tokio runtime.
+    pub(crate) fn new(dialer: Dialer, config: Arc<Config>, slots: usize) -> Result<Self, ClientError> {
+        let origin = format!("{}://{}", dialer.scheme(), dialer.authority()).parse();
+        Ok(Self {
+            origin: origin.map_err(|error| ClientError::Config(format!("endpoint {dialer}: {error}")))?,
             dialer,
-            limit: config.connect_timeout,
-            pause: config.backoff_max,
+            config,
             runtime: Handle::current(),
             rank: AtomicU8::new(GOOD),
-            timed_out_at: Mutex::default(),
-            search: Mutex::default(),
-            probe: tokio::sync::Mutex::default(),
-        }
+            slots: (0..slots).map(|_| watch::Sender::default()).collect(),
+            is_searching: AtomicBool::new(false),
+            tasks: Mutex::default(),
+        })
     }
 
     /// The health of the member: 0 if it is healthy or untried, 1 while a connection is being opened, and 2 if it [is
@@ -93,7 +99,7 @@ impl Member {
     }
 
     /// Marks the member as lost, because it has been silent for too long, has no leader or is a learner. Calls prefer
-    /// other members until it accepts a connection or serves a call again.
+    /// other members until it answers on a new connection or serves a call again.
     pub(crate) fn suspect(&self) {
         self.rank.store(LOST, Ordering::Relaxed);
     }
@@ -103,125 +109,167 @@ impl Member {
         self.rank.store(GOOD, Ordering::Relaxed);
     }
 
-    /// Returns whether the member answers on a new connection, which distinguishes a slow member from a frozen one.
-    /// Calls avoid the member during the probe. If another probe has ended after `since`, its result is reused, so that
-    /// many slow calls share one probe.
-    pub(crate) async fn probe(&self, since: Instant) -> bool {
-        let mut last = self.probe.lock().await;
-        if let Some((_, has_answered)) = last.filter(|(ended, _)| *ended > since) {
-            return has_answered;
-        }
-        self.suspect();
-        let has_answered = self.connect(true).await.is_ok();
-        *last = Some((Instant::now(), has_answered));
-        has_answered
-    }
-
     /// The member's address, for log lines and error texts.
     pub(crate) fn address(&self) -> &Dialer {
         &self.dialer
     }
 
-    /// Starts a background task that checks, after a pause, whether a member that calls avoid answers again. That way
-    /// no call has to wait for the check. Does nothing if such a task is already running.
-    pub(crate) fn search(self: &Arc<Self>) {
-        let mut search = self.search.lock().expect("nobody panics while holding it");
-        if search.as_ref().is_some_and(|search| !search.is_finished()) {
+    pub(crate) fn is_connected(&self, slot: usize) -> bool {
+        self.slots[slot].borrow().connection.as_ref().is_some_and(Connection::is_usable)
+    }
+
+    /// Returns the connection in `slot`, which is opened first if necessary, or the reason why there is none.
+    pub(crate) async fn connect(self: &Arc<Self>, slot: usize) -> Result<Connection, String> {
+        if !self.is_connected(slot) {
+            self.dial(slot).await?;
+        }
+        Ok(self.slots[slot].borrow().connection.clone().expect("a successful dial leaves a connection"))
+    }
+
+    /// Returns whether the member answers on a new connection, which distinguishes a slow member from a frozen one. The
+    /// result of a dial that has ended after `since` is reused, so that many slow calls share one probe.
+    pub(crate) async fn probe(self: &Arc<Self>, since: Instant) -> bool {
+        let last_dial = self.slots[0].borrow().last_dial.clone();
+        match last_dial {
+            Some((ended, result)) if ended > since => result.is_ok(),
+            _ => matches!(timeout(self.config.connect_timeout, self.dial(0)).await, Ok(Ok(()))),
+        }
+    }
+
+    /// Checks in the background, after a pause, whether a member that calls avoid answers again.
+    pub(crate) fn search(self: &Arc<Self>, slot: usize) {
+        if self.is_searching.swap(true, Ordering::Relaxed) {
             return;
         }
         let member = self.clone();
-        *search = Some(self.runtime.spawn(async move {
-            tokio::time::sleep(member.pause).await;
+        self.spawn(async move {
+            sleep(member.config.backoff_max).await;
             if member.rank() != GOOD {
-                // `connect` records the outcome.
-                let _ = member.connect(true).await;
+                // The dial records its result in the rank.
+                let _ = member.dial(slot).await;
             }
-        }));
+            member.is_searching.store(false, Ordering::Relaxed);
+        });
     }
 
-    /// Opens a connection. With `greets` it also waits for the server's first byte, because the system accepts
-    /// connections even for a frozen process.
-    async fn open(&self, greets: bool) -> io::Result<Stream> {
-        let mut stream = self.dialer.connect().await?;
-        if greets {
-            stream.write_all(GREETING).await?;
-            stream.read_u8().await?;
+    /// Ends the background tasks, which keep the member alive.
+    pub(crate) fn shut_down(&self) {
+        self.tasks().abort_all();
+    }
+
+    /// Begins an attempt to connect unless one is in progress, and waits for the next result.
+    async fn dial(self: &Arc<Self>, slot: usize) -> Result<(), String> {
+        let mut results = self.slots[slot].subscribe();
+        let mut was_dialing = false;
+        self.slots[slot].send_if_modified(|slot| {
+            was_dialing = std::mem::replace(&mut slot.is_dialing, true);
+            false
+        });
+        if !was_dialing {
+            // A lost member stays lost until a connection succeeds.
+            let _ = self.rank.compare_exchange(GOOD, CONNECTING, Ordering::Relaxed, Ordering::Relaxed);
+            self.spawn(self.clone().open(slot));
         }
-        Ok(stream)
+        results.changed().await.expect("the member has the sender");
+        results.borrow().last_dial.clone().expect("only results are announced").1
     }
 
-    /// Like [`Member::open`], within the time limit. Records the outcome as the member's rank.
-    async fn connect(&self, greets: bool) -> io::Result<Stream> {
-        let outcome = loop {
-            let begun = Instant::now();
-            let outcome = tokio::time::timeout(self.limit, self.open(greets)).await;
-            // Tonic polls an attempt only while a call waits for it. An attempt that was not polled for a while says
-            // nothing about the member, so it is repeated.
-            if begun.elapsed() <= self.limit.saturating_add(DELAY_MAX) {
-                break outcome;
+    async fn open(self: Arc<Self>, slot: usize) {
+        let limit = self.config.connect_timeout;
+        let mut dialed = pin!(self.dialer.connect());
+        let Ok(stream) = timeout(limit, &mut dialed).await else {
+            self.record(slot, Err(io::Error::other(format!("no connection within {limit:?}"))));
+            let late = async { Connection::establish(dialed.await?, &self.config).await };
+            if let Ok(Ok(connection)) = timeout(limit.saturating_mul(LATE_DIAL_TIMEOUTS), late).await {
+                self.record(slot, Ok(connection));
             }
+            return;
         };
-        let timed_out_at = outcome.is_err().then(Instant::now);
-        *self.timed_out_at.lock().expect("nobody panics while holding it") = timed_out_at;
-        let outcome = outcome.unwrap_or_else(|_| Err(self.too_late()));
-        self.rank.store(if outcome.is_ok() { GOOD } else { LOST }, Ordering::Relaxed);
-        outcome
+        // A starting member sends its preface late. It may stay silent as long as an established connection may.
+        let silence_max = self.config.keepalive_interval.saturating_add(self.config.keepalive_timeout).max(limit);
+        let established = timeout(silence_max, async { Connection::establish(stream?, &self.config).await });
+        let established = when_overdue(limit, || self.suspect(), established).await;
+        let silent = |_| Err(io::Error::other(format!("no answer within {silence_max:?}")));
+        self.record(slot, established.unwrap_or_else(silent));
     }
 
-    fn has_just_timed_out(&self) -> bool {
-        let timed_out_at = *self.timed_out_at.lock().expect("nobody panics while holding it");
-        timed_out_at.is_some_and(|at| at.elapsed() < self.limit / 10)
+    /// Announces the result of a dial. A new connection replaces one that has stalled, for example because a firewall
+    /// has forgotten it.
+    fn record(&self, slot: usize, dialed: io::Result<Connection>) {
+        self.rank.store(if dialed.is_ok() { GOOD } else { LOST }, Ordering::Relaxed);
+        self.slots[slot].send_modify(|slot| {
+            slot.is_dialing = false;
+            slot.last_dial = Some((Instant::now(), dialed.as_ref().map(|_| ()).map_err(ToString::to_string)));
+            if dialed.is_ok() && slot.connection.as_ref().is_none_or(|old| !old.is_usable() || old.is_stalled()) {
+                slot.connection = dialed.ok();
+            }
+        });
     }
 
-    fn too_late(&self) -> io::Error {
-        io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {:?}", self.limit))
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.tasks();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_on(task, &self.runtime);
+    }
+
+    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The connector that a tonic channel calls whenever it needs a new connection to the member.
+/// Awaits `future` to its end, and calls `react` if it is still pending after `limit`.
+pub(crate) async fn when_overdue<T>(limit: Duration, react: impl FnOnce(), future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    if let Ok(output) = timeout(limit, &mut future).await {
+        return output;
+    }
+    react();
+    future.await
+}
+
+/// The transport for one attempt of a call: one connection of one member. Tonic's clients send their requests to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Connector {
-    member: Arc<Member>,
-    /// Whether the channel has asked for a connection before.
-    is_used: bool,
+pub(crate) struct Channel {
+    pub(crate) member: Arc<Member>,
+    pub(crate) slot: usize,
+    pub(crate) activity: Arc<Activity>,
 }
 
-impl Connector {
-    pub(crate) fn new(member: Arc<Member>) -> Self {
-        Self { member, is_used: false }
+impl Channel {
+    /// Reports that a response is overdue. New calls avoid the member, but those in progress continue.
+    pub(crate) fn report_silence(&self) {
+        if let Some(connection) = &self.member.slots[self.slot].borrow().connection {
+            connection.mark_stalled();
+        }
+        self.member.suspect();
+        self.member.search(self.slot);
+    }
+
+    /// Whether nothing has arrived on the connection since [`Self::report_silence`].
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.member.slots[self.slot].borrow().connection.as_ref().is_some_and(Connection::is_stalled)
     }
 }
 
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Stream>>> + Send>>;
+impl Service<Request<Body>> for Channel {
+    type Response = Response<ObservedBody>;
+    type Error = StdError;
+    type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), StdError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let (member, is_again) = (self.member.clone(), std::mem::replace(&mut self.is_used, true));
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        const AGENT: &str = concat!("daymark-client/", env!("CARGO_PKG_VERSION"));
+        let Self { member, slot, activity } = self.clone();
         Box::pin(async move {
-            // Several calls may wait for one attempt. If it times out, all of them fail, instead of each waiting for
-            // another attempt.
-            if member.has_just_timed_out() {
-                return Err(member.too_late());
-            }
-            // A lost member stays lost until a connection succeeds.
-            let was_good = member.rank.compare_exchange(GOOD, CONNECTING, Ordering::Relaxed, Ordering::Relaxed).is_ok();
-            // A member that has ended a connection may be stopping, while its listener still takes new ones for a moment.
-            // A call is sent without waiting for the server, and its outcome would be unknown after the reset. So a
-            // connection without a call goes first.
-            if is_again
-                && was_good
-                && let Ok(Err(error)) = tokio::time::timeout(member.limit / GREETING_SHARE, member.open(true)).await
-            {
-                member.suspect();
-                return Err(error);
-            }
-            member.connect(false).await.map(TokioIo::new)
+            let mut uri = member.origin.clone().into_parts();
+            uri.path_and_query = request.uri().path_and_query().cloned();
+            *request.uri_mut() = Uri::from_parts(uri)?;
+            request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(AGENT));
+            let connection = member.connect(slot).await.map_err(|cause| ConnectError(cause.into()))?;
+            Ok(connection.send(request, activity).await?)
         })
     }
 }

@@ -8,6 +8,7 @@ mod bookmark_watch;
 pub mod channel;
 pub mod cluster;
 pub mod config;
+pub(crate) mod connection;
 pub mod dial;
 pub mod election;
 pub mod error;

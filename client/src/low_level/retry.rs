@@ -6,15 +6,23 @@
 //! learner has refused, and calls whose auth token was refused. Any other write is attempted once, because only the
 //! caller knows whether it may happen twice.
 
-use std::{future::Future, pin::pin, time::Duration};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex},
+    task::Poll,
+    time::Duration,
+};
 
 use tokio::time::Instant;
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use super::{
-    channel::{Pool, Route},
+    channel::Pool,
+    config::REQUEST_TIMEOUT,
     error::{ClientError, Result},
     login::is_token_refused,
+    member::Channel,
     refusal::Refusal,
 };
 
@@ -25,13 +33,14 @@ const SILENCE_DIVISOR: u32 = 4;
 const TOKEN_RENEWALS_MAX: u32 = 3;
 
 /// Makes a call that is safe to execute twice. It is retried, up to `read_retries` times, while it fails as
-/// unavailable. If its member is silent, it is also sent to a second member.
+/// unavailable. If its member is silent, it is also sent to another member.
 pub(crate) async fn read<T, F, Fut>(pool: &Pool, call: F) -> Result<T>
 where
     F: Fn(Channel) -> Fut,
     Fut: Future<Output = std::result::Result<Response<T>, Status>>,
 {
-    with_token(pool, || until_served(pool, &call)).await
+    let send = || hedged(pool, |channel| answer(call(channel)));
+    with_token(pool, || until_served(pool, &send)).await
 }
 
 /// Makes a call within the request timeout, and retries it only if it was certainly not executed.
@@ -40,7 +49,7 @@ where
     F: Fn(Channel) -> Fut,
     Fut: Future<Output = std::result::Result<Response<T>, Status>>,
 {
-    let attempt = |route: Route| answer(call(route.channel));
+    let attempt = || reach(pool, |channel| answer(call(channel)));
     with_token(pool, || in_time(pool, until_sent(pool, &attempt))).await
 }
 
@@ -50,7 +59,7 @@ where
     F: Fn(Channel) -> Fut,
     Fut: Future<Output = std::result::Result<Response<T>, Status>>,
 {
-    let attempt = |route: Route| answer(call(route.channel));
+    let attempt = || reach(pool, |channel| answer(call(channel)));
     with_token(pool, || until_sent(pool, &attempt)).await
 }
 
@@ -83,17 +92,22 @@ where
 /// The error of a call whose login, or whose check of the tenant, has failed. The outcome of that may be unknown, but
 /// the call was certainly not sent.
 fn not_sent(error: ClientError) -> ClientError {
-    if error.outcome_unknown() { ClientError::Unreachable(format!("no login: {error}")) } else { error }
+    if error.outcome_unknown() || error.refusal() == Some(Refusal::NoLeader) {
+        ClientError::Unreachable(format!("no login: {error}"))
+    } else {
+        error
+    }
 }
 
-async fn until_served<T, F, Fut>(pool: &Pool, call: &F) -> Result<T>
+/// Runs `send`, which is safe to execute twice, with the timeout and the retries of a read.
+pub(crate) async fn until_served<T, F, Fut>(pool: &Pool, send: &F) -> Result<T>
 where
-    F: Fn(Channel) -> Fut,
-    Fut: Future<Output = std::result::Result<Response<T>, Status>>,
+    F: Fn() -> Fut,
+    Fut: Future<Output = Result<T>>,
 {
     let mut attempt = 0;
     loop {
-        match in_time(pool, until_sent(pool, &|route| first_answer(pool, call, route))).await {
+        match in_time(pool, until_sent(pool, send)).await {
             Err(ClientError::Unavailable(_)) if attempt < pool.config().read_retries => {
                 attempt += 1;
                 tokio::time::sleep(pool.backoff(attempt)).await;
@@ -103,41 +117,86 @@ where
     }
 }
 
-/// Sends a read to one member, and also to another one if the first is silent: a frozen member accepts calls but does
-/// not answer. So a read that takes long runs twice.
-async fn first_answer<T, F, Fut>(pool: &Pool, call: &F, route: Route) -> Result<T>
+/// [`hedged_after`] a quarter of the request timeout.
+pub(crate) fn hedged<T, F, Fut>(pool: &Pool, attempt: F) -> impl Future<Output = Result<T>>
 where
     F: Fn(Channel) -> Fut,
-    Fut: Future<Output = std::result::Result<Response<T>, Status>>,
+    Fut: Future<Output = Result<T>>,
 {
-    let mut first = pin!(answer(call(route.channel)));
-    let silence_max = match pool.config().request_timeout {
-        Some(limit) if pool.members() > 1 => limit / SILENCE_DIVISOR,
-        _ => return first.await,
+    hedged_after(pool, pool.config().request_timeout.unwrap_or(REQUEST_TIMEOUT) / SILENCE_DIVISOR, attempt)
+}
+
+/// As [`reach`], for a call that is safe to execute at several members at once. Whenever all that were asked have been
+/// silent for `silence_max`, it asks one more. It keeps waiting for the earlier ones, which may only be slow.
+pub(crate) async fn hedged_after<T, F, Fut>(pool: &Pool, silence_max: Duration, attempt: F) -> Result<T>
+where
+    F: Fn(Channel) -> Fut,
+    Fut: Future<Output = Result<T>>,
+{
+    let attempt = &attempt;
+    let ask = || {
+        let used = UsedChannel::default();
+        let recorder = used.clone();
+        (used, Box::pin(reach(pool, move |channel| attempt(recorder.record(channel)))))
     };
-    if let Ok(outcome) = tokio::time::timeout(silence_max, first.as_mut()).await {
-        return outcome;
+    let mut pending = vec![ask()];
+    if pool.members() == 1 {
+        return pending.remove(0).1.await;
     }
-    route.member.suspect();
-    let mut second = pin!(answer(call(pool.next().channel)));
-    let may_pass = |outcome: &Result<T>| outcome.as_ref().is_err_and(ClientError::is_transient);
-    tokio::select! {
-        outcome = first.as_mut() => if may_pass(&outcome) { second.await } else { outcome },
-        outcome = second.as_mut() => if may_pass(&outcome) { first.await } else { outcome },
+    loop {
+        let first = poll_fn(|cx| {
+            for index in (0..pending.len()).rev() {
+                if let Poll::Ready(outcome) = pending[index].1.as_mut().poll(cx) {
+                    drop(pending.remove(index));
+                    if pending.is_empty() || !outcome.as_ref().is_err_and(ClientError::is_transient) {
+                        return Poll::Ready(outcome);
+                    }
+                }
+            }
+            Poll::Pending
+        });
+        if let Ok(outcome) = tokio::time::timeout(silence_max, first).await {
+            return outcome;
+        }
+        let is_receiving = |used: &UsedChannel| used.get().is_some_and(|it| it.activity.is_recent(silence_max));
+        if let Some(receiving) = pending.iter().position(|(used, _)| is_receiving(used)) {
+            // Further copies of a large response would only compete for the link.
+            pending = vec![pending.swap_remove(receiving)];
+        } else if pending.len() < pool.members()
+            && let Some(channel) = pending.last().and_then(|(used, _)| used.get())
+        {
+            tracing::info!(member = %channel.member.address(), "member is silent; asking another one");
+            channel.report_silence();
+            pending.push(ask());
+        }
     }
 }
 
-/// Runs [`reach`] until the call gets through to a member. If no member can be reached, it backs off and tries again,
+/// The channel on which an attempt waits, once it has one.
+#[derive(Clone, Default)]
+struct UsedChannel(Arc<Mutex<Option<Channel>>>);
+
+impl UsedChannel {
+    fn record(&self, channel: Channel) -> Channel {
+        self.0.lock().expect("nobody panics while holding it").insert(channel).clone()
+    }
+
+    fn get(&self) -> Option<Channel> {
+        self.0.lock().expect("nobody panics while holding it").clone()
+    }
+}
+
+/// Runs `send` until the call gets through to a member. If no member can be reached, it backs off and tries again,
 /// up to `read_retries` times and only while the request timeout leaves time.
-pub(crate) async fn until_sent<T, F, Fut>(pool: &Pool, attempt_with: &F) -> Result<T>
+pub(crate) async fn until_sent<T, F, Fut>(pool: &Pool, send: &F) -> Result<T>
 where
-    F: Fn(Route) -> Fut,
+    F: Fn() -> Fut,
     Fut: Future<Output = Result<T>>,
 {
     let begun = Instant::now();
     let mut attempt = 0;
     loop {
-        match reach(pool, attempt_with).await {
+        match send().await {
             Err(ClientError::Unreachable(_))
                 if attempt < pool.config().read_retries && has_time(pool, begun, pool.backoff(attempt + 1)) =>
             {
@@ -162,14 +221,14 @@ fn has_time(pool: &Pool, begun: Instant, pause: Duration) -> bool {
 /// it as learners. It makes at most as many attempts as there are members.
 pub(crate) async fn reach<T, F, Fut>(pool: &Pool, attempt: F) -> Result<T>
 where
-    F: Fn(Route) -> Fut,
+    F: Fn(Channel) -> Fut,
     Fut: Future<Output = Result<T>>,
 {
     let mut others = pool.members() - 1;
     loop {
-        let route = pool.next();
-        let member = route.member.clone();
-        match attempt(route).await {
+        let channel = pool.next().await?;
+        let member = channel.member.clone();
+        match attempt(channel).await {
             Err(error) if others > 0 && error.refusal() == Some(Refusal::Learner) => {
                 // Concurrent calls share the round robin, so it could pick the learner again.
                 member.suspect();
@@ -180,7 +239,7 @@ where
                 pool.note_unavailable(&member);
                 return Err(error);
             }
-            outcome => return outcome,
+            outcome => return outcome.inspect(|_| member.trust()),
         }
     }
 }
@@ -201,12 +260,21 @@ pub(crate) async fn answer<T>(call: impl Future<Output = std::result::Result<Res
 /// Awaits `attempt`, and fails with [`ClientError::TimedOut`] after the request timeout, if one is configured.
 pub(crate) async fn in_time<T>(pool: &Pool, attempt: impl Future<Output = Result<T>>) -> Result<T> {
     match pool.config().request_timeout {
-        Some(limit) => within(limit, attempt).await,
+        Some(limit) => within(pool, limit, attempt).await,
         None => attempt.await,
     }
 }
 
-/// Awaits `attempt`, and fails with [`ClientError::TimedOut`] after `limit`.
-pub(crate) async fn within<T>(limit: Duration, attempt: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(limit, attempt).await.unwrap_or(Err(ClientError::TimedOut(limit)))
+/// Awaits `attempt`, and fails with [`ClientError::TimedOut`] after `limit`. In a [transfer](Pool::for_transfer), that
+/// time begins again with each piece of a response.
+pub(crate) async fn within<T>(pool: &Pool, limit: Duration, attempt: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut attempt = pin!(attempt);
+    let mut left = limit;
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(left, &mut attempt).await {
+            return outcome;
+        }
+        let last_piece = pool.transfer().and_then(|transfer| transfer.last());
+        left = last_piece.and_then(|last| limit.checked_sub(last.elapsed())).ok_or(ClientError::TimedOut(limit))?;
+    }
 }

@@ -14,7 +14,6 @@ use daymark_api::daymark::v1::{
 use tonic::{
     Code, Request,
     metadata::{Ascii, MetadataValue},
-    transport::Channel,
 };
 
 pub use daymark_api::daymark::v1::{
@@ -24,9 +23,10 @@ pub use daymark_api::daymark::v1::{
 };
 
 use super::{
-    channel::{ANSWER_BYTES_MAX, Pool, Route},
+    channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
     login::is_token_refused,
+    member::Channel,
     refusal::Refusal,
     retry, unary,
 };
@@ -311,11 +311,11 @@ impl Selection {
     /// Only a server with tenants has their service. Inside a tenant it refuses that service, which is proof enough.
     /// Once a tenant exists, all members know tenants, so the first proof holds for good.
     pub(crate) async fn check(&self, pool: &Pool) -> Result<()> {
-        let ask = |route: Route| {
+        let ask = |channel: Channel| {
             let request = pool.request(ListTenantsRequest { limit: 1, serializable: true, ..Default::default() });
-            retry::answer(async move { client(route.channel).list(request).await })
+            retry::answer(async move { client(channel).list(request).await })
         };
-        match retry::in_time(pool, retry::until_sent(pool, &ask)).await {
+        match retry::in_time(pool, retry::until_sent(pool, &|| retry::hedged(pool, &ask))).await {
             Err(ClientError::Refused { code: Code::Unimplemented, .. }) => {
                 let text = "a tenant is selected, but the server has no tenants: it is etcd, or an older Daymark";
                 return Err(ClientError::Config(text.to_owned()));

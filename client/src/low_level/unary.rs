@@ -12,12 +12,12 @@ use tonic::{
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     codegen::http::uri::PathAndQuery,
-    transport::Channel,
 };
 
 use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::Result,
+    member::Channel,
     methods::Method,
     retry,
 };

@@ -5,10 +5,7 @@
 //! for example after a compaction.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -24,10 +21,10 @@ use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tonic::{Code, Status, Streaming};
 
 use super::{
-    channel::{ANSWER_BYTES_MAX, Pool, Route},
+    channel::{ANSWER_BYTES_MAX, Pool},
     error::{ClientError, Result},
     key_range::KeyRange,
-    member::Member,
+    member::Channel,
     retry, unary,
 };
 
@@ -139,7 +136,7 @@ pub struct Watcher {
 
 #[derive(Debug)]
 struct Open {
-    member: Arc<Member>,
+    channel: Channel,
     since: Instant,
     /// When the last response arrived, or the last progress request was sent.
     quiet_since: Instant,
@@ -186,7 +183,7 @@ impl Watch {
 impl Watcher {
     fn new(pool: Pool, range: KeyRange, options: &WatchOptions) -> Self {
         Self {
-            pool,
+            pool: pool.for_transfer(),
             start_revision: options.start_revision,
             next_revision: options.start_revision,
             template: create_request(range, options),
@@ -220,10 +217,15 @@ impl Watcher {
         }
     }
 
+    /// Whether a piece of an incomplete response has arrived in the last `period`.
+    pub(crate) fn is_receiving(&self, period: Duration) -> bool {
+        self.pool.transfer().is_some_and(|transfer| transfer.is_recent(period))
+    }
+
     /// Closes the stream and marks its member as one to avoid, so that the watcher resumes at another member.
     pub(crate) fn leave_member(&mut self) {
         if let Some(open) = &self.open {
-            open.member.suspect();
+            open.channel.report_silence();
         }
         self.opening = JoinSet::new();
         self.handle_break();
@@ -397,6 +399,9 @@ impl Watcher {
         if answer.fragment || answer.created {
             return Ok(Received::Nothing);
         }
+        if let Some(transfer) = self.pool.transfer() {
+            transfer.clear();
+        }
         let events = std::mem::take(&mut self.fragments);
         let Some(last) = events.last() else {
             // A response without events reports progress. The revision in the header of other responses may be ahead of
@@ -458,15 +463,15 @@ async fn current_revision(pool: &Pool, watched: &WatchCreateRequest) -> Result<i
 
 /// Opens a stream with one watch on it; also returns the revision at which the watch was created.
 async fn open_stream(pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
-    retry::reach(&pool.preferring_replicas(), |route| open_stream_on(route, pool, create.clone())).await
+    retry::hedged(&pool.preferring_replicas(), |channel| open_stream_on(channel, pool, create.clone())).await
 }
 
-async fn open_stream_on(route: Route, pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
+async fn open_stream_on(channel: Channel, pool: &Pool, create: WatchCreateRequest) -> Result<(Open, i64)> {
     let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
     // Queued before the call: a server may send its headers only with its first response, which needs this request.
     let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     requests.try_send(first).map_err(|_| ClientError::Protocol("no room for the first request"))?;
-    let mut client = WatchClient::new(route.channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
     let outgoing = pool.request(stream::poll_fn(move |cx| queue.poll_recv(cx)));
     let opened = async {
         let mut answers = client.watch(outgoing).await?.into_inner();
@@ -484,10 +489,7 @@ async fn open_stream_on(route: Route, pool: &Pool, create: WatchCreateRequest) -
     }
     let revision = created.header.map_or(0, |header| header.revision);
     let (now, watch_id) = (Instant::now(), created.watch_id);
-    Ok((
-        Open { member: route.member, since: now, quiet_since: now, requests, answers, watch_id, progress_revision: 0 },
-        revision,
-    ))
+    Ok((Open { channel, since: now, quiet_since: now, requests, answers, watch_id, progress_revision: 0 }, revision))
 }
 
 fn progress_request() -> WatchRequest {
