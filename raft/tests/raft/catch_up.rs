@@ -469,10 +469,14 @@ fn a_member_always_behind_does_not_delay_log_releases() {
     let slow = (1..=3).find(|id| *id != leader).unwrap();
     let installed = world.keyspaces[&slow].1.clone();
     world.net.clog(slow);
+    let healthy = [leader, 6 - leader - slow];
     eventually("it gets a snapshot", || {
-        world.write(leader, 10);
-        // Half of that.
-        world.net.let_through(slow, 10_000);
+        // After a pause of the machine another member may lead, and only the leader's releases cause a snapshot.
+        let leader = world.leader_of(&healthy);
+        if world.try_write(leader, 10).is_ok() {
+            // Half of that.
+            world.net.let_through(slow, 10_000);
+        }
         let Member { keyspace, handle, .. } = &world.members[&leader];
         keyspace.flush().unwrap();
         handle.release_log(keyspace.durable_applied().unwrap().unwrap());
@@ -480,6 +484,7 @@ fn a_member_always_behind_does_not_delay_log_releases() {
         !installed.lock().unwrap().is_empty()
     });
     world.net.heal();
+    let leader = world.leader_of(&[1, 2, 3]);
     world.release(leader);
     let last = world.write(leader, 10);
     world.expect_same(last);
