@@ -285,17 +285,31 @@ impl Handle {
         self.inner.queues.tasks.run(calling).await.unwrap_or(Err(CallError::Stopped))
     }
 
-    /// Transfers leadership to the voter `to`, or to the connected voter with the most entries if `to` is `None`. Waits
-    /// for the next leader and returns its id. Proposed batches wait during the transfer.
+    /// Transfers leadership to the voter `to`, or to the first voter that has the whole log if `to` is `None`. Waits for
+    /// the next leader and returns its id. Proposed batches wait during the transfer.
     ///
-    /// If `to` is given, the transfer fails if a different member is elected. It also fails unless `to` both answers
-    /// and catches up with the log within two election timeouts.
+    /// If the target does not answer or catch up in time, the transfer fails and this member keeps leading. If `to` is
+    /// given, it also fails if a different member is elected.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<u64, TransferError> {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(TransferError::Stopped)?;
-        let connected = peers.traffic().iter().filter(|peer| peer.open > 0).map(|peer| peer.member_id).collect();
-        let transferred = queues.tasks.run(leader_transfer::transfer(raft, shared.clone(), to, connected));
+        let transferred = queues.tasks.run(leader_transfer::transfer(raft, shared.clone(), to));
         transferred.await.unwrap_or(Err(TransferError::Stopped))
+    }
+
+    /// Prepares for [`Self::stop`]: this member starts no more elections, and transfers leadership if it leads.
+    ///
+    /// Returns how long the caller should wait before the stop. Other members forward writes to this one until they hear
+    /// of its successor. A refused write is sent again, while one without an answer fails.
+    pub async fn retire(&self) -> Duration {
+        self.inner.queues.tasks.run(leader_transfer::retire(self.inner.peers.clone())).await.unwrap_or_default()
+    }
+
+    /// On a member without a vote: waits until the entries that the log has now are on disk. Scripts promote a new member
+    /// as soon as it serves. It has applied its entries by then, but the leader counts only those that are durable.
+    pub async fn wait_promotable(&self) {
+        let shared = self.inner.shared.clone();
+        self.inner.queues.tasks.run(async move { membership_change::wait_promotable(&shared).await }).await;
     }
 
     /// Whether a snapshot from the leader is replacing this member's state right now.

@@ -1,20 +1,35 @@
-//! Transfers leadership to another voter, called the target. A transfer begins when the server asks for one, or when
-//! the disk of the leader's log hangs. If the server names a target, this module first waits until the target has
-//! caught up with the log. Otherwise the target is the connected voter with the most entries. The module then lets
-//! openraft do the transfer, and waits for the next leader.
+//! Transfers leadership to another voter, called the target (Raft thesis, section 3.10). A transfer has three steps:
+//!
+//! 1. Wait until the target answers a new heartbeat and has the entries that were committed when the transfer was
+//!    requested. Writes continue, so a target that is down or far behind costs clients nothing.
+//! 2. Hold proposals back until the target has the whole log on its disk. This member still leads: it sends heartbeats,
+//!    serves reads and renews leases. If the target takes too long, the proposals are released and nothing has changed.
+//! 3. Tell the target to campaign, and wait for the next leader. openraft cannot cancel this step: if the target fails
+//!    now, the cluster has no leader until the next election.
+//!
+//! Held proposals go to the next leader. Every earlier proposal is in the target's log, so a transfer fails no write.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use daymark_storage::LogId;
 
 use crate::config;
-use crate::leadership::ClusterView;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
+use crate::transport::peers::Peers;
 use crate::types::log_id;
+
+/// How many election timeouts the target gets for each step. A step takes up to two syncs of a disk.
+const STEP_ELECTIONS: u32 = 2;
+/// How often the progress of a transfer is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest time that [`retire`] returns, whatever the election timeout is.
+const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// Why leadership was not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +40,7 @@ pub enum TransferError {
     /// The target is a learner or unknown.
     #[error("member {member_id:x} has no vote")]
     NotVoter { member_id: u64 },
-    /// This member is the only voter, or has no connection to another one.
+    /// This member is the only voter, or is stopping and has no connection to another one.
     #[error("there is no other voter")]
     NoTarget,
     /// The target did not take over in time. This member or another one may lead now.
@@ -36,65 +51,106 @@ pub enum TransferError {
     Stopped,
 }
 
-/// See [`Handle::transfer_leader`](crate::Handle::transfer_leader). `connected` are the members to which a connection
-/// is open.
-pub(crate) async fn transfer(
-    raft: DaymarkRaft,
-    shared: Arc<Shared>,
-    to: Option<u64>,
-    connected: Vec<u64>,
-) -> Result<u64, TransferError> {
+/// See [`Handle::transfer_leader`](crate::Handle::transfer_leader).
+pub(crate) async fn transfer(raft: DaymarkRaft, shared: Arc<Shared>, to: Option<u64>) -> Result<u64, TransferError> {
     let view = shared.leadership.view();
-    if !view.is_leader {
-        return Err(TransferError::NotLeader);
+    match to {
+        _ if !view.is_leader => return Err(TransferError::NotLeader),
+        Some(to) if to == shared.member_id => return Ok(to),
+        Some(to) if !view.voters.contains(&to) => return Err(TransferError::NotVoter { member_id: to }),
+        None if view.is_sole_voter => return Err(TransferError::NoTarget),
+        _ => {}
     }
-    let Some(to) = to else {
-        return hand_over_to_any(raft, shared, &connected).await;
+    let steps = async {
+        // The target may have just restarted, while replication to it is pausing after failures.
+        raft.trigger().reset_backoff(to).await.map_err(|_| TransferError::Stopped)?;
+        let committed = shared.committed_index();
+        wait_for_target(&raft, &shared, view.term, to, || committed).await?;
+        let _hold = shared.leadership.hold_proposals();
+        // The log may still grow, by a proposal that openraft has already taken or by a change of the membership.
+        let last = || shared.last_log_id().map(|last| last.index);
+        let target = wait_for_target(&raft, &shared, view.term, to, last).await?;
+        hand_over(raft.clone(), shared.clone(), target).await
     };
-    if to == shared.member_id {
-        return Ok(to);
-    }
-    if !view.voters.contains(&to) {
-        return Err(TransferError::NotVoter { member_id: to });
-    }
-    let leader = if can_take_over(&raft, &shared, to).await {
-        hand_over(raft, shared, to).await?
-    } else if shared.leadership.view().is_elected {
-        return Err(TransferError::TimedOut);
-    } else {
-        // Another member was elected meanwhile, perhaps the target.
-        next_leader(&shared, view.term).await?
+    let leader = match steps.await {
+        // An election or another transfer came first, which the target may win.
+        Err(TransferError::NotLeader) => next_leader(&shared, view.term).await?,
+        outcome => outcome?,
     };
-    if leader == to { Ok(leader) } else { Err(TransferError::NotLeader) }
+    if to.is_none_or(|to| to == leader) { Ok(leader) } else { Err(TransferError::NotLeader) }
 }
 
-/// The voter with the most entries may be one that has just ended or hangs. If it does not take over, the others may
-/// lack entries and elect this member again, which then tries the next voter.
-async fn hand_over_to_any(raft: DaymarkRaft, shared: Arc<Shared>, connected: &[u64]) -> Result<u64, TransferError> {
-    let mut tried = Vec::new();
-    loop {
-        let next = most_advanced(&raft, &shared, |id| connected.contains(&id) && !tried.contains(&id));
-        let next = next.ok_or(if tried.is_empty() { TransferError::NoTarget } else { TransferError::TimedOut })?;
-        let term = shared.leadership.term();
-        match hand_over(raft.clone(), shared.clone(), next).await {
-            Err(TransferError::TimedOut) if is_elected_again(&shared.leadership.view(), term) => tried.push(next),
-            outcome => return outcome,
+/// See [`Handle::retire`](crate::Handle::retire).
+pub(crate) async fn retire(peers: Arc<Peers>) -> Duration {
+    let shared = &peers.context.shared;
+    shared.campaign.retire();
+    let view = shared.leadership.view();
+    let Some(raft) = peers.raft().filter(|_| view.is_leader && !view.is_sole_voter) else { return Duration::ZERO };
+    // The last member of a cluster that is being stopped would otherwise wait for the whole timeout.
+    let all_have_gone = async {
+        while peers.traffic().iter().any(|peer| peer.open > 0 && view.voters.contains(&peer.member_id)) {
+            runtime::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tracing::info!("local-member-id" = format!("{:x}", shared.member_id), "leadership transfer starting");
+    let outcome = tokio::select! {
+        biased;
+        outcome = transfer(raft, shared.clone(), None) => outcome,
+        () = all_have_gone => Err(TransferError::NoTarget),
+    };
+    match outcome {
+        Ok(leader) => {
+            tracing::info!("new-leader-member-id" = format!("{leader:x}"), "leadership transfer finished");
+            (shared.election / 4).min(LINGER_MAX)
+        }
+        Err(error) => {
+            tracing::warn!(%error, "leadership was not handed over: the others elect a leader");
+            Duration::ZERO
         }
     }
 }
 
-fn is_elected_again(view: &ClusterView, term_before: u64) -> bool {
-    view.is_elected && view.term > term_before
+/// Waits until `to`, or else any other voter, has answered a new heartbeat and has the log up to `index` on its disk.
+/// Returns that voter. An earlier answer would not do, because the voter with the most entries may have just ended.
+/// Fails with `NotLeader` as soon as this member's leadership in `term` is ending.
+async fn wait_for_target(
+    raft: &DaymarkRaft,
+    shared: &Shared,
+    term: u64,
+    to: Option<u64>,
+    index: impl Fn() -> Option<u64>,
+) -> Result<u64, TransferError> {
+    let begun = runtime::now();
+    raft.trigger().heartbeat().await.map_err(|_| TransferError::Stopped)?;
+    while begun.elapsed() < STEP_ELECTIONS * shared.election {
+        runtime::sleep(CHECK_INTERVAL).await;
+        let view = shared.leadership.view();
+        if !view.is_elected || view.term != term || shared.leadership.is_transferring() {
+            return Err(TransferError::NotLeader);
+        }
+        // These are the times at which the answered messages were sent.
+        let answers = raft.metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
+        let has_answered = |id| answers.get(&id).is_some_and(|at| at.is_some_and(|at| at.elapsed() <= begun.elapsed()));
+        if let Some(target) = most_advanced(raft, shared, |id| to.is_none_or(|to| to == id) && has_answered(id))
+            && acknowledged(raft, target).map(|last| last.index) >= index()
+        {
+            return Ok(target);
+        }
+    }
+    Err(TransferError::TimedOut)
 }
 
-/// Transfers leadership to `to` without checking whether `to` has caught up, and returns the id of the next leader.
-/// This member proposes nothing during the transfer. openraft stops this member's heartbeats, so that another member is
-/// elected if `to` does not take over.
+/// The last step of a transfer: tells `to` to campaign, and returns the id of the next leader. openraft stops this
+/// member's proposals and heartbeats, so that there is an election even if `to` does not take over.
 pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
     let term = shared.leadership.term();
     shared.leadership.set_transferring(true);
+    // openraft would let this member campaign after as little as a quarter of an election timeout. A target with a slow
+    // disk is then still saving its own vote.
+    shared.campaign.abstain_for(STEP_ELECTIONS * shared.election);
     raft.trigger().transfer_leader(to).await.map_err(|_| TransferError::Stopped)?;
     let leader = next_leader(&shared, term).await;
+    shared.campaign.abstain_for(Duration::ZERO);
     shared.leadership.set_transferring(false);
     leader
 }
@@ -104,32 +160,10 @@ pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -
 async fn next_leader(shared: &Shared, term: u64) -> Result<u64, TransferError> {
     let next = shared.leadership.wait_until(|view| match view.leader.filter(|leader| *leader != shared.member_id) {
         Some(leader) => Some(Ok(leader)),
-        None => is_elected_again(view, term).then_some(Err(TransferError::TimedOut)),
+        None => (view.is_elected && view.term > term).then_some(Err(TransferError::TimedOut)),
     });
     // This may take as long as a request, because votes have to be saved, perhaps on slow disks.
     runtime::timeout(config::propose_timeout(shared.election), next).await.unwrap_or(Err(TransferError::TimedOut))
-}
-
-/// Waits until `member` answers and keeps up with the log; false if that takes too long or this member stops leading.
-/// openraft cannot cancel a transfer: if the target is behind, the cluster has no leader until the next election.
-async fn can_take_over(raft: &DaymarkRaft, shared: &Shared, member: u64) -> bool {
-    // After a transfer has begun, openraft on the target waits about this long for entries that it still lacks.
-    let lag_max = shared.election / 4;
-    let catching_up = async {
-        loop {
-            let (begun, last) = (runtime::now(), shared.last_log_id());
-            while !shared.leadership.answering.load().contains_key(&member) || acknowledged(raft, member) < last {
-                if !shared.leadership.view().is_elected {
-                    return false;
-                }
-                runtime::sleep(lag_max / 10).await;
-            }
-            if begun.elapsed() <= lag_max {
-                return true;
-            }
-        }
-    };
-    runtime::timeout(2 * shared.election, catching_up).await.unwrap_or(false)
 }
 
 /// On a leader: the other voter that has acknowledged the most log entries; a tie goes to the voter that answered most

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -71,12 +71,23 @@ pub(crate) struct Leadership {
     contact: Mutex<Option<(u64, Instant)>>,
     /// Leadership is being transferred to another member. Nothing is proposed here meanwhile.
     is_transferring: AtomicBool,
+    /// The number of [`ProposalHold`]s.
+    holds: AtomicUsize,
     /// The last blank entry that was committed and queued for the apply thread.
     blank: Mutex<Option<LogId>>,
     /// Notified when the view may have changed although openraft's metrics have not.
     pub(crate) may_have_changed: Notify,
     /// On a leader: for each other member that answers heartbeats, since when it has done so without interruption.
     pub(crate) answering: ArcSwap<BTreeMap<u64, Instant>>,
+}
+
+/// While this guard exists, a leader appends no proposals, so that the target of a transfer can catch up.
+pub(crate) struct ProposalHold<'a>(&'a Leadership);
+
+impl Drop for ProposalHold<'_> {
+    fn drop(&mut self) {
+        self.0.holds.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Leadership {
@@ -88,6 +99,7 @@ impl Leadership {
             version: watch::Sender::new(0),
             contact: Mutex::new(None),
             is_transferring: AtomicBool::new(false),
+            holds: AtomicUsize::new(0),
             blank: Mutex::new(None),
             may_have_changed: Notify::new(),
             answering: ArcSwap::default(),
@@ -166,6 +178,15 @@ impl Leadership {
         if self.is_transferring.swap(is_transferring, Ordering::Relaxed) != is_transferring {
             self.may_have_changed.notify_one();
         }
+    }
+
+    pub(crate) fn hold_proposals(&self) -> ProposalHold<'_> {
+        self.holds.fetch_add(1, Ordering::Relaxed);
+        ProposalHold(self)
+    }
+
+    pub(crate) fn holds_proposals(&self) -> bool {
+        self.holds.load(Ordering::Relaxed) > 0
     }
 
     /// Waits until `check` returns a value for the view, and returns that value.

@@ -239,6 +239,21 @@ fn note_answers(raft: &DaymarkRaft, shared: &Shared, answering: &mut BTreeMap<u6
     shared.leadership.answering.store(Arc::new(answering.clone()));
 }
 
+/// See [`Handle::wait_promotable`](crate::Handle::wait_promotable).
+pub(crate) async fn wait_promotable(shared: &Shared) {
+    /// After this time the member serves although its disk hangs, as other members do.
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+    let Some(log) = &shared.log else { return };
+    let end = || log.last().map_or(0, |last| last.index + 1);
+    let wanted = end();
+    let begun = runtime::now();
+    // A new leader may truncate the log meanwhile.
+    while log.durable_end() < wanted.min(end()) && begun.elapsed() < TIMEOUT {
+        runtime::sleep(CHECK_INTERVAL).await;
+    }
+}
+
 /// The commit index at some recent moments, in order.
 type RecentCommits = VecDeque<(Instant, u64)>;
 

@@ -72,6 +72,11 @@ pub(crate) async fn append(
     batch: SealedBatch,
     origin: Arc<dyn RefusalHandler>,
 ) -> Result<(), String> {
+    if shared.leadership.holds_proposals() {
+        // The batch's member keeps it for the next leader, and also offers it here again in case the transfer fails.
+        origin.refused(batch.id().sequence, ProposeError::NoLeader);
+        return Ok(());
+    }
     if let Some(stamp) = shared.stamps.due(shared.leadership.term()) {
         let responder = BatchResponder::new(shared.stamps.clone(), 0, refusal_of);
         Box::pin(raft.client_write_ff(stamp, Some(responder))).await.map_err(|fatal| fatal.to_string())?;

@@ -38,6 +38,10 @@ pub(crate) struct Campaign {
     is_saving_vote: AtomicBool,
     /// The longest time that a vote has lately taken, this member's own or an answer, and when that vote ended.
     slowest_vote: Mutex<Option<(Duration, Instant)>>,
+    /// Until this time, this member leaves elections to the target of its leadership transfer.
+    abstains_until: Mutex<Option<Instant>>,
+    /// Whether this member is stopping.
+    is_retired: AtomicBool,
 }
 
 #[derive(Default)]
@@ -95,6 +99,22 @@ impl Campaign {
         if took >= self.slowest_vote() {
             *self.slowest_vote.lock() = Some((took, runtime::now()));
         }
+    }
+
+    /// Keeps this member from starting elections for `time`, which replaces any earlier period. It still votes.
+    pub(crate) fn abstain_for(&self, time: Duration) {
+        *self.abstains_until.lock() = Some(runtime::now() + time);
+    }
+
+    /// Keeps this member from ever starting an election again. It still votes.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether this member must not ask for pre-votes.
+    pub(crate) fn abstains(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+            || self.abstains_until.lock().is_some_and(|until| runtime::now() < until)
     }
 
     /// Called by the log store before and after it makes a vote durable.

@@ -96,6 +96,9 @@ async fn investigate(peers: &Peers, raft: &DaymarkRaft, leader: u64, reason: Rea
     if reason == Reason::ProcessEnded {
         begin_doubt(peers, raft, leader, reason);
     }
+    if shared.campaign.abstains() {
+        return Ok(());
+    }
     tracing::warn!(leader = shared.label(leader), why = ?reason, "asking for votes to replace the leader");
     let slot = shared.election / SLOTS;
     let earlier = voters.iter().filter(|id| **id != leader && **id < shared.member_id).count();

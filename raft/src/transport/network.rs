@@ -227,6 +227,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         if self.peers.context.shared.campaign.is_undecided() {
             return Err(unreachable("the last election may still be decided".into()));
         }
+        if self.peers.context.shared.campaign.abstains() {
+            return Err(unreachable("this member leaves the election to the others".into()));
+        }
         let answer = self.request(tag::PRE_VOTE, request.encode()).await?;
         self.decoded(VoteResponse::decode(answer))
     }
@@ -278,6 +281,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        // openraft tells all voters, which shortens their election timeouts. That helps if the target may lack entries.
+        // After proposals were held it lacks none, and the others would only compete with it.
+        if *request.to_node_id() != self.peer.id && self.peers.context.shared.leadership.holds_proposals() {
+            return Ok(Ok(()));
+        }
         let answer = self.request(tag::TRANSFER, request.encode()).await?;
         match self.decoded(bool::decode(answer))? {
             true => Ok(Ok(())),

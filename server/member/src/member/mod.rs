@@ -95,11 +95,6 @@ pub const WAL_QUEUE_BYTES_MAX: u64 = 256 << 20;
 pub const RELEASE_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How often a stopping member checks whether the log is released.
 pub const RELEASE_WAIT_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a member without a vote waits for its log to be on disk before it serves. It serves with a disk that hangs,
-/// too, as other members do.
-const JOIN_SYNC_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The longest [`Member::linger`], whatever the election timeout is.
-const LINGER_MAX: Duration = Duration::from_secs(1);
 /// The interval at which the free disk space is checked. The reserve (`DISK_RESERVE_SHARE`) must be enough for all
 /// writes between two checks.
 pub const DISK_SPACE_INTERVAL: Duration = Duration::from_millis(100);
@@ -120,9 +115,6 @@ pub struct Member {
     net: daymark_net::NetThreads,
     timers: Vec<timer::Running>,
     raft: Handle,
-    /// How long a leader that stops still answers the other members after it has handed over. They forward writes to it
-    /// until they hear of its successor. A refused write is sent again, while one without an answer fails.
-    linger: Duration,
     wal_thread: JoinHandle<()>,
     apply_thread: JoinHandle<()>,
     keyspace: Arc<Keyspace>,
@@ -293,11 +285,9 @@ impl Member {
         start_log.follow(catching_up(raft.clone(), published.clone()));
         let serve_clients = for_clients.open_early(&net);
         net::wait_published(config, &published, &publication)?;
-        // Scripts promote a new member as soon as it serves. It has applied its entries, but the leader counts only
-        // those that are on its disk.
         if published.role() != members::Role::Voter {
             start_log.wait_for("the disk, to take the log of the leader");
-            storage::wait_durable(&storage.wal, JOIN_SYNC_WAIT_MAX);
+            wait_for_raft(raft.wait_promotable());
         }
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
@@ -320,8 +310,7 @@ impl Member {
             "listen-metrics-urls" = ?texts(&config.listen_metrics),
             "now serving peer/client/metrics"
         );
-        let linger = (config.election / 4).min(LINGER_MAX);
-        Ok(Self { net, timers, raft, linger, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
+        Ok(Self { net, timers, raft, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
     }
 
     /// Stops the member. Running client calls get a limited time to finish, and new ones are refused. The backend is
@@ -329,11 +318,10 @@ impl Member {
     pub fn stop(self) {
         tracing::info!("closing etcd server");
         self.keyspace.backend().stop_waiting();
-        let linger_until = hand_over(&self.raft).then(|| Instant::now() + self.linger);
+        let linger = wait_for_raft(self.raft.retire());
+        let retired = Instant::now();
         let mut fine = self.net.stop();
-        if let Some(until) = linger_until {
-            std::thread::sleep(until.saturating_duration_since(Instant::now()));
-        }
+        std::thread::sleep(linger.saturating_sub(retired.elapsed()));
         self.timers.into_iter().for_each(timer::Running::stop);
         // Another member may need the log to catch up. Without the log, that member would need the whole state.
         if self.raft.is_alone()
@@ -341,10 +329,7 @@ impl Member {
         {
             tracing::error!(%error, "the log is not released; the next start reads more of it");
         }
-        match current_thread_runtime() {
-            Ok(runtime) => runtime.block_on(self.raft.stop()),
-            Err(error) => tracing::error!(%error, "raft is not stopped in order"),
-        }
+        wait_for_raft(self.raft.stop());
         for thread in [self.apply_thread, self.wal_thread] {
             fine &= thread.join().is_ok();
         }
@@ -427,42 +412,10 @@ fn check_failed(why: impl fmt::Display) -> StartError {
     StartError::new(format!("the initial corruption check failed: {why}"), remedy)
 }
 
-/// Transfers leadership before a leader stops, so that the cluster is not without one. Returns whether another member
-/// has taken over.
-fn hand_over(raft: &Handle) -> bool {
-    let status = raft.status();
-    if !status.is_leader || status.voters.len() < 2 {
-        return false;
-    }
-    // The last member of a cluster that is being stopped would otherwise wait for the whole time-out.
-    let has_successor =
-        || raft.peer_traffic().iter().any(|peer| peer.open > 0 && status.voters.contains(&peer.member_id));
-    let all_have_gone = async {
-        loop {
-            tokio::time::sleep(limits::LEADER_POLL).await;
-            if !has_successor() {
-                return;
-            }
-        }
-    };
-    let transfer = async {
-        tokio::select! {
-            biased;
-            handed = raft.transfer_leader(None) => handed,
-            () = all_have_gone => Err(daymark_raft::TransferError::NoTarget),
-        }
-    };
-    tracing::info!("local-member-id" = format!("{:x}", status.member_id), "leadership transfer starting");
-    let handed = current_thread_runtime().map(|runtime| runtime.block_on(transfer));
-    match handed {
-        Ok(Ok(leader)) => {
-            tracing::info!("new-leader-member-id" = format!("{leader:x}"), "leadership transfer finished");
-            return true;
-        }
-        Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
-        Err(error) => tracing::warn!(%error, "leadership was not handed over: the others elect a leader"),
-    }
-    false
+/// Blocks until raft has done a step of the start or the stop. The step is skipped if the system refuses a runtime.
+fn wait_for_raft<T: Default>(step: impl Future<Output = T>) -> T {
+    let runtime = current_thread_runtime().inspect_err(|error| tracing::error!(%error, "cannot wait for raft"));
+    runtime.map(|runtime| runtime.block_on(step)).unwrap_or_default()
 }
 
 /// The addresses of members in the replicated list.

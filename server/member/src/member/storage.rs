@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use daymark_core::failure::{Failure, OnFatal};
 use daymark_core::limits::{self, MemorySplit};
@@ -26,9 +26,6 @@ use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::services::snapshot::Snapshots;
-
-/// How often [`wait_durable`] looks at the log.
-const DURABLE_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Where a member keeps its log and its state.
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -227,14 +224,4 @@ pub(super) fn snapshots(config: &Config, disk: Arc<dyn Disk>, registry: Arc<Regi
     let reserve_bytes = directory(&*disk, dir.clone()).reserve_bytes;
     // What is written until the next check must not reach the reserve.
     Snapshots::new(disk, dir, reserve_bytes + limits::EXPORT_SORT_BYTES as u64, registry)
-}
-
-/// Waits until the entries that `wal` has now are on disk, or for `timeout`.
-pub(super) fn wait_durable(wal: &Wal, timeout: Duration) {
-    let end = || wal.last().map_or(0, |last| last.index + 1);
-    let (wanted, began) = (end(), Instant::now());
-    // A new leader may truncate the log meanwhile.
-    while wal.durable_end() < wanted.min(end()) && began.elapsed() < timeout {
-        std::thread::sleep(DURABLE_CHECK_INTERVAL);
-    }
 }

@@ -103,6 +103,13 @@ impl Node {
         self.end(SimDisk::after_process_exit);
     }
 
+    /// Does what a member does between SIGTERM and its end. [`Node::kill`] has to follow.
+    pub async fn retire(self: Rc<Self>) {
+        let Some(Serving { raft, .. }) = self.serving() else { return };
+        journal::tell(format_args!("{} is asked to stop", self.id));
+        tokio::time::sleep(raft.retire().await).await;
+    }
+
     /// Takes the power away: what was not synced is lost, or a part of it.
     pub fn cut_power(&self) {
         journal::tell(format_args!("{} loses its power", self.id));

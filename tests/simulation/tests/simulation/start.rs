@@ -32,6 +32,7 @@ use daymark_state::auth::password::Passwords;
 use daymark_state::auth::token::Tokens;
 use daymark_state::published::Published;
 use daymark_state::published::mailbox::Mailbox;
+use daymark_state::published::members::Role;
 use daymark_state::watch::{Options as WatchOptions, catch_up};
 use daymark_storage::disk::Disk;
 use daymark_storage::mvcc::Keyspace;
@@ -227,6 +228,9 @@ impl Start {
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };
         while frontend.publish_attributes(&attributes).await.is_err() {
             sleep(PUBLISH_RETRY_PAUSE).await;
+        }
+        if published.role() != Role::Voter {
+            raft.wait_promotable().await;
         }
         journal::tell(format_args!("{id} serves, at revision {}", published.keyspace.current_revision()));
         spawn_local(lies::run_lessor(frontend, setup.lie));

@@ -47,6 +47,8 @@ pub struct Trouble {
     down: BTreeMap<u64, Instant>,
     /// When it goes on.
     stopped: BTreeMap<u64, Instant>,
+    /// The leaders that were asked to stop. Each ends when its task does.
+    retiring: Vec<(Rc<Node>, JoinHandle<()>)>,
     /// The change of members that is under way.
     change: Option<JoinHandle<()>>,
 }
@@ -58,7 +60,7 @@ impl Trouble {
         let (pause_millis, mended) = (random.random_range(100..4_000), random.random_range(1..6));
         journal::tell(format_args!("{kinds:?} can go wrong, every {pause_millis} ms at least"));
         let (down, stopped) = (BTreeMap::new(), BTreeMap::new());
-        Self { cluster, random, kinds, pause_millis, mended, down, stopped, change: None }
+        Self { cluster, random, kinds, pause_millis, mended, down, stopped, retiring: Vec::new(), change: None }
     }
 
     pub async fn make(&mut self, until: Instant) {
@@ -101,6 +103,15 @@ impl Trouble {
                 }
                 node.start();
             }
+        }
+        self.end_retiring(JoinHandle::is_finished);
+    }
+
+    fn end_retiring(&mut self, is_due: impl Fn(&JoinHandle<()>) -> bool) {
+        let due: Vec<_> = self.retiring.extract_if(.., |(_, task)| is_due(task)).collect();
+        for (node, task) in due {
+            task.abort();
+            self.end_process(&node, Node::kill);
         }
     }
 
@@ -164,6 +175,7 @@ impl Trouble {
                 let until = Instant::now() + self.millis(50..5_000);
                 self.stopped.insert(node.id, until);
             }
+            14 if node.id < other.id => self.stop_leaders(),
             14 => self.hand_over(other.id),
             15 | 16 if self.change.as_ref().is_none_or(JoinHandle::is_finished) => {
                 let removed = if self.random.random() { Some(other.id) } else { None };
@@ -256,6 +268,16 @@ impl Trouble {
         }
     }
 
+    /// Whoever leads gets SIGTERM.
+    fn stop_leaders(&mut self) {
+        for node in self.cluster.nodes() {
+            if node.serving().is_some_and(|serving| serving.raft.status().is_leader) {
+                tally::count("faults", "stops of leaders");
+                self.retiring.push((node.clone(), spawn_local(node.retire())));
+            }
+        }
+    }
+
     /// Whoever leads is asked to hand over.
     fn hand_over(&self, to: u64) {
         let nodes = self.cluster.nodes();
@@ -272,6 +294,7 @@ impl Trouble {
         journal::tell("all is well from now on");
         self.cluster.net.mend();
         self.look();
+        self.end_retiring(|_| true);
         for node in self.cluster.nodes() {
             node.mend_disk();
             if self.stopped.remove(&node.id).is_some() {

@@ -31,7 +31,7 @@ use daymark_core::metrics::exposition::Exposition;
 use daymark_raft::Handle;
 use parking_lot::Mutex;
 
-use super::{Member, hand_over};
+use super::{Member, wait_for_raft};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use daymark_diagnostics::health::repairs::{LAST_REPAIR, REPAIRS_MAX, REPAIRS_PERIOD_SECS};
@@ -121,7 +121,7 @@ impl Repair {
         let body = move || {
             let (handed, waiting) = mpsc::channel::<()>();
             let transfer = move || {
-                hand_over(&raft);
+                wait_for_raft(raft.retire());
                 drop(handed);
             };
             // Without a transfer, the others elect a leader.

@@ -1,5 +1,8 @@
 //! A leader goes if its own disk hangs and another member can do better. With all other slow disks it stays.
 
+use daymark_api::etcdserverpb as pb;
+use daymark_core::request::{Reply, Request};
+
 use super::*;
 
 #[test]
@@ -103,5 +106,25 @@ fn a_leader_whose_disk_hangs_transfers_leadership_in_time() {
         tokio::time::sleep_until(begun + hang).await;
         trio.write_after_return(leader).await;
         trio.expect_same().await;
+    });
+}
+
+/// A learner applies entries before they are on its disk, but the leader counts only durable ones.
+#[test]
+fn a_learner_on_a_slow_disk_is_promoted_once_it_serves() {
+    on_every_seed(async |trio| {
+        let leader = trio.serving(trio.settle().await.leader);
+        // The membership changes only after all members have been connected for this long.
+        sleep(5 * ELECTION).await;
+        let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://learner:2380".into()], is_learner: true };
+        let id = match leader.call(Request::MemberAdd(add)).await {
+            Some(Ok(Reply::MemberAdd(added))) => added.member.expect("the new member").id,
+            other => panic!("{other:?}"),
+        };
+        trio.cluster.add_node(id, 0);
+        trio.slow_disks(&[id], ELECTION);
+        eventually("it serves", || trio.node(id).serving().is_some()).await;
+        let promoted = leader.call(Request::MemberPromote(pb::MemberPromoteRequest { id })).await;
+        assert!(matches!(promoted, Some(Ok(_))), "{promoted:?}");
     });
 }

@@ -7,6 +7,7 @@ mod failover;
 mod links;
 mod network;
 mod snapshots;
+mod stops;
 mod transfers;
 
 use std::cell::RefCell;
@@ -34,6 +35,8 @@ const ELECTION: Duration = Duration::from_secs(1);
 /// Deadline of everything that a script waits for.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(2);
+/// A sync that takes longer than openraft's shortest election timeout.
+const SLOW_SYNC: Duration = Duration::from_millis(300);
 const SEEDS: u64 = 8;
 const ALL: [u64; 3] = [1, 2, 3];
 
@@ -191,6 +194,31 @@ impl Trio {
             self.write(ids).await;
             sleep(pause).await;
         }
+    }
+
+    /// Runs `action` while each of these members gets a write at every `interval`, beginning half an election timeout
+    /// earlier. All these writes have to succeed.
+    async fn under_writes<T>(&self, ids: &[u64], interval: Duration, action: impl Future<Output = T>) -> T {
+        let mut proposals = Vec::new();
+        let writing = async {
+            loop {
+                proposals.extend(ids.iter().map(|id| self.propose(*id)));
+                sleep(interval).await;
+            }
+        };
+        let acting = async {
+            sleep(ELECTION / 2).await;
+            action.await
+        };
+        let result = tokio::select! {
+            biased;
+            result = acting => result,
+            never = writing => never,
+        };
+        for proposal in proposals {
+            assert_eq!(outcome(&proposal).await, Ok(()), "{:?}", proposal.key);
+        }
+        result
     }
 
     /// Writes through a member whose connections were disturbed, once it has reached the leader again.

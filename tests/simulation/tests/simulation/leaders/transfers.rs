@@ -1,25 +1,89 @@
-//! A transfer of leadership that cannot succeed.
+//! A transfer of leadership takes one election and fails no write. One that cannot succeed changes nothing.
 
 use daymark_raft::TransferError;
 
 use super::*;
 
 #[test]
-fn leadership_goes_to_the_member_that_was_named_or_stays() {
+fn leadership_moves_under_writes_on_slow_disks() {
     on_every_seed(async |trio| {
-        let Roles { leader: old, followers: [gone, other], .. } = trio.settle().await;
-        trio.node(gone).kill();
-        // It has just answered, so the transfer may begin. But another member gets the leadership.
-        let refused = trio.raft(old).transfer_leader(Some(gone)).await;
-        assert!(matches!(refused, Err(TransferError::TimedOut | TransferError::NotLeader)), "{refused:?}");
-        trio.write(&[other]).await;
+        for sync in [Duration::ZERO, SLOW_SYNC, 2 * SLOW_SYNC] {
+            let Roles { leader, followers: [target, other], term } = trio.settle().await;
+            trio.slow_disks(&ALL, sync);
+            let moved = trio.under_writes(&ALL, HEARTBEAT, trio.raft(leader).transfer_leader(Some(target))).await;
+            assert_eq!(moved, Ok(target), "with syncs of {sync:?}");
+            trio.slow_disks(&ALL, Duration::ZERO);
+            trio.expect_kept(Roles { leader: target, followers: [leader, other], term: term + 1 }).await;
+        }
+    });
+}
 
-        let leader = trio.leader_of(&[old, other]).await;
+/// The other two would win any election in which they competed.
+#[test]
+fn leadership_moves_to_the_only_member_with_a_slow_disk() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [target, _], .. } = trio.settle().await;
+        trio.slow_disks(&[target], 2 * SLOW_SYNC);
+        assert_eq!(trio.raft(leader).transfer_leader(Some(target)).await, Ok(target));
+    });
+}
+
+/// It has the whole log, and has answered a moment ago.
+#[test]
+fn a_transfer_to_a_member_that_has_ended_delays_no_write() {
+    on_every_seed(async |trio| {
+        let roles @ Roles { leader, followers: [gone, other], .. } = trio.settle().await;
+        trio.node(gone).kill();
+        let writing = async {
+            sleep(HEARTBEAT).await;
+            tokio::time::timeout(ELECTION / 2, trio.write(&[leader, other])).await
+        };
         let raft = trio.raft(leader);
-        eventually("its silence is noticed", || raft.answering_for(gone).is_none()).await;
-        let term = raft.term();
-        assert_eq!(raft.transfer_leader(Some(gone)).await, Err(TransferError::TimedOut));
-        assert_eq!((trio.leader_of(&[old, other]).await, raft.term()), (leader, term));
+        assert_eq!(tokio::join!(raft.transfer_leader(Some(gone)), writing), (Err(TransferError::TimedOut), Ok(())));
+        trio.expect_kept(roles).await;
+    });
+}
+
+#[test]
+fn held_writes_continue_if_the_target_does_not_catch_up() {
+    on_every_seed(async |trio| {
+        let roles @ Roles { leader, followers: [hangs, other], term } = trio.settle().await;
+        sleep(HEARTBEAT).await;
+        // The target has every committed entry, but will not have the next one in time.
+        trio.node(hangs).hang_disk(4 * ELECTION);
+        trio.propose(leader);
+        let raft = trio.raft(leader);
+        let meanwhile = async {
+            sleep(ELECTION / 2).await;
+            let held = [leader, other].map(|id| trio.propose(id));
+            throughout(ELECTION, "it may renew leases", || raft.leading_term() == Some(term)).await;
+            trio.raft(other).read_barrier().await.expect("a read index");
+            assert_eq!(held.each_ref().map(Proposal::outcome), [None, None]);
+            [outcome(&held[0]).await, outcome(&held[1]).await]
+        };
+        let outcomes = tokio::join!(raft.transfer_leader(Some(hangs)), meanwhile);
+        assert_eq!(outcomes, (Err(TransferError::TimedOut), [Ok(()), Ok(())]));
+        trio.expect_kept(roles).await;
+    });
+}
+
+/// The third member lacks entries, so only the old leader can win.
+#[test]
+fn the_old_leader_returns_if_the_target_ends_as_candidate() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [target, behind], .. } = trio.settle().await;
+        trio.net.clog(behind);
+        trio.write(&[leader]).await;
+        trio.slow_disks(&[target], SLOW_SYNC);
+        let raft = trio.raft(leader);
+        let killing = async {
+            eventually("the last step begins", || !raft.status().is_leader).await;
+            trio.node(target).kill();
+        };
+        assert_eq!(tokio::join!(raft.transfer_leader(Some(target)), killing).0, Err(TransferError::TimedOut));
+        assert_eq!(trio.leader_of(&[leader, behind]).await, leader);
+        trio.net.mend();
+        trio.write(&[leader]).await;
     });
 }
 
