@@ -1,5 +1,5 @@
 # docs/guides/helm.md explains how to install, scale and restore, and how to replace a member.
-# null removes a value. The chart refuses that for values without which it cannot work.
+# null removes a value, but not with --reuse-values. The chart refuses that for values without which it cannot work.
 
 image:
   # Where you have pushed the image of the release. Required.
@@ -10,7 +10,7 @@ image:
   pullSecrets: []
 
 # The number of voting members. A new pod adds itself, and so does one that has lost its volume, while the other voters
-# are healthy. Before you lower the number, run `daymark member remove`. If the cluster has users and the client
+# are healthy. When you lower the number, a job first removes the surplus voters. If the cluster has users and the client
 # certificate is not root's, the pods need the secret NAME-root with ETCDCTL_USER.
 replicas: 3
 # "new": the members found a cluster once all of them run and none has data. "existing": they never found one.
@@ -105,6 +105,12 @@ backup:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
+recovery:
+  # After all other voters have lost their volumes: the pod that continues with its data, once you have restarted it.
+  pod: ""
+  # Any number that no earlier recovery had. Each acts only once, so these values can stay.
+  id: 0
+
 restore:
   # With a time or a revision, members and backups stop, and one job for each member restores the backup into
   # storage.directory, which has to be new. So has settings.ETCD_WAL_DIR, if it is set. A restore needs
@@ -113,6 +119,8 @@ restore:
   revision: ""
   # With them: the series of backups, as `daymark backup list` names it, if the cluster has had several histories.
   series: ""
+  # Tenants to leave out, for example because their backup files are damaged.
+  withoutTenants: []
   # A secret that only these jobs get, with DAYMARK_BACKUP_IDENTITY: the private key of encrypted backups.
   secret: ""
 

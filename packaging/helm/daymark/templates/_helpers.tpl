@@ -108,6 +108,29 @@ annotations: {{ include "daymark.withoutNulls" $chart.Values.podAnnotations }}
 {{- end }}
 {{- end -}}
 
+{{/*
+Keeps a terminating pod serving until every node has taken it out of its service. With the 7 s in which it then drains,
+this fits the default grace period.
+*/}}
+{{- define "daymark.leaveServiceFirst" -}}
+{{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version -}}
+lifecycle: {preStop: {sleep: {seconds: 5}}}
+{{- end }}
+{{- end -}}
+
+{{/* The members' further variables, as JSON. */}}
+{{- define "daymark.settings" -}}
+{{- $settings := include "daymark.withoutNulls" .Values.settings | fromJson }}
+{{- if not (has (get $settings "ETCD_FORCE_NEW_CLUSTER" | toString | lower) (list "" "0" "f" "false")) }}
+{{- fail "settings.ETCD_FORCE_NEW_CLUSTER would make each pod a cluster of its own: set it to false, and use recovery.pod" }}
+{{- end }}
+{{- /* When a proxy restarts, idle watchers resume from their last notification, which must not be compacted yet. */}}
+{{- if and $settings.ETCD_DAYMARK_PROXY_NAMES (not $settings.ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL) }}
+{{- $settings = merge $settings (dict "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL" "1m") }}
+{{- end }}
+{{- toJson $settings }}
+{{- end -}}
+
 {{/* What all pods have in common. */}}
 {{- define "daymark.pod" -}}
 automountServiceAccountToken: false

@@ -83,7 +83,7 @@ spec:
         - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
         - {name: ETCD_PEER_CERT_ALLOWED_HOSTNAME, value: "{{ $name }}-0.{{ include "daymark.domain" . }}"}
         {{- end }}
-        {{- range $variable, $value := include "daymark.withoutNulls" .Values.settings | fromJson }}
+        {{- range $variable, $value := include "daymark.settings" . | fromJson }}
         - {name: {{ $variable }}, value: {{ quote $value }}}
         {{- end }}
       # An hour, because a member may have to apply a long log, or wait for the others.
@@ -102,6 +102,7 @@ spec:
         httpGet: {path: /readyz, port: metrics}
         periodSeconds: 5
         timeoutSeconds: 5
+      {{- with include "daymark.leaveServiceFirst" . }}{{ . | nindent 6 }}{{ end }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/daymark}
         {{- if .Values.tls.enabled }}
@@ -128,7 +129,7 @@ envFrom:
   - secretRef: {name: {{ include "daymark.name" . }}-root, optional: true}
   {{- if $isVoter }}
   - configMapRef: {name: {{ include "daymark.name" . }}-first-start}
-  {{- else if .Values.readReplicas.secret }}
+  {{- else if (.Values.readReplicas).secret }}
   - secretRef: {name: {{ quote .Values.readReplicas.secret }}}
   {{- end }}
 env:

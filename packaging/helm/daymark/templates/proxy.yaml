@@ -99,19 +99,20 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
-          {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
-          # Otherwise clients reconnect to this pod while the service still has it. With the 7 s in which a proxy
-          # drains, this fits the default grace period.
-          lifecycle: {preStop: {sleep: {seconds: 5}}}
-          {{- end }}
-          {{- if .Values.tls.enabled }}
+          {{- with include "daymark.leaveServiceFirst" . }}{{ . | nindent 10 }}{{ end }}
           volumeMounts:
+            # For snapshots of split tenants.
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.tls.enabled }}
             - {name: server-tls, mountPath: /etc/daymark/server, readOnly: true}
             - {name: client-tls, mountPath: /etc/daymark/client, readOnly: true}
+            {{- end }}
       volumes:
+        - {name: tmp, emptyDir: {}}
+        {{- if .Values.tls.enabled }}
         - {name: server-tls, secret: {secretName: {{ quote $serverSecret }}}}
         - {name: client-tls, secret: {secretName: {{ quote $clientSecret }}}}
-          {{- end }}
+        {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

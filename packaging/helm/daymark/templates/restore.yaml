@@ -14,6 +14,7 @@ metadata:
   # A job cannot be changed, so each attempt has its own.
   name: {{ $pod }}-restore-{{ list .Values.restore .Values.storage.directory | toJson | sha256sum | trunc 6 }}
   labels: {{- include "daymark.labels" . | nindent 4 }}
+    app.kubernetes.io/component: restore
 spec:
   backoffLimit: 0
   template:
@@ -36,6 +37,9 @@ spec:
             {{- end }}
             {{- with .Values.restore.series }}
             - "--series={{ . }}"
+            {{- end }}
+            {{- range .Values.restore.withoutTenants }}
+            - {{ printf "--without-tenant=%s" . | quote }}
             {{- end }}
             {{- include "daymark.directoryFlags" (list . $pod) | nindent 12 }}
             - --name={{ $pod }}

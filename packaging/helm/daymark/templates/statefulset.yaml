@@ -3,7 +3,7 @@
 {{- $pod := include "daymark.memberPod" (list . "member") }}
 {{- $podHash := fromYaml $pod | toJson | sha256sum }}
 {{- include "daymark.keepQuorum" (list . $podHash) }}
-# These matter only to a member with an empty volume. They are not in the pods, so that scaling restarts no member.
+# These are not in the pods, so that scaling or a recovery restarts no member.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -17,6 +17,13 @@ data:
     {{- range $index := until (int (.Values.readReplicas).count) -}}
     ,{{ include "daymark.scheme" $ }}://{{ $name }}-read-{{ $index }}.{{ include "daymark.replicaDomain" $ }}:2379
     {{- end }}"
+  {{- with (.Values.recovery).pod }}
+  {{- if not (contains (printf ",%s=" .) (printf ",%s" (include "daymark.initialCluster" $))) }}
+  {{- fail (printf "recovery.pod must be empty or the pod of a voter, such as %s-0" $name) }}
+  {{- end }}
+  {{- if not $.Values.recovery.id }}{{ fail "recovery.pod needs a recovery.id that was not used before" }}{{ end }}
+  DAYMARK_RECOVER: {{ . }}/{{ int64 $.Values.recovery.id }}
+  {{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

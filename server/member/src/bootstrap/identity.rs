@@ -286,9 +286,9 @@ pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
 
 /// Decides how Raft starts, from the recovered log and `--force-new-cluster`. Returns `new`, the choice of
 /// [`bootstrap`], if the log has neither entries nor a vote.
-pub fn raft_bootstrap(config: &Config, recovered: &Recovered, new: Bootstrap) -> Bootstrap {
+pub fn raft_bootstrap(forces_new_cluster: bool, recovered: &Recovered, new: Bootstrap) -> Bootstrap {
     match Bootstrap::from_recovered(recovered, new) {
-        Bootstrap::Restarted if config.force_new_cluster => Bootstrap::ForceNewCluster,
+        Bootstrap::Restarted if forces_new_cluster => Bootstrap::ForceNewCluster,
         bootstrap => bootstrap,
     }
 }

@@ -15,4 +15,5 @@ pub mod host_names;
 pub mod identity;
 pub mod ids;
 pub mod pairing;
+pub mod recovery_request;
 pub mod start_error;

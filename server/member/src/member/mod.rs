@@ -54,6 +54,7 @@ use crate::background::upkeep::Upkeep;
 use crate::bootstrap::discovery;
 use crate::bootstrap::host_names::HostNames;
 use crate::bootstrap::identity::{self, Bootstrapped, FindFounders};
+use crate::bootstrap::recovery_request::RecoveryRequests;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::config::discovery::Discovery;
@@ -207,7 +208,9 @@ impl Member {
         let (queue, apply_thread) = apply::start(applier, fatal(&on_fatal, "apply")).map_err(thread_failed)?;
         let wal_fatal = fatal(&on_fatal, "log");
         let wal_thread = wal::run(storage.worker, move |error| wal_fatal(error.into()));
-        let bootstrap = identity::raft_bootstrap(config, &storage.recovered, bootstrap);
+        let recovery = RecoveryRequests::new(&*disk, &config.data_dir);
+        let forces_new_cluster = config.force_new_cluster || recovery.is_due()?;
+        let bootstrap = identity::raft_bootstrap(forces_new_cluster, &storage.recovered, bootstrap);
         let (calls, asked) = peers::serve::calls(published.clone(), matches!(bootstrap, Bootstrap::New { .. }));
         let dialer = Arc::new(PeerDialer::new(addresses(&published), peer_tls.clone(), Arc::default()));
         let options = RaftOptions {
@@ -224,6 +227,7 @@ impl Member {
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
         raft.set_clock(daymark_raft::Clock { unix_secs: machine::unix_secs, stamp: daymark_core::command::stamp });
+        recovery.finish()?;
         storage::renew_pairing(config, &*disk, identity);
         if is_initialized {
             identity::warn_of_ignored_flags(config, identity, &raft.members());

@@ -15,6 +15,7 @@ use daymark_core::messages::member_name;
 use daymark_core::text;
 use daymark_core::values::{Founders, parse_founders};
 use daymark_member::bootstrap::identity::refuse_unusable;
+use daymark_member::bootstrap::recovery_request::RecoveryRequests;
 use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::snapshot;
@@ -24,19 +25,21 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::connection::{Connection, ConnectionArgs, Contact};
-use super::founding::{Founding, LOST_MAJORITY};
+use super::founding::{Founding, LOST_MAJORITY, Obstacle};
 use super::health;
 use super::member_changes::{StartingMember, settled};
 use crate::client_flags::{duration, server_error};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The chart uses this instead of the flag, because a change of its pods' arguments would restart them all.
+const RECOVER_VARIABLE: &str = "DAYMARK_RECOVER";
 
 /// A voter without its log has forgotten its votes and the entries that it has acknowledged. So it must come back with
 /// a new id, and it must not found the cluster again.
 ///
 /// | the volume | the cluster | step |
 /// |---|---|---|
-/// | has a log | is not asked | none |
+/// | has a log | is not asked | none, unless `--recover` names this member |
 /// | is empty | lists this member as started | remove it, if all other voters are healthy |
 /// | is empty | does not list this member | add it, if all other voters are healthy |
 /// | is empty | lists this member as never started | create an empty log with that id |
@@ -64,6 +67,22 @@ pub struct EnsureArgs {
     /// How long to wait for the other members. Default: try once.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
+    /// After the loss of a majority: let the member NAME continue alone, if all other initial members show that they
+    /// have no data. ID is any number, and each acts only once. Needs --listen-metrics. Default: DAYMARK_RECOVER.
+    #[arg(long, value_name = "NAME/ID", value_parser = parse_recovery)]
+    recover: Option<Recovery>,
+}
+
+#[derive(Clone)]
+struct Recovery {
+    name: String,
+    id: u64,
+}
+
+fn parse_recovery(text: &str) -> Result<Recovery, String> {
+    let parsed =
+        text.rsplit_once('/').and_then(|(name, id)| Some(Recovery { name: name.into(), id: id.parse().ok()? }));
+    parsed.ok_or_else(|| "it needs a member's name, a slash and a number".to_owned())
 }
 
 #[derive(ValueEnum, Copy, Clone, PartialEq)]
@@ -75,6 +94,7 @@ enum ClusterState {
 /// How the member will start.
 enum Start {
     Restart(Identity),
+    Recover(Identity),
     Join(Identity),
     Found,
 }
@@ -85,6 +105,9 @@ impl EnsureArgs {
         let report = |start| {
             let (start, identity, text) = match start {
                 Start::Restart(identity) => ("restart", Some(identity), "The member has its data"),
+                Start::Recover(identity) => {
+                    ("recover", Some(identity), "No other voter has data, so the member will continue alone")
+                }
                 Start::Join(identity) => ("join", Some(identity), "The member will join the cluster"),
                 Start::Found => ("found", None, "No initial member has data, so the member will found the cluster"),
             };
@@ -93,11 +116,14 @@ impl EnsureArgs {
             flags.write_out.print(&format!("{text}{known_as}.\n"), &json!({ "start": start, "id": id }))?;
             Ok(ExitCode::SUCCESS)
         };
-        // Before the connection, so that a restart does not even depend on a name server.
-        if let Some(owner) = self.member.owner()? {
-            return report(Start::Restart(owner));
+        let owner = self.member.owner()?;
+        let recovery_id = self.new_recovery_id()?;
+        match (owner, recovery_id) {
+            // Before the connection, so that a restart does not even depend on a name server.
+            (Some(owner), None) => return report(Start::Restart(owner)),
+            (Some(_), Some(_)) => {}
+            (None, _) => self.check_empty()?,
         }
-        self.check_empty()?;
         ensure!(
             self.initial_urls().any(|url| self.member.peer_urls.contains(&url)),
             "--initial-cluster has no member with these --peer-urls"
@@ -106,11 +132,53 @@ impl EnsureArgs {
             ensure!(connection.tenant().is_none(), "members belong to the whole cluster: leave out --tenant");
             // The first process of a container ignores the signals that it does not handle.
             let mut terminate = signal(SignalKind::terminate())?;
+            let start = async {
+                match owner.zip(recovery_id) {
+                    Some((owner, id)) => self.recover(connection, owner, id).await,
+                    None => self.wait_for_start(connection).await,
+                }
+            };
             tokio::select! {
-                start = self.wait_for_start(connection) => report(start?),
+                start = start => report(start?),
                 _ = terminate.recv() => bail!("stopped by SIGTERM"),
             }
         })
+    }
+
+    /// The id of `--recover`, if it names this member and has not been handled.
+    fn new_recovery_id(&self) -> anyhow::Result<Option<u64>> {
+        let Recovery { name, id } = match (&self.recover, std::env::var(RECOVER_VARIABLE)) {
+            (Some(recovery), _) => recovery.clone(),
+            (None, Ok(text)) if !text.is_empty() => {
+                parse_recovery(&text).map_err(anyhow::Error::msg).context(RECOVER_VARIABLE)?
+            }
+            (None, _) => return Ok(None),
+        };
+        let named = self.initial_cluster.iter().filter(|(other, _)| *other == name);
+        let is_named = named.flat_map(|(_, urls)| urls).any(|url| self.member.peer_urls.contains(&url.to_string()));
+        let is_new = is_named && !RecoveryRequests::new(&RealDisk::new(), &self.member.data_dir).is_handled(id)?;
+        Ok(is_new.then_some(id))
+    }
+
+    /// Grants the request only once all other initial members are known to be empty. None of them can then form a second
+    /// cluster, neither as a part of the old quorum nor by a recovery of its own.
+    async fn recover(&self, connection: &Connection, owner: Identity, id: u64) -> anyhow::Result<Start> {
+        let port = self.listen_metrics.context("--recover needs --listen-metrics")?.port();
+        let others = Founding::new(port, &self.initial_cluster, &self.member.peer_urls);
+        let decide = async || match others.obstacle(connection, &[]).await {
+            None => Ok(Start::Recover(owner)),
+            Some(Obstacle::HasData(name)) => {
+                errln!("Recovery {id} is declined, because {name} has data, too. Another attempt needs a new id.");
+                Ok(Start::Restart(owner))
+            }
+            Some(Obstacle::Unproven(members)) => {
+                bail!("all other voters must show that they have no data, but {members}")
+            }
+        };
+        let start = self.retry("The recovery waits", decide).await?;
+        RecoveryRequests::new(&RealDisk::new(), &self.member.data_dir)
+            .handle(id, matches!(start, Start::Recover(_)))?;
+        Ok(start)
     }
 
     /// Fails if the directory has data without a log. The member would refuse to start, so the cluster stays as it is.
@@ -133,16 +201,22 @@ impl EnsureArgs {
         self.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string)
     }
 
-    /// Repeats [`Self::attempt`] for the time of `--wait`, and prints each new reason.
+    /// Decides how a member without data starts.
     async fn wait_for_start(&self, connection: &Connection) -> anyhow::Result<Start> {
         let founding = match self.listen_metrics {
             Some(address) => Some(Founding::listen(address, &self.initial_cluster, &self.member.peer_urls).await?),
             None => None,
         };
         let founding = founding.filter(|_| self.initial_cluster_state == ClusterState::New);
+        self.retry("The member has no data, and waits", async || self.attempt(connection, founding.as_ref()).await)
+            .await
+    }
+
+    /// Repeats `attempt` for the time of `--wait`, and prints each new reason after `heading`.
+    async fn retry(&self, heading: &str, attempt: impl AsyncFn() -> anyhow::Result<Start>) -> anyhow::Result<Start> {
         let (begun, mut printed) = (Instant::now(), String::new());
         loop {
-            let error = match self.attempt(connection, founding.as_ref()).await {
+            let error = match attempt().await {
                 Ok(start) => return Ok(start),
                 Err(error) => error,
             };
@@ -151,7 +225,11 @@ impl EnsureArgs {
             }
             let reason = format!("{error:#}");
             if reason != printed {
-                errln!("The member has no data, and waits: {}", text::line(&reason));
+                let mut lines = reason.lines();
+                errln!("{heading}: {}", text::line(lines.next().unwrap_or_default()));
+                for line in lines {
+                    errln!("  {}", text::line(line));
+                }
                 printed = reason;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -174,18 +252,29 @@ impl EnsureArgs {
             }
         }
         let Some(listed) = listed else {
-            let obstacle = match founding {
-                Some(founding) => founding.obstacle(connection).await,
-                None => Some("with the cluster state `existing`, this member founds no cluster".to_owned()),
+            let silent = format!("No member serves clients:\n{}", silent.join("\n"));
+            let Some(founding) = founding else {
+                bail!("with the cluster state `existing`, this member founds no cluster.\n{LOST_MAJORITY}.\n{silent}");
             };
-            let Some(obstacle) = obstacle else { return Ok(Start::Found) };
-            bail!("{obstacle}. No member serves clients ({})", silent.join("; "));
+            match founding.obstacle(connection, connection.endpoints()).await {
+                None => return Ok(Start::Found),
+                Some(Obstacle::HasData(name)) => {
+                    bail!(
+                        "{name} has data, so the cluster exists and needs its quorum back.\n{LOST_MAJORITY}.\n{silent}"
+                    )
+                }
+                Some(Obstacle::Unproven(members)) => {
+                    bail!(
+                        "a cluster is founded once all initial members have shown that they have no data, but {members}"
+                    )
+                }
+            }
         };
         match connection.members(true).await {
             Ok(contact) => self.join(connection, contact).await.map(Start::Join),
             Err(error) if is_final(&error) => Err(error.into()),
             Err(error) => bail!(
-                "the cluster has no quorum ({error}): {}. {LOST_MAJORITY}",
+                "the cluster has no quorum ({error}): {}.\n{LOST_MAJORITY}",
                 self.unhealthy_voters(connection, &listed).await.join("; ")
             ),
         }
@@ -221,11 +310,7 @@ impl EnsureArgs {
     async fn unhealthy_voters(&self, connection: &Connection, members: &[pb::Member]) -> Vec<String> {
         let own_id = self.member.among(members).map(|member| member.id);
         let others = members.iter().filter(|member| !member.is_learner && Some(member.id) != own_id);
-        let checks = others.map(async |member| {
-            let error = check_health(connection, member).await.err()?;
-            Some(format!("{} is unhealthy: {error:#}", text::name(member_name(member))))
-        });
-        join_all(checks).await.into_iter().flatten().collect()
+        describe_unhealthy(connection, others.collect()).await
     }
 
     /// Leaves the directories as a joining member does that is killed before its first entry.
@@ -239,7 +324,16 @@ impl EnsureArgs {
     }
 }
 
-async fn check_health(connection: &Connection, member: &pb::Member) -> anyhow::Result<()> {
+/// Describes each of `members` that `daymark health` would fail.
+pub async fn describe_unhealthy(connection: &Connection, members: Vec<&pb::Member>) -> Vec<String> {
+    let checks = members.into_iter().map(async |member| {
+        let error = check_health(connection, member).await.err()?;
+        Some(format!("{} is unhealthy: {error:#}", text::name(member_name(member))))
+    });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+pub async fn check_health(connection: &Connection, member: &pb::Member) -> anyhow::Result<()> {
     let endpoint = member.client_ur_ls.first().context("it has never started")?;
     connection.in_time(async { Ok(health::check(connection, endpoint).await) }).await?
 }

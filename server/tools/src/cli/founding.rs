@@ -1,4 +1,5 @@
-//! Decides for `daymark member ensure` whether a member with an empty volume may found its cluster.
+//! Decides for `daymark member ensure` whether a member with an empty volume may found its cluster, and whether one
+//! with data may continue alone. Both need proof that no other initial member has data.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,8 +22,9 @@ const LAST_INDEX: &str = "daymark_raft_last_index";
 const WAITING: &str = "daymark_member_ensure_waiting";
 
 /// A surviving member has later writes than any backup.
-pub const LOST_MAJORITY: &str = "If a majority has lost its data for good, start one voter that has data once with \
-                                 ETCD_FORCE_NEW_CLUSTER=true; only without such a voter restore a backup";
+pub const LOST_MAJORITY: &str = "If a majority has lost its data for good, recover from one voter that has data \
+                                 (recovery.pod in the Helm chart, or else --recover); only without such a voter restore \
+                                 a backup";
 
 /// The longest time for which a connection stays open.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +54,14 @@ enum Evidence {
     Unknown(String),
 }
 
+/// Why the other initial members cannot be taken for empty.
+pub enum Obstacle {
+    /// This member or endpoint has data.
+    HasData(String),
+    /// Describes those that have shown nothing.
+    Unproven(String),
+}
+
 impl Founding {
     /// Serves the page of a member without data at `address`, as long as the runtime lives.
     pub async fn listen(address: SocketAddr, founders: &Founders, own_urls: &[String]) -> anyhow::Result<Self> {
@@ -61,7 +71,8 @@ impl Founding {
         Ok(founding)
     }
 
-    fn new(port: u16, founders: &Founders, own_urls: &[String]) -> Self {
+    /// Asks the others at `port`, but serves no page itself.
+    pub fn new(port: u16, founders: &Founders, own_urls: &[String]) -> Self {
         let urls: Vec<_> = founders.iter().flat_map(|(_, urls)| urls).map(Url::to_string).collect();
         let others = founders.iter().filter(|(_, urls)| !urls.iter().any(|url| own_urls.contains(&url.to_string())));
         let others = others.filter_map(|(name, urls)| Some((name.clone(), urls.first()?.clone()))).collect();
@@ -73,30 +84,28 @@ impl Founding {
         format!("{LAST_INDEX} 0\n{WAITING}{{peer_urls=\"{own}\",initial_urls=\"{initial}\"}} 1\n")
     }
 
-    /// Why the cluster must not be founded now; `None` if it may be. The hosts of the endpoints are asked, too, because
-    /// a replica may have the last copy of the data. They need not answer.
-    pub async fn obstacle(&self, connection: &Connection) -> Option<String> {
+    /// `None` if all other initial members are empty. The hosts of `endpoints` are asked, too, because a replica may have
+    /// the last copy of the data. They need not answer.
+    pub async fn obstacle(&self, connection: &Connection, endpoints: &[String]) -> Option<Obstacle> {
         let founders = self
             .others
             .iter()
             .map(async |(name, url)| (name, self.ask(connection, &url.address, Some(&url.to_string())).await));
-        let endpoints = connection.endpoints().iter().map(async |endpoint| match connection.dialer(endpoint) {
+        let endpoints = endpoints.iter().map(async |endpoint| match connection.dialer(endpoint) {
             Ok(dialer) => (endpoint, self.ask(connection, dialer.authority(), None).await),
             Err(error) => (endpoint, Evidence::Unknown(error.to_string())),
         });
         let (founders, endpoints) = tokio::join!(join_all(founders), join_all(endpoints));
         if let Some((name, _)) = founders.iter().chain(&endpoints).find(|(_, evidence)| *evidence == Evidence::HasData)
         {
-            return Some(format!("{name} has data, so the cluster exists and needs its quorum back. {LOST_MAJORITY}"));
+            return Some(Obstacle::HasData((*name).clone()));
         }
         let unknown = founders.iter().filter_map(|(name, evidence)| match evidence {
             Evidence::Unknown(why) => Some(format!("{name} has not ({why})")),
             Evidence::Empty | Evidence::HasData => None,
         });
         let unknown = unknown.collect::<Vec<_>>().join("; ");
-        (!unknown.is_empty()).then(|| {
-            format!("a cluster is founded once all initial members have shown that they have no data, but {unknown}")
-        })
+        (!unknown.is_empty()).then_some(Obstacle::Unproven(unknown))
     }
 
     /// Reads the page at the host of `address`, which is `host:port`.
@@ -108,7 +117,11 @@ impl Founding {
         };
         match tokio::time::timeout(connection.timeout, read).await {
             Ok(Ok((_, page))) => self.evidence(&page, peer_url),
-            Ok(Err(error)) => Evidence::Unknown(format!("port {}: {error:#}", self.port)),
+            Ok(Err(error)) => {
+                // The last cause is enough. The whole chain, for each member, would not fit on a screen.
+                let chain = format!("{error:#}");
+                Evidence::Unknown(format!("port {}: {}", self.port, chain.rsplit(": ").next().unwrap_or_default()))
+            }
             Err(_) => Evidence::Unknown(format!("port {} does not answer", self.port)),
         }
     }

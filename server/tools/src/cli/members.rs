@@ -16,6 +16,7 @@ use super::connection::{Connection, ConnectionArgs, Contact};
 use super::ensure::EnsureArgs;
 use super::member_changes::{self, settled, url};
 use super::output::{self, Form};
+use super::prune_voters::PruneVotersArgs;
 use super::replicas::{EnsureReplicaArgs, PruneArgs};
 
 #[derive(Args)]
@@ -33,6 +34,8 @@ enum MemberCommand {
     /// Before each start of a voter: replace it if it has lost its data and the other voters are healthy.
     #[command(long_about = None)]
     Ensure(EnsureArgs),
+    /// Before scaling down: remove the voters that will stop, if all others are healthy.
+    PruneVoters(PruneVotersArgs),
 }
 
 #[derive(Subcommand)]
@@ -90,6 +93,7 @@ impl MemberArgs {
                 .connection
                 .run(async |connection| command.execute(connection, form).await.map(|()| ExitCode::SUCCESS)),
             MemberCommand::Ensure(arguments) => arguments.run(&self.connection),
+            MemberCommand::PruneVoters(arguments) => arguments.run(&self.connection),
         }
     }
 }

@@ -25,6 +25,7 @@ mod members;
 mod mirror;
 pub mod output;
 mod proxy;
+mod prune_voters;
 mod replicas;
 mod restart;
 mod status;

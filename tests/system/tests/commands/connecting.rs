@@ -39,6 +39,7 @@ fn arguments(command: &str, endpoint: &str) -> Option<String> {
         }
         "member ensure-replica" => "--peer-urls=http://127.0.0.1:1 --data-dir=data".into(),
         "member prune-replicas" => "--hosts=h{} --keep=1".into(),
+        "member prune-voters" => "--from=b=http://127.0.0.1:2 --to=a=http://127.0.0.1:1".into(),
         "restart" => "--dry-run --command={name}".into(),
         "backup run" => "--to=place".into(),
         "migrate" => format!("--to={endpoint} --to-tenant=blue"),
