@@ -9,12 +9,13 @@ from pathlib import Path, PurePosixPath
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """A file, or without content a symbolic link to `target` or a directory."""
+    """A file, or without content a link to `target` or a directory."""
 
     content: bytes | None
     mode: int
     owner: int = 0
     target: str = ""
+    is_hard_link: bool = False
 
 
 class Tree:
@@ -31,6 +32,12 @@ class Tree:
     def add_link(self, path: str, target: str) -> None:
         self.add(path, None)
         self.entries[path] = Entry(None, 0o777, target=target)
+
+    def add_hard_link(self, path: str, target: str) -> None:
+        """Another name for the file `target`. Unlike a symbolic link, it still works when it is copied out alone."""
+        assert target < path, "an archive needs the file before its links"
+        self.add(path, None)
+        self.entries[path] = Entry(None, self.entries[target].mode, target=target, is_hard_link=True)
 
     def add_directory(self, path: str, source: Path) -> None:
         """Adds all files below `source`, except hidden ones."""
@@ -51,7 +58,9 @@ class Tree:
             for path, entry in entries:
                 header = tarfile.TarInfo(path)
                 header.type = tarfile.DIRTYPE if entry.content is None else tarfile.REGTYPE
-                if entry.target:
+                if entry.is_hard_link:
+                    header.type, header.linkname = tarfile.LNKTYPE, f"{top}/{entry.target}" if top else entry.target
+                elif entry.target:
                     header.type, header.linkname = tarfile.SYMTYPE, entry.target
                 header.size, header.mode, header.mtime = len(entry.content or b""), entry.mode, time
                 header.uid = header.gid = entry.owner

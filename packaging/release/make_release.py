@@ -28,6 +28,19 @@ def make_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
     return f"{name}.tar.gz", compress(tree.tar(inputs.time, name))
 
 
+def make_etcd_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
+    """With the paths of etcd's own archive, which installers derive from etcd's version."""
+    tree = Tree()
+    tree.add("etcd", inputs.program, 0o755)
+    for name in ["etcdctl", "etcdutl"]:
+        tree.add_hard_link(name, "etcd")
+    tree.add("LICENSE", (CHECKOUT / "LICENSE").read_bytes())
+    tree.add("licenses.txt", licences)
+    platform = f"linux-{inputs.architecture}"
+    content = tree.tar(inputs.time, f"etcd-v{inputs.etcd_version}-{platform}")
+    return f"etcd-v{inputs.etcd_tag}-{platform}.tar.gz", compress(content)
+
+
 def make_chart(inputs: Inputs) -> tuple[str, bytes]:
     source = PACKAGING / "helm/daymark"
     if not {f"version: {inputs.version}", f"appVersion: {inputs.version}"} <= set((source / "Chart.yaml").read_text().splitlines()):
@@ -45,8 +58,8 @@ def main(program: Path, out: Path) -> None:
     licences = components.licence_texts(everything)
     with ThreadPoolExecutor() as threads:
         made = [threads.submit(debian_package.make, inputs, components.licence_texts(linked)),
-                threads.submit(make_archive, inputs, licences), threads.submit(oci_image.make, inputs, licences)]
-        files = dict([make_chart(inputs), *(future.result() for future in made)])
+                threads.submit(make_archive, inputs, licences), threads.submit(make_etcd_archive, inputs, licences)]
+        files = oci_image.make(inputs, licences) | dict([make_chart(inputs), *(future.result() for future in made)])
     files[f"daymark-{inputs.version}.cdx.json"] = components.cyclonedx(inputs, everything).encode()
     files[f"daymark-{inputs.version}-licenses.txt"] = licences.encode()
     files["SHA256SUMS"] = "".join(f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in sorted(files)).encode()

@@ -29,8 +29,13 @@ class Inputs:
         self.version: str = package["version"]
         self.time = int(os.environ["SOURCE_DATE_EPOCH"])
         self.architecture = output("dpkg", "--print-architecture").strip()
-        if f"Daymark Version: {self.version}" not in output(program, "--version").splitlines():
+        versions = output(program, "--version")
+        if f"Daymark Version: {self.version}" not in versions.splitlines():
             sys.exit(f"error: {program} is not Daymark {self.version}, the version of this checkout")
+        self.etcd_version: str = re.findall(r"^etcd Version: (\S+)", versions, re.MULTILINE)[0]
+        # kubeadm reads an image's tag as a semantic version, and never goes back to a lower one. This one is above
+        # Kubernetes' own 3.7.1-0, because words sort after numbers, and it rises with each release of Daymark.
+        self.etcd_tag = f"{self.etcd_version}-daymark.{self.version}"
         self.program_path = program
         self.program = program.read_bytes()
         loaded = output("ldd", program)
