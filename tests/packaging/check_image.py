@@ -23,11 +23,12 @@ IMAGE_BYTES_MAX = 60_000_000
 
 
 def image() -> None:
-    root, config = unpack_image()
-    archive = released("*-image-*.tar")
+    root, config = unpack_image("daymark")
+    archive = released("daymark-*-image-*.tar")
     as_docker = json.loads(run("skopeo", "--tmpdir", WORK, "inspect", "--config", "--raw", f"docker-archive:{archive}"))
     assert as_docker["config"] == config
-    unpacked = sum(file.stat().st_size for file in root.rglob("*") if file.is_file() and not file.is_symlink())
+    files = (file.stat() for file in root.rglob("*") if file.is_file() and not file.is_symlink())
+    unpacked = sum({file.st_ino: file.st_size for file in files}.values())
     print(f"the image has {archive.stat().st_size / 1e6:.1f} MB, unpacked {unpacked / 1e6:.1f} MB")
     assert archive.stat().st_size < IMAGE_BYTES_MAX
     # Only scripts/release optimises all the code, and only its binary names a commit.
@@ -63,7 +64,7 @@ def archive() -> None:
     for tool in ["sh", "dirname", "readlink"]:
         (root / "bin" / tool).symlink_to("busybox")
     add_kernel_files(root)
-    run("tar", "-xf", released("*-linux-*.tar.gz"), "-C", root / "opt", "--strip-components=1")
+    run("tar", "-xf", released("daymark-*-linux-*.tar.gz"), "-C", root / "opt", "--strip-components=1")
     assert "Daymark Version" in run(root / "opt/bin/daymark", "--version")
     inside = enter(root, variables={"PATH": "/bin"})
     assert attempt(*inside, "/opt/bin/daymark", "--version").returncode != 0
@@ -82,5 +83,27 @@ def archive() -> None:
     assert demo.wait() == 0
 
 
+def etcd_layout() -> None:
+    root, config = unpack_image("etcd")
+    assert "Entrypoint" not in config and config["User"] == "0:0"
+    add_kernel_files(root)
+    inside = enter(root, config["User"], dict(pair.split("=", 1) for pair in config["Env"]), config["WorkingDir"])
+    member = start_container("etcd", [*inside, *config["Cmd"]])
+    succeeds_eventually(*inside, "etcdctl", "endpoint", "health")
+    run(*inside, "etcdctl", "snapshot", "save", "/tmp/saved.db")
+    run(*inside, "etcdutl", "snapshot", "status", "/tmp/saved.db")
+    stop(member)
+    assert (root / "var/lib/etcd/default.etcd").is_dir()
+
+    run("tar", "-xf", released("etcd-*-linux-*.tar.gz"), "-C", WORK)
+    version = run(*inside, "etcd", "--version").splitlines()[0].removeprefix("etcd Version: ")
+    (unpacked,) = WORK.glob(f"etcd-v{version}-linux-*")
+    # Installers copy the programs out one by one.
+    for directory in [unpacked, root / "usr/local/bin"]:
+        for name, argument in [("etcd", "--version"), ("etcdctl", "version"), ("etcdutl", "version")]:
+            assert not (directory / name).is_symlink() and version in run(directory / name, argument)
+
+
 image()
 archive()
+etcd_layout()

@@ -4,9 +4,7 @@ import os
 import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +24,7 @@ class Refused(Exception):
 def render(values: str, *flags: str) -> list[Manifest]:
     command = [HELM, "template", "daymark", str(CHART), "-n", "store", "--set", f"image.repository=r,{values}", *flags]
     with tempfile.TemporaryDirectory() as home:
-        # Without the caller's variables and files, Helm knows no cluster but the one that `flags` names.
+        # Without the caller's variables and files, Helm knows no cluster.
         variables = {"PATH": os.environ["PATH"], "HOME": home}
         done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=600)
     if done.returncode != 0:
@@ -149,87 +147,50 @@ def proxies_have_a_certificate_of_their_own() -> None:
             raise AssertionError(wrong)
 
 
-class ApiServer(BaseHTTPRequestHandler):
-    """A stand-in for Kubernetes' API, just enough for Helm's `lookup`."""
-
-    objects: dict[str, Manifest] = {}  # noqa: RUF012
-
-    def do_GET(self) -> None:
-        found = self.objects.get(self.path.split("?")[0])
-        body = json.dumps(found or {"kind": "Status", "apiVersion": "v1", "reason": "NotFound", "code": 404}).encode()
-        self.send_response(200 if found else 404)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: Any) -> None:
-        pass
+def wrong_values_are_refused() -> None:
+    cases = [("image.repository=", "image.repository"), ("clusterState=old", "clusterState"), ("tls.enable=true", "enable"),
+             ("tls.certManager.issuerRef.name=ca", "tls.enabled"), ("restore.revision=5", "clusterState=existing"),
+             ("restore.time=2026-03-01T14:05Z", "clusterState=existing"), ("recovery.pod=daymark-2", "recovery.id"),
+             ("recovery.pod=daymark-3,recovery.id=1", "pod of a voter"), ("recovery.pod=mark-2,recovery.id=1", "pod of a voter"),
+             ("settings.ETCD_FORCE_NEW_CLUSTER=true", "recovery.pod"), ("settings.ETCD_FORCE_NEW_CLUSTER=T", "recovery.pod")]
+    for values, word in cases:
+        try:
+            render(values)
+        except Refused as refusal:
+            assert word in str(refusal), (values, refusal)
+        else:
+            raise AssertionError(values)
+    render("settings.ETCD_FORCE_NEW_CLUSTER=false")
 
 
-def discovery() -> dict[str, Manifest]:
-    kinds = {"v1": ["Pod", "Service", "ConfigMap"], "apps/v1": ["StatefulSet"], "batch/v1": ["Job"],
-             "policy/v1": ["PodDisruptionBudget"]}
-    groups = [{"name": name.split("/")[0], "versions": [{"groupVersion": name, "version": "v1"}]}
-              for name in kinds if name != "v1"]
-    pages: dict[str, Manifest] = {"/version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},
-                                  "/api": {"versions": ["v1"]}, "/apis": {"groups": groups}}
-    for name, members in kinds.items():
-        resources = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True, "verbs": ["get"]}
-                     for kind in members]
-        pages["/api/v1" if name == "v1" else f"/apis/{name}"] = {"groupVersion": name, "resources": resources}
-    return pages
+def voter_pod(values: str) -> Manifest:
+    (voters,) = (each for each in of_kind(render(values), "StatefulSet") if each["metadata"]["name"] == "daymark")
+    return voters["spec"]["template"]
 
 
-def run_members(states: str) -> None:
-    """Serves a release with one member for each letter: ready, down, terminating or missing."""
-    (live,) = of_kind(render(f"replicas={len(states)}"), "StatefulSet")
-    live["status"] = {"readyReplicas": states.count("r")}
-    ApiServer.objects = discovery() | {"/apis/apps/v1/namespaces/store/statefulsets/daymark": live}
-    for index, state in enumerate(states):
-        metadata = {"name": f"daymark-{index}", "deletionTimestamp": "2026-03-01T14:05:00Z" if state == "t" else None}
-        conditions = [{"type": "Initialized", "status": "True"}, {"type": "Ready", "status": str(state in "rt")}]
-        if state != "m":
-            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"conditions": conditions}}
-            ApiServer.objects[f"/api/v1/namespaces/store/pods/daymark-{index}"] = pod
+def scaling_and_recovery_restart_no_voter() -> None:
+    for change in ["replicas=1", "readReplicas.count=2", "recovery.pod=daymark-2,recovery.id=1"]:
+        assert voter_pod(change) == voter_pod("replicas=3"), change
+    assert not of_kind(render("replicas=1"), "PodDisruptionBudget")
 
 
-def an_upgrade_keeps_the_quorum() -> None:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), ApiServer)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    restart = "image.tag=next"
-    cases = [
-        # The members, the change, and the pods for which it is refused.
-        ("rrr", restart, None),
-        ("drr", restart, "daymark-0"),
-        ("rmr", "settings.ETCD_LOG_LEVEL=debug", "daymark-1"),
-        ("trr", restart, "daymark-0"),
-        ("rdrdr", restart, "daymark-1 and daymark-3"),
-        ("drr", f"{restart},acceptOutageInRevision=2", "daymark-0"),
-        ("drr", f"{restart},acceptOutageInRevision=1", None),
-        # The quorum stays, or is gone already. The last member is replaced first, which undoes a bad upgrade.
-        ("drrrr", restart, None),
-        ("rrd", restart, None),
-        ("ddd", restart, None),
-        ("r", restart, None),
-        # The repairs of docs/guides/helm.md.
-        ("drr", "clusterState=existing", None),
-        ("drr", "replicas=4,clusterState=existing", None),
-        ("drr", RESTORE, None),
-    ]
-    with tempfile.TemporaryDirectory() as directory:
-        config = Path(directory, "kubeconfig")
-        config.write_text(json.dumps({
-            "clusters": [{"name": "test", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test"}}], "current-context": "test"}))
-        flags = ["--kubeconfig", str(config), "--dry-run=server", "--is-upgrade", "--disable-openapi-validation"]
-        for states, change, down in cases:
-            run_members(states)
-            try:
-                render(f"replicas={len(states)},{change}", *flags)
-                assert down is None, (states, change)
-            except Refused as refusal:
-                assert f"not ready: {down}. " in str(refusal), (states, change, refusal)
+def cells_notify_idle_watchers() -> None:
+    cell = "settings.ETCD_DAYMARK_PROXY_NAMES=fleet-proxy"
+    interval = "WATCH_PROGRESS_NOTIFY_INTERVAL"
+    for values, expected in [("replicas=3", []), (cell, ["1m"]), (f"{cell},settings.ETCD_{interval}=5s", ["5s"]),
+                             (f"{cell},settings.ETCD_EXPERIMENTAL_{interval}=5s", ["5s"])]:
+        variables = voter_pod(values)["spec"]["containers"][0]["env"]
+        assert [each["value"] for each in variables if interval in each["name"]] == expected, values
+
+
+def a_restore_leaves_tenants_out() -> None:
+    job = of_kind(render(f"{RESTORE},restore.withoutTenants={{blue,red}}"), "Job")[0]
+    assert {"--without-tenant=blue", "--without-tenant=red"} <= set(job["spec"]["template"]["spec"]["containers"][0]["args"])
+
+
+def the_chart_passes_helm_lint() -> None:
+    for values in ["replicas=1", f"{SECURE},backup.enabled=true,proxy.enabled=true,readReplicas.count=2", f"{BUCKET},{RESTORE}"]:
+        subprocess.run([HELM, "lint", "--quiet", "--strict", CHART, "--set", f"image.repository=r,{values}"], check=True)
 
 
 null_removes_a_value_or_is_refused()
@@ -238,4 +199,8 @@ only_the_jobs_get_the_private_key()
 proxies_change_nothing_else()
 proxies_take_their_values()
 proxies_have_a_certificate_of_their_own()
-an_upgrade_keeps_the_quorum()
+wrong_values_are_refused()
+scaling_and_recovery_restart_no_voter()
+cells_notify_idle_watchers()
+a_restore_leaves_tenants_out()
+the_chart_passes_helm_lint()

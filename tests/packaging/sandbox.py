@@ -1,6 +1,5 @@
 """What the checks of a release share. tests/system/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
 namespaces of its own: mounts, addresses and processes end with it."""
-import contextlib
 import json
 import os
 import signal
@@ -50,14 +49,12 @@ def start(name: str, command: Command) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
-def stop(process: subprocess.Popen[bytes], number: int = signal.SIGTERM, may_fail: bool = False) -> None:
+def stop(process: subprocess.Popen[bytes], number: int = signal.SIGTERM) -> None:
     """Sends a signal to a program, or to the first process of a container."""
-    # An init container may end by itself meanwhile.
-    with contextlib.suppress(*([FileNotFoundError, ProcessLookupError] if may_fail else [])):
-        children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-        os.kill(int(children[0]) if children else process.pid, number)
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    os.kill(int(children[0]) if children else process.pid, number)
     eventually(f"signal {number} ends {process.args!r}", lambda: process.poll() is not None)
-    assert may_fail or number == signal.SIGKILL or process.returncode in (0, -number, 128 + number), process
+    assert number == signal.SIGKILL or process.returncode in (0, -number, 128 + number), process
 
 
 def start_container(name: str, command: Command) -> subprocess.Popen[bytes]:
@@ -84,12 +81,13 @@ def add_kernel_files(root: Path) -> None:
         bind(Path("/", path), root / path)
 
 
-def unpack_image() -> tuple[Path, dict[str, Any]]:
-    """The files and the configuration of the image, as skopeo and umoci read them."""
-    archive = f"oci-archive:{released('*-image-*.tar')}"
-    run("skopeo", "--insecure-policy", "--tmpdir", WORK, "copy", archive, f"oci:{WORK}/layout:it")
-    run("umoci", "unpack", "--image", f"{WORK}/layout:it", WORK / "bundle")
-    return WORK / "bundle/rootfs", json.loads(run("skopeo", "inspect", "--config", "--raw", f"oci:{WORK}/layout:it"))["config"]
+def unpack_image(name: str) -> tuple[Path, dict[str, Any]]:
+    """The files and the configuration of an image, as skopeo and umoci read them."""
+    archive = released(f"{name}-*-image-*.tar")
+    layout = f"{WORK}/layout:{name}"
+    run("skopeo", "--insecure-policy", "--tmpdir", WORK, "copy", f"oci-archive:{archive}", f"oci:{layout}")
+    run("umoci", "unpack", "--image", layout, WORK / name)
+    return WORK / name / "rootfs", json.loads(run("skopeo", "inspect", "--config", "--raw", f"oci:{layout}"))["config"]
 
 
 assert os.getpid() == 1, "this check mounts and listens: run it in namespaces of its own"

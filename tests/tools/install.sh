@@ -13,6 +13,7 @@
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
+#   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO and etcd, for tests/nodes
 #   0.2.0, 0.3.0   that release of Daymark
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -287,7 +288,7 @@ install_released() {
 
 # For tests/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
 install_packaging_tools() {
-    local root="$tools_dir/debian-12" helm="$tools_dir/helm-4.2.0"
+    local root="$tools_dir/debian-12"
     install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci
     if [ ! -d "$root" ] && [ "$(id -u)" -eq 0 ]; then
         say "installing a minimal Debian 12 into $root"
@@ -295,11 +296,33 @@ install_packaging_tools() {
         unshare --mount mmdebstrap --quiet --variant=minbase --include=systemd,etcd-client bookworm "$root.new" </dev/null >&2 &&
             mv "$root.new" "$root" || fail "Debian 12 could not be installed into $root"
     fi
-    # Debian has no Helm.
+    install_helm
+}
+
+# Debian has no Helm.
+install_helm() {
     if [ "$(uname -m)" = x86_64 ] || ! command -v helm >/dev/null; then
-        install_conda "$helm" 'take bin/helm' \
+        install_conda "$tools_dir/helm-4.2.0" 'take bin/helm' \
             kubernetes-helm=4.2.0=h519d9b9_0@3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b
     fi
+}
+
+# The programs of a Kubernetes node. Debian's packages are only unpacked, because installing them would start a service.
+install_node_programs() {
+    local runtime="$tools_dir/containerd-1.6" package
+    install_packages binutils ca-certificates conntrack curl iproute2 iptables libseccomp2 openssl python3-yaml util-linux
+    install_conda "$tools_dir/kubernetes-1.34.3" 'take bin' \
+        kubernetes-server=1.34.3=h6950dcc_0@631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907 \
+        kubernetes-node=1.34.3=h6950dcc_0@d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16 \
+        kubernetes-client=1.34.3=h6950dcc_0@1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e \
+        coredns=1.8.4=ha8f183a_0@c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e
+    has_files "$runtime" && return 0
+    say "fetching containerd into $runtime"
+    rm -rf "$runtime" "$runtime.new"
+    for package in 'containerd=1.6.*' 'runc=1.1.*' 'containernetworking-plugins=1.1.*'; do
+        unpack_debian_package "$package" "$runtime.new" || fail "$package could not be fetched"
+    done
+    mv "$runtime.new" "$runtime"
 }
 
 install_api_server() {
@@ -363,6 +386,7 @@ for group; do
         ;;
     packaging) install_packaging_tools ;;
     control-plane) install_go; install_control_plane ;;
+    nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_7 ;;
     0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
     0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
     *) fail "there is no group $group: the head of $0 lists them" ;;

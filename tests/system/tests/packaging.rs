@@ -104,18 +104,17 @@ fn image_and_archive_run_without_a_system_around_them() {
 }
 
 #[test]
-fn the_chart_founds_scales_repairs_and_restores_a_cluster() {
-    let test = "the_chart_founds_scales_repairs_and_restores_a_cluster";
-    let helm = helm();
-    if can_isolate(test) && has(test, &["skopeo", "umoci", helm.to_str().expect("a plain path")]) {
-        check(test, "check_chart.py", Some(&helm));
+fn the_charts_commands_found_repair_and_shrink_a_cluster() {
+    let test = "the_charts_commands_found_repair_and_shrink_a_cluster";
+    if can_isolate(test) {
+        check(test, "check_ensure.py", Some(Path::new(&Program::daymark().binary)));
     }
 }
 
 #[test]
-fn the_chart_takes_null_and_keeps_the_quorum() {
+fn the_chart_takes_null_and_refuses_wrong_values() {
     let helm = helm();
-    if has("the_chart_takes_null_and_keeps_the_quorum", &[helm.to_str().expect("a plain path")]) {
+    if has("the_chart_takes_null_and_refuses_wrong_values", &[helm.to_str().expect("a plain path")]) {
         let mut python = Command::new("/usr/bin/python3");
         python.arg("-B").arg(checkout().join("tests/packaging/check_rendering.py"));
         output(python.arg(helm).arg(checkout().join("packaging/helm/daymark")));

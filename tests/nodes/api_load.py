@@ -1,0 +1,118 @@
+"""A writer and watchers that use the API servers of a control plane, and check what these acknowledge and deliver."""
+import base64
+import contextlib
+import itertools
+import json
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from http.client import HTTPException, HTTPResponse, HTTPSConnection
+
+import yaml
+from kube_cluster import Cluster, Manifest, Node, eventually, say
+
+FAILURES = (OSError, HTTPException)
+PAUSE_SECONDS_MAX = 60
+
+
+class Api:
+    """The API server of one node, for the cluster's administrator."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        config = yaml.safe_load((node.work / "admin.conf").read_text())
+        identity = node.work / "admin.pem"
+        identity.write_bytes(b"".join(base64.b64decode(config["users"][0]["user"][f"client-{part}-data"]) for part in ["certificate", "key"]))
+        self.tls = ssl.create_default_context(cadata=base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode())
+        self.tls.load_cert_chain(identity)
+
+    @contextlib.contextmanager
+    def open(self, path: str, body: Manifest | None = None, timeout: float = 60) -> Iterator[HTTPResponse]:
+        with contextlib.closing(HTTPSConnection(self.node.address, 6443, timeout=timeout, context=self.tls)) as connection:
+            connection.request("POST" if body else "GET", path, json.dumps(body) if body else None, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            if response.status >= 300:
+                raise HTTPException(response.read())
+            yield response
+
+    def call(self, path: str, body: Manifest | None = None, timeout: float = 60) -> Manifest:
+        with self.open(path, body, timeout) as response:
+            return json.load(response)
+
+
+def identity(manifest: Manifest) -> tuple[str, int]:
+    return manifest["metadata"]["name"], int(manifest["metadata"]["resourceVersion"])
+
+
+class Watcher:
+    """Resumes from its last event, as an informer does. It lists only if the API server declares its version expired."""
+
+    def __init__(self, api: Api, path: str) -> None:
+        self.api = api
+        self.path = path
+        self.version = int(api.call(path)["metadata"]["resourceVersion"])
+        self.events: set[tuple[str, int]] = set()
+        self.listed: set[tuple[str, int]] = set()
+
+    def follow(self, is_over: threading.Event) -> None:
+        while not is_over.wait(0.2):
+            watch = f"{self.path}&watch=1&timeoutSeconds=20&resourceVersion={self.version}"
+            with contextlib.suppress(*FAILURES), self.api.open(watch) as stream:
+                for event in map(json.loads, stream):
+                    if event["type"] != "ERROR":
+                        self.events.add(identity(event["object"]))
+                        _, self.version = identity(event["object"])
+                    elif event["object"]["code"] == 410:
+                        self.relist()
+
+    def relist(self) -> None:
+        """Only makes up for what came after the last event, so that an earlier gap stays visible."""
+        found = self.api.call(self.path)
+        self.listed |= {(name, version) for name, version in map(identity, found["items"]) if version > self.version}
+        self.version = int(found["metadata"]["resourceVersion"])
+
+
+@contextlib.contextmanager
+def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
+    """Creates ConfigMaps through whichever API server answers, as behind a load balancer, and watches them on each."""
+    servers = [Api(node) for node in cluster.nodes if node.is_up()]
+    collection = "/api/v1/namespaces/default/configmaps"
+    selected = f"{collection}?labelSelector={label}"
+    watchers = [Watcher(api, selected) for api in servers]
+    acknowledged: dict[tuple[str, int], float] = {}
+    has_written, is_over = threading.Event(), threading.Event()
+
+    def write() -> None:
+        for number, api in enumerate(itertools.cycle(servers)):
+            if has_written.wait(0.1):
+                return
+            with contextlib.suppress(*FAILURES):
+                created = api.call(collection, {"metadata": {"name": f"{label}-{number}", "labels": {label: ""}}}, timeout=2)
+                acknowledged[identity(created)] = time.monotonic()
+
+    def wait_for_writes() -> None:
+        goal = len(acknowledged) + 50
+        eventually("writes succeed", lambda: len(acknowledged) >= goal)
+
+    writer = threading.Thread(target=write, daemon=True)
+    writer.start()
+    for watcher in watchers:
+        threading.Thread(target=watcher.follow, args=[is_over], daemon=True).start()
+    try:
+        wait_for_writes()
+        yield
+        wait_for_writes()
+        has_written.set()
+        writer.join()
+        last = max(version for _, version in acknowledged)
+        eventually("all watchers have the last write", lambda: all(watcher.version >= last for watcher in watchers))
+    finally:
+        has_written.set()
+        is_over.set()
+    lost = {each for api in servers for each in acknowledged.keys() - map(identity, api.call(selected)["items"])}
+    missed = {each for watcher in watchers for each in acknowledged.keys() - watcher.events - watcher.listed}
+    pause = max(later - earlier for earlier, later in itertools.pairwise(acknowledged.values()))
+    say(f"{len(acknowledged)} writes, {len(lost)} lost, {len(missed)} events missed, longest pause {pause:.1f} s; "
+        f"objects that each watcher got by relisting: {[len(watcher.listed) for watcher in watchers]}")
+    assert not lost and not missed and pause <= PAUSE_SECONDS_MAX, (lost, missed, pause)

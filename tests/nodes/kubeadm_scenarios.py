@@ -1,0 +1,179 @@
+"""The procedures of docs/guides/kubernetes.md, on three control plane nodes."""
+import json
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import yaml
+from api_load import under_writes
+from kube_cluster import Cluster, Manifest, Node, eventually, say
+from manual_blocks import blocks, given
+from node_images import PAUSE, REGISTRY, REPOSITORY, STOCK_ETCD_TAG
+
+(CONNECTION,) = blocks("kubernetes", "Kubernetes")
+(ON_DAYMARK,) = map(yaml.safe_load, blocks("kubernetes", "Create a cluster"))
+SAVE, CHANGE_IMAGE, WAIT_FOR_DAYMARK, EDIT_CONFIGURATION = blocks("kubernetes", "Migrate an existing cluster")
+UPGRADE_FIRST, UPGRADE_OTHER = blocks("kubernetes", "Upgrade")
+STOP_API_SERVER, STOP_STORE, RESTORE, START = blocks("kubernetes", "Back up and restore")
+TAG = ON_DAYMARK["etcd"]["local"]["imageTag"]
+ON_ETCD = {"etcd": {"local": {"imageTag": STOCK_ETCD_TAG}}}
+STOCK_IMAGE = f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}"
+
+
+def start_control_plane(cluster: Cluster, store: Manifest) -> None:
+    cluster.init(store)
+    for node in cluster.nodes[1:3]:
+        cluster.join(node, is_control_plane=True)
+    works(cluster)
+
+
+def on_all(cluster: Cluster, script: str) -> list[str]:
+    """Runs a script on all nodes at once, with the variables that the guide asks for."""
+    nodes = list(filter(Node.is_up, cluster.nodes))
+    members = ",".join(f"{node.name}=https://{node.address}:2380" for node in nodes)
+    with ThreadPoolExecutor() as threads:
+        return list(threads.map(lambda node: node.run(CONNECTION + given(NAME=node.name, ADDRESS=node.address, MEMBERS=members) + script), nodes))
+
+
+def works(cluster: Cluster) -> None:
+    """Each node has a member and a ready API server, and controllers, scheduler and kubelets start new Pods."""
+    count = len(on_all(cluster, 'until kubectl --server "https://$ADDRESS:6443" get --raw /readyz; do sleep 3; done'))
+    assert len(json.loads(cluster.run(CONNECTION + "etcdctl member list -w json"))["members"]) == count
+    cluster.apply({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "probe"}, "spec": {
+        "selector": {"matchLabels": {"app": "probe"}}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
+        "template": {"metadata": {"labels": {"app": "probe", "at": str(time.time())}},
+                     "spec": {"tolerations": [{"operator": "Exists"}], "containers": [{"name": "pause", "image": PAUSE}]}}}})
+    cluster.run("kubectl rollout status daemonset/probe --timeout=10m")
+
+
+def runs_image(cluster: Cluster, image: str) -> None:
+    images = "kubectl -n kube-system get pods -l component=etcd -o jsonpath={.items[*].spec.containers[*].image}"
+    eventually(f"all members run {image}", lambda: set(cluster.first.attempt(images).stdout.split()) == {image})
+
+
+def configure(cluster: Cluster, store: Manifest) -> None:
+    """Edits kubeadm's configuration, with `cp` as the editor."""
+    config_map = json.loads(cluster.run("kubectl -n kube-system get configmap kubeadm-config -o json"))
+    config_map["data"]["ClusterConfiguration"] = yaml.dump(yaml.safe_load(config_map["data"]["ClusterConfiguration"]) | store)
+    cluster.run("cat >/run/edited\n" + given(KUBE_EDITOR="cp /run/edited") + EDIT_CONFIGURATION, yaml.dump(config_map))
+
+
+def moment() -> str:
+    """A time that is clearly after all earlier writes and before all later ones."""
+    time.sleep(4)
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    time.sleep(3)
+    return now
+
+
+def start_backup(cluster: Cluster) -> None:
+    cluster.run(CONNECTION + "daymark backup run --to /var/backups/daymark --every 2s --listen-metrics 127.0.0.1:2390 "
+                ">/var/log/backup.log 2>&1 & echo $! >/run/backup.pid")
+    wait_for_backup(cluster)
+
+
+def wait_for_backup(cluster: Cluster, address: str = "127.0.0.1:2390") -> None:
+    """Until the backup with its metrics at `address` has everything that was written so far."""
+    is_new = f'$1 == "daymark_backup_last_success_timestamp_seconds" && $2 > {time.time() + 3}'
+    cluster.first.succeeds_eventually(f"curl -fsm5 http://{address}/metrics | awk '{is_new}' | grep .")
+
+
+def copy_backups(cluster: Cluster) -> None:
+    for node in filter(Node.is_up, cluster.nodes[1:]):
+        shutil.copytree(cluster.first.directory / "var/backups", node.directory / "var/backups", dirs_exist_ok=True)
+
+
+def upgrade(cluster: Cluster) -> None:
+    say("kubeadm upgrade")
+    # The same program, with the tag of a later patch release.
+    tag = TAG.rsplit(".", 1)[0] + ".100"
+    for node in cluster.nodes[:3]:
+        node.tag(f"{REGISTRY}/etcd:{TAG}", f"{REGISTRY}/etcd:{tag}")
+    configure(cluster, {"etcd": {"local": {"imageRepository": REGISTRY, "imageTag": tag}}})
+    with under_writes(cluster, "upgrade"):
+        cluster.run(UPGRADE_FIRST)
+        for node in cluster.nodes[1:3]:
+            node.run(UPGRADE_OTHER)
+    runs_image(cluster, f"{REGISTRY}/etcd:{tag}")
+
+
+def restore(cluster: Cluster) -> None:
+    say("point-in-time recovery")
+    start_backup(cluster)
+    cluster.run("kubectl create configmap precious")
+    before = moment()
+    cluster.run("kubectl delete configmap precious")
+    wait_for_backup(cluster)
+    cluster.run('kill "$(cat /run/backup.pid)"')
+    on_all(cluster, STOP_API_SERVER)
+    on_all(cluster, STOP_STORE)
+    copy_backups(cluster)
+    on_all(cluster, given(TIME=before) + RESTORE)
+    on_all(cluster, START)
+    works(cluster)
+    cluster.run("kubectl get configmap precious")
+
+
+def reset(cluster: Cluster) -> None:
+    for node in reversed(cluster.nodes[1:3]):
+        say(f"kubeadm reset on {node.name}")
+        node.run("kubeadm reset --force")
+        node.power_off()
+        cluster.first.succeeds_eventually(f"kubectl delete node {node.name} --ignore-not-found")
+    works(cluster)
+
+
+def kubeadm(cluster: Cluster) -> None:
+    """init, join, an upgrade under writes, a restore, reset"""
+    start_control_plane(cluster, ON_DAYMARK)
+    upgrade(cluster)
+    restore(cluster)
+    reset(cluster)
+
+
+def change_one_image_and_back(cluster: Cluster) -> None:
+    say("one node gets Daymark's image, and then etcd's again")
+    node = cluster.nodes[2]
+    node.run(CHANGE_IMAGE)
+    node.succeeds_eventually('test -e "/proc/$(pidof etcd)/root/usr/bin/daymark"; curl -fs http://127.0.0.1:2381/livez')
+    assert node.attempt("curl -fs http://127.0.0.1:2381/readyz").returncode != 0
+    node.run(CHANGE_IMAGE.replace(f"{REGISTRY}/etcd:{TAG}", STOCK_IMAGE))
+    node.succeeds_eventually("curl -fs http://127.0.0.1:2381/readyz")
+    works(cluster)
+
+
+def migrate(cluster: Cluster) -> None:
+    say("all nodes get Daymark's image")
+    unchanged = "pidof kube-apiserver; etcdctl member list"
+    before = on_all(cluster, unchanged)
+    cluster.run(CONNECTION + SAVE)
+    with under_writes(cluster, "take-over"):
+        on_all(cluster, CHANGE_IMAGE)
+        on_all(cluster, WAIT_FOR_DAYMARK)
+    configure(cluster, ON_DAYMARK)
+    runs_image(cluster, f"{REGISTRY}/etcd:{TAG}")
+    works(cluster)
+    assert on_all(cluster, unchanged) == before
+
+
+def go_back(cluster: Cluster) -> None:
+    say("back to etcd")
+    save, restore_for_etcd = blocks("kubernetes", "Go back to etcd")
+    before = cluster.run("kubectl get configmaps -o json")
+    configure(cluster, ON_ETCD)
+    on_all(cluster, STOP_API_SERVER)
+    cluster.run(CONNECTION + save)
+    copy_backups(cluster)
+    for step in [STOP_STORE, given(IMAGE=STOCK_IMAGE) + restore_for_etcd, START]:
+        on_all(cluster, step)
+    works(cluster)
+    runs_image(cluster, STOCK_IMAGE)
+    assert cluster.run("kubectl get configmaps -o json") == before
+
+
+def take_over(cluster: Cluster) -> None:
+    """three nodes on etcd get Daymark's image under writes; both ways back"""
+    start_control_plane(cluster, ON_ETCD)
+    change_one_image_and_back(cluster)
+    migrate(cluster)
+    go_back(cluster)
