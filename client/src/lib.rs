@@ -202,6 +202,38 @@ impl Client {
         Self::of(self.pool.selecting(self.pool.tenant().map(|tenant| tenant.for_host().into())))
     }
 
+    /// A client that may delete, replace, copy or reconfigure the home or a part of a split tenant on its own, which a
+    /// cell otherwise refuses. The caller is responsible for the other parts. Derived clients inherit this.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(root: Client) -> Result<(), Error> {
+    /// root.aware_of_parts().tenants().delete("big.pods").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn aware_of_parts(&self) -> Self {
+        let mut pool = self.pool.clone();
+        pool.aware.parts = true;
+        Self::of(pool)
+    }
+
+    /// A client with which root of the cluster can read the outdated copy that a moved tenant has left behind. Derived
+    /// clients inherit this.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(root: Client) -> Result<(), Error> {
+    /// let old_copy = root.in_tenant("blue")?.as_host().aware_of_remains();
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn aware_of_remains(&self) -> Self {
+        let mut pool = self.pool.clone();
+        pool.aware.remains = true;
+        Self::of(pool)
+    }
+
     /// Tells whether the keys in `range` still have the history that a follower has read. See
     /// [`Fingerprint`](history::Fingerprint) for an example.
     pub fn history(&self, range: impl Into<KeyRange>) -> history::History {

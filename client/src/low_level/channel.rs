@@ -20,7 +20,7 @@ use super::{
     error::{ClientError, Result},
     login::Login,
     member::{Channel, Member},
-    tenant::Selection,
+    tenant::{Awareness, Selection},
 };
 
 /// Maximum size of an answer, as in etcd's client. The server bounds what it sends.
@@ -43,6 +43,8 @@ pub(crate) struct Pool {
     transfer: Option<Arc<Activity>>,
     /// The tenant that the calls name.
     tenant: Option<Arc<Selection>>,
+    /// The states of a tenant that the caller handles.
+    pub(crate) aware: Awareness,
 }
 
 #[derive(Debug)]
@@ -94,6 +96,7 @@ impl Pool {
             uses_spare_connections: false,
             transfer: None,
             tenant: None,
+            aware: Awareness::default(),
         })
     }
 
@@ -257,6 +260,7 @@ impl Pool {
         if let Some(tenant) = &self.tenant {
             tenant.add_to(&mut request);
         }
+        self.aware.add_to(&mut request, self.tenant());
         request
     }
 

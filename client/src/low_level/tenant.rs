@@ -268,6 +268,27 @@ fn client(channel: Channel) -> TenantsClient<Channel> {
     TenantsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
+/// The states of a tenant that a client declares to handle.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Awareness {
+    pub(crate) parts: bool,
+    pub(crate) remains: bool,
+}
+
+impl Awareness {
+    pub(crate) fn add_to<T>(self, request: &mut Request<T>, tenant: Option<&Selection>) {
+        let value = match (self.parts, self.remains) {
+            (true, true) => "parts,remains",
+            (true, false) => "parts",
+            (false, true) => "remains",
+            // Without the header, a member would take the caller for a tool of 0.4.0.
+            (false, false) if tenant.is_some_and(|tenant| tenant.claims_host) => "none",
+            (false, false) => return,
+        };
+        request.metadata_mut().insert("daymark-aware", MetadataValue::from_static(value));
+    }
+}
+
 /// The tenant that a client names in its calls.
 #[derive(Debug)]
 pub(crate) struct Selection {

@@ -324,7 +324,9 @@ errors! {
     CellUnreachable, Unavailable, "daymark: no member of the tenant's cell answers the proxy";
     DirectoryUnreachable, Unavailable, "daymark: the proxy does not know the tenant, and the fleet directory does not answer";
     AcrossParts, FailedPrecondition, "daymark: the tenant is split, and these keys are in several parts: ask for one resource at a time";
-    NeedsWholeTenant, FailedPrecondition, "daymark: the tenant is split, and so has no renewals, revocations, locks, elections, users, bookmarks, times or snapshots";
+    NeedsWholeTenant, FailedPrecondition, "daymark: the tenant is split, and so has no renewals, revocations, locks, elections, users, bookmarks or times";
+    /// The request does not declare that its caller handles parts.
+    TenantSplit, FailedPrecondition, "daymark: the tenant is split, and this request would affect only its home or one part";
     TooManyUsers, ResourceExhausted, "daymark: the users and roles of the tenant take too much space: delete some";
     SnapshotTooSlow, ResourceExhausted, "daymark: the tenant has written more than its quota while the snapshot was read: read it faster";
     KamajiUserTaken, FailedPrecondition, "daymark: this user has the tenant of another control plane: give each its own dataStoreUsername";

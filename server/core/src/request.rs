@@ -51,6 +51,46 @@ pub struct Context {
     /// Whether the call is in a tenant, and of the host: root of the cluster. Only the code that selects tenants sets
     /// this. The tenant's limits do not count for the host.
     pub is_host: bool,
+    /// The states of a tenant that the caller says it handles.
+    pub aware: Awareness,
+}
+
+impl Context {
+    /// Whether the caller may read what a moved tenant has left behind.
+    pub fn reads_remains(&self) -> bool {
+        self.is_host && self.aware.remains
+    }
+
+    /// Decides about a call that needs what a split has taken from its store. [`Error::Moved`] makes a proxy look for
+    /// the part.
+    pub fn check_split_off(&self) -> Result<(), Error> {
+        match (self.is_host, self.aware.parts) {
+            (true, true) => Ok(()),
+            (true, false) => Err(Error::TenantSplit),
+            (false, _) => Err(Error::Moved),
+        }
+    }
+}
+
+/// The states of a tenant that a caller handles, from the metadata [`Awareness::HEADER`]. It grants no permission. It
+/// lifts the refusals that keep other callers from mistaking a piece or an old copy for the whole, current tenant.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Awareness {
+    /// The tenant may be the home or a part of a split tenant.
+    pub parts: bool,
+    /// The tenant may be what a move has left behind.
+    pub remains: bool,
+}
+
+impl Awareness {
+    /// The name of the metadata.
+    pub const HEADER: &str = "daymark-aware";
+
+    /// Parses a list that is separated by commas. Unknown words are ignored.
+    pub fn parse(value: &[u8]) -> Self {
+        let has = |word: &[u8]| value.split(|byte| *byte == b',').any(|given| given.trim_ascii() == word);
+        Self { parts: has(b"parts"), remains: has(b"remains") }
+    }
 }
 
 /// What a connection says about the tenant that it wants. Its calls share one route for as long as they say the same.

@@ -39,6 +39,26 @@ pub fn check(settings: &mut TenantSettings) -> Result<(), &'static str> {
     require(settings.keep_seconds <= KEEP_SECONDS_MAX, "history is kept for at most 100 years")
 }
 
+/// Returns `own` with the access and the protection of `home`. These are the same in all parts of a split tenant, while
+/// each has its own limits.
+pub fn with_access_of(own: &TenantSettings, home: &TenantSettings) -> TenantSettings {
+    let TenantSettings {
+        client_names,
+        open,
+        suspended,
+        protected,
+        quota_bytes: _,
+        requests_per_second: _,
+        max_watchers: _,
+        max_leases: _,
+        max_connections: _,
+        weight: _,
+        keep_seconds: _,
+        keep_revisions: _,
+    } = home.clone();
+    TenantSettings { client_names, open, suspended, protected, ..own.clone() }
+}
+
 /// Returns `settings` with each 0 replaced by the default `of_cluster`, or else by that of the program. All negative
 /// limits become -1.
 pub fn with_defaults(settings: &TenantSettings, of_cluster: &TenantSettings) -> TenantSettings {

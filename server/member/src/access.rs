@@ -69,9 +69,11 @@ pub enum Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         match error {
-            Error::InvalidAuthToken | Error::OldAuthRevision | Error::UserNameEmpty | Error::PermissionDenied => {
-                Self::Denied(format!("rpc error: code = {:?} desc = {error}", error.code()))
-            }
+            Error::InvalidAuthToken
+            | Error::OldAuthRevision
+            | Error::UserNameEmpty
+            | Error::PermissionDenied
+            | Error::TenantSplit => Self::Denied(format!("rpc error: code = {:?} desc = {error}", error.code())),
             // The token could not be checked. These errors become a timeout, because etcd's client would otherwise give
             // up all watches of the stream.
             Error::NoLeader => Self::Unidentified(Error::TimedOut),

@@ -347,8 +347,11 @@ impl ClientFlags {
         } else if tenant::is_unknown(&error) || (self.tenant.is_some() && is(ServerError::AuthenticationFailed)) {
             "check the name with `daymark tenant list`; a tenant that is not open needs its certificate, or --user with \
              one of its users or root of the cluster"
-        } else if is(ServerError::Moved) && !self.parts_elsewhere().is_empty() {
+        } else if (is(ServerError::Moved) || is(ServerError::TenantSplit)) && !self.parts_elsewhere().is_empty() {
             "a part of this tenant has these keys: give its name to --tenant, or use a proxy"
+        } else if is(ServerError::TenantSplit) {
+            "change or delete it with --fleet; to copy, rename or migrate it, run `daymark tenant save NAME FILE --fleet` \
+             and restore that file"
         } else if is(ServerError::TenantSuspended) {
             "root of the cluster ends that with `daymark tenant resume`"
         } else if error.limit().is_some() {

@@ -241,7 +241,7 @@ fn a_tenant_moves_under_load_and_fences_only_itself() {
 
         let (last, moved) = (writer.await.expect("it ends"), new.tenant("blue"));
         assert_eq!(revision(&moved).await, last);
-        assert_copy(&new, "blue", &blue.as_host(), compacted).await;
+        assert_copy(&new, "blue", &blue.as_host().aware_of_remains(), compacted).await;
         assert_eq!(moved.lease().time_to_live(78, false).await.expect("known").granted_ttl, 900);
         assert_eq!(new.json("tenant show blue").await["settings"], old.json("tenant show blue").await["settings"]);
         let Update::Events(waiting) = moved.bookmarks().watch(&bookmark).next().await.expect("it resumes") else {

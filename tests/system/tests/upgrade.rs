@@ -315,7 +315,11 @@ fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]
     let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
     for (first, second) in [(&released, &today), (&today, &released)] {
-        let mut cluster = Cluster::builder(1).program(first).flags(&[CHEAP_HASHES]).start();
+        // A cluster that today's program has created begins with a format that older releases cannot read.
+        let mut cluster = Cluster::builder(1).program(&released).flags(&[CHEAP_HASHES]).start();
+        cluster.terminate(0);
+        cluster.set_program(first);
+        cluster.start(0);
         create_tenants(&cluster, tenants);
         assert_usable(&cluster.endpoint(0), tenants, "first");
         let done = cluster.ctl(&ctl, &[0], "compact 10");

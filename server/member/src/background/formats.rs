@@ -1,6 +1,7 @@
 //! The background task that raises the format of the keyspace, and converts the older data. An older member would stop
 //! at the first command of a format that it does not know, so the leader asks all members first. It raises a format only
-//! once the store has a use for it. Until then the previous version can still open the data.
+//! once the store has a use for it. Until then the previous version can still open the data. A new cluster has no
+//! previous version, so it begins with the newest format that its members know.
 
 use std::time::Duration;
 
@@ -85,6 +86,20 @@ struct Search {
 }
 
 impl Formats<'_> {
+    /// Gives a new cluster the newest format that all members know. Each initial member calls this on its first start,
+    /// after it has published its client URLs and before it serves. The last one finds that all have started.
+    pub async fn begin_with_newest(&self) -> Result<(), Error> {
+        if self.published.members.load().members.iter().any(|member| member.client_ur_ls.is_empty()) {
+            return Ok(());
+        }
+        let known = known_to_all(self.published, self.raft, self.election).await;
+        // Older members lack the command that raises a format.
+        if known >= FORMAT_LARGE_VALUES {
+            raise_to(known, self.published, self.raft, self.proposer, self.election).await?;
+        }
+        Ok(())
+    }
+
     /// Proposes the steps. Only the leader raises the format. Returns only if the keyspace cannot be read.
     pub async fn run(&self) -> Error {
         let (mut pause, mut search) = (limits::UPKEEP_INTERVAL, Search::default());

@@ -38,6 +38,7 @@ use daymark_state::check;
 use daymark_state::published::Published;
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::members::Role;
+use daymark_state::published::tenancy::is_split;
 use daymark_state::watch::{Engine, Options as WatchOptions, catch_up, tenant};
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{Mutex, Notify};
@@ -432,13 +433,13 @@ impl Frontend {
     #[inline]
     fn check_not_moved(&self, context: &Context) -> Result<(), Error> {
         let has_moved = self.shared.published.fence.state() == FenceState::Moved;
-        if has_moved && !context.is_host { Err(Error::Moved) } else { Ok(()) }
+        if has_moved && !context.reads_remains() { Err(Error::Moved) } else { Ok(()) }
     }
 
     /// Fails if a split has taken a key of `range` from this tenant, unless the host looks at what is left.
     fn check_not_split_off(&self, context: &Context, range: WireRange<'_>) -> Result<(), Error> {
-        let tenancy = self.shared.published.tenant.as_ref().filter(|_| !context.is_host);
-        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range))
+        let tenancy = self.shared.published.tenant.as_ref();
+        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range).or_else(|_| context.check_split_off()))
     }
 
     /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
@@ -658,8 +659,17 @@ impl Frontend {
                 self.check_not_split_off(&context, (&key, &range_end))
             }
             StreamRequest::Snapshot(_) => {
-                self.check_not_split_off(&context, ALL_KEYS)?;
-                self.maintenance.snapshot(sink, context.is_host).await
+                let is_forwarded = context.route.as_ref().is_some_and(|route| route.forwarded_to.is_some());
+                let check_whole = || match &self.shared.published.tenant {
+                    Some(tenant) if is_split(&tenant.record()) && !context.aware.parts => {
+                        Err(if is_forwarded { Error::Moved } else { Error::TenantSplit })
+                    }
+                    _ => Ok(()),
+                };
+                check_whole()?;
+                self.maintenance.snapshot(sink, context.is_host).await?;
+                // The tenant may have been split while the snapshot waited for its turn.
+                check_whole()
             }
             StreamRequest::Observe(request) => {
                 self.check_not_split_off(&context, ALL_KEYS)?;

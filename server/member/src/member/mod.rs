@@ -211,7 +211,8 @@ impl Member {
         let recovery = RecoveryRequests::new(&*disk, &config.data_dir);
         let forces_new_cluster = config.force_new_cluster || recovery.is_due()?;
         let bootstrap = identity::raft_bootstrap(forces_new_cluster, &storage.recovered, bootstrap);
-        let (calls, asked) = peers::serve::calls(published.clone(), matches!(bootstrap, Bootstrap::New { .. }));
+        let is_new_cluster = matches!(bootstrap, Bootstrap::New { .. });
+        let (calls, asked) = peers::serve::calls(published.clone(), is_new_cluster);
         let dialer = Arc::new(PeerDialer::new(addresses(&published), peer_tls.clone(), Arc::default()));
         let options = RaftOptions {
             identity,
@@ -276,6 +277,7 @@ impl Member {
             drains: medium != Medium::Memory,
             certificates,
             asked: Mutex::new(Some(asked)),
+            is_new_cluster,
             founders,
             peer_monitor: Mutex::new(Some(peer_monitor)),
             on_fatal: on_fatal.clone(),

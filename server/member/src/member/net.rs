@@ -72,6 +72,8 @@ pub(super) struct Parts<'a> {
     /// Receives the requests from other members, except Raft messages. The first net thread takes the receiver and
     /// leaves `None`.
     pub(super) asked: Mutex<Option<mpsc::Receiver<Question>>>,
+    /// Whether this is the first start of an initial member of a new cluster.
+    pub(super) is_new_cluster: bool,
     /// The other members of the initial cluster if this member starts a new cluster; otherwise empty.
     pub(super) founders: Vec<FounderName>,
     /// The task that monitors the other members. The first net thread takes it, leaving `None`, and runs it.
@@ -153,6 +155,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         client_urls: texts(&config.advertise_client),
         founders: parts.founders,
     };
+    let is_new_cluster = parts.is_new_cluster;
     let (joined, publication) = std_mpsc::sync_channel(1);
     let watch = WatchOptions {
         ring_bytes_max: parts.ring_bytes as usize,
@@ -187,7 +190,12 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         tokio::task::spawn_local(router.clone().run());
         if number == 0 {
             let supervisor = Supervisor { router: router.clone(), auto_compaction, is_supervised: |_| true };
-            tokio::task::spawn_local(join_and_maintain(supervisor.clone(), attributes.clone(), joined.clone()));
+            tokio::task::spawn_local(join_and_maintain(
+                supervisor.clone(),
+                attributes.clone(),
+                is_new_cluster,
+                joined.clone(),
+            ));
             if let Some(asked) = asked.lock().take() {
                 let reporter = reporter.clone();
                 let report = Rc::new(move || reporter.report().to_string());
@@ -233,20 +241,23 @@ pub(super) fn wait_published(
 async fn join_and_maintain(
     supervisor: Supervisor,
     attributes: MemberAttributes,
+    is_new_cluster: bool,
     joined: std_mpsc::SyncSender<Result<(), Error>>,
 ) {
     let frontend = supervisor.router.zero.clone();
+    let Shared { published, raft, settings, on_fatal, .. } = &*frontend.shared;
+    let Frontend { reader, pool, proposer, .. } = &*frontend;
+    let formats = Formats { published, raft, reader, pool, proposer, election: settings.election };
+    let publication = join_cluster(&frontend, &attributes).await;
+    if is_new_cluster
+        && publication.is_ok()
+        && let Err(error) = formats.begin_with_newest().await
+    {
+        tracing::info!(%error, "the format of the data will be raised when a feature needs it");
+    }
     // The receiver is gone only if the start was given up.
-    let _ = joined.send(join_cluster(&frontend, &attributes).await);
-    tokio::join!(supervisor.run(), frontend.follow_quota(), raise_formats(&frontend));
-}
-
-/// Raises the format of the data while this member leads, once all members know the new one.
-async fn raise_formats(frontend: &Frontend) {
-    let (Shared { published, raft, settings, .. }, Frontend { reader, pool, proposer, .. }) =
-        (&*frontend.shared, frontend);
-    let error = Formats { published, raft, reader, pool, proposer, election: settings.election }.run().await;
-    (frontend.shared.on_fatal)(error.into());
+    let _ = joined.send(publication);
+    tokio::join!(supervisor.run(), frontend.follow_quota(), async { on_fatal(formats.run().await.into()) });
 }
 
 /// Stops a member that has applied its own removal, after its clients have had time to receive the answer.

@@ -9,16 +9,17 @@ use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::fence_request::Action;
 use daymark_core::command::{Identity, Kind, TenantChange, TenantCommand};
 use daymark_core::error::Error;
-use daymark_core::request::{Context, Reply, Request};
+use daymark_core::request::{Awareness, Context, Reply, Request};
 use daymark_core::subject::address_text;
 use daymark_core::{machine, tenant_settings, text};
+use daymark_state::published::tenancy::{is_unfinished, settings};
 use daymark_storage::mvcc::layout::{FORMAT_FENCES, FORMAT_TENANTS};
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::Tenants;
 use super::store::Store;
+use super::{Tenants, whole};
 use crate::background::formats;
 use crate::frontend::Frontend;
 use crate::peers::{PeerReply, PeerRequest, ask_member};
@@ -39,7 +40,7 @@ const LOAD_WAIT: Duration = Duration::from_secs(1);
 const SPREAD_WAIT: Duration = Duration::from_millis(500);
 
 /// Who asks for a change.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Actor {
     /// Apply checks it again. `None` while authentication is disabled, and for what the member does by itself.
     pub identity: Option<Identity>,
@@ -47,6 +48,7 @@ pub(super) struct Actor {
     pub text: String,
     /// Whether the Kamaji mode makes the change.
     pub kamaji: bool,
+    pub aware: Awareness,
 }
 
 /// The service `Tenants` on one net thread.
@@ -89,7 +91,7 @@ impl Admin {
 
     /// Ends the freeze of `store` that `fence` describes, because it has lasted too long.
     pub async fn thaw(&self, store: &Store, fence: v1::Fence) -> Result<(), Error> {
-        let actor = Actor { identity: None, text: "the leader, because the move is silent".into(), kamaji: false };
+        let actor = Actor { text: "the leader, because the move is silent".into(), ..Actor::default() };
         let (id, action) = (store.id(), Action::Thaw.into());
         let request = v1::FenceRequest { id, action, fence: Some(fence), ..Default::default() };
         self.propose(&actor, TenantChange::Fence(request)).await.map(drop)
@@ -134,7 +136,12 @@ impl Admin {
     pub(super) fn actor(&self, context: &Context, identity: Option<Identity>) -> Actor {
         let user = identity.as_ref().map_or_else(|| self.zero.access.client(context).user, |it| it.user.clone());
         let user = if user.is_empty() { "anonymous".into() } else { text::name(user) };
-        Actor { identity, text: format!("{user} at {}", address_text(context.peer)), kamaji: false }
+        Actor {
+            identity,
+            text: format!("{user} at {}", address_text(context.peer)),
+            kamaji: false,
+            aware: context.aware,
+        }
     }
 
     /// Validates and replicates a change, and returns the tenant.
@@ -146,7 +153,15 @@ impl Admin {
         let defaults = self.tenants.registry.index().defaults.clone();
         validate(&mut change, &defaults.unwrap_or_default())?;
         let has_fences = self.prepare_format(&change).await? >= FORMAT_FENCES;
-        if !has_fences && needs_fences(&change) {
+        // All other calls have passed a barrier.
+        if matches!(&change, TenantChange::Fill(part) if part.finish) {
+            self.zero.reader.read_barrier().await?;
+        }
+        let subject = whole::subject(&self.tenants.registry, &change);
+        if let Some(subject) = &subject {
+            whole::check_change(actor.aware, subject, &change)?;
+        }
+        if !has_fences && (needs_fences(&change) || subject.is_some_and(|it| releases_name(&it, &change))) {
             return Err(Error::FencesNotEverywhere);
         }
         let (mut kamaji, mut epoch) = (actor.kamaji, 0);
@@ -225,6 +240,19 @@ fn needs_fences(change: &TenantChange) -> bool {
         TenantChange::Update(update) => update.defaults || is_protected(&update.settings),
         TenantChange::Fence(_) => true,
         TenantChange::Delete(_) | TenantChange::Fill(_) => false,
+    }
+}
+
+/// Whether `change` takes its name or a client name from `subject`. Below [`FORMAT_FENCES`] the last revision of that
+/// name would be forgotten, and its next tenant would use the same revisions again.
+fn releases_name(subject: &v1::Tenant, change: &TenantChange) -> bool {
+    let drops_client =
+        |new: &v1::TenantSettings| settings(subject).client_names.iter().any(|name| !new.client_names.contains(name));
+    match change {
+        _ if is_unfinished(subject) => false,
+        TenantChange::Create(_) | TenantChange::Delete(_) | TenantChange::Fill(_) => true,
+        TenantChange::Update(it) => !it.new_name.is_empty() || it.settings.as_ref().is_some_and(drops_client),
+        TenantChange::Fence(_) => false,
     }
 }
 

@@ -40,6 +40,7 @@ impl Admin {
         let slot = self.tenants.registry.index().by_name.get(&request.name).cloned().ok_or(Error::TenantNotFound)?;
         let keyspace = self.tenants.host(slot.clone()).await?.shared.published.keyspace.clone();
         let pin = keyspace.pin();
+        super::whole::check_branch(actor.aware, &slot.tenancy.record())?;
         let revision = keyspace.read(request.revision)?.revision();
         let inherited = || v1::TenantSettings {
             client_names: Vec::new(),

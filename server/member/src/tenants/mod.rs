@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Reading order: this file (what the threads share), [`router`], `select`, [`gate`] with `shares`, `guest`, [`admin`]
-//! with `branch` and `listing`, `kamaji`.
+//! with `branch`, `listing` and `whole`, `kamaji`.
 
 pub mod admin;
 mod branch;
@@ -22,6 +22,7 @@ pub mod router;
 mod select;
 mod shares;
 pub mod store;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

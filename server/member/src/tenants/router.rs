@@ -10,14 +10,12 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
-use daymark_core::parts;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::{Rpc, Scope};
 use daymark_core::subject::Client;
 use daymark_net::handler::{Condition, Handler, Served};
 use daymark_net::listen::forwarding::PROBE;
 use daymark_state::apply::registry::Slot;
-use daymark_state::published::tenancy::Tenancy;
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use hashbrown::HashMap;
@@ -30,7 +28,7 @@ use super::guest::{self, Guest, Writers};
 use super::kamaji::Kamaji;
 use super::select::Selected;
 use super::store::Store;
-use super::{Tenants, receipts};
+use super::{Tenants, receipts, whole};
 use crate::access;
 use crate::frontend::{Frontend, meter};
 use crate::peers::serve::{self, Question};
@@ -235,9 +233,7 @@ impl Selected {
         }
         let tenancy = &self.guest.hosted.slot.tenancy;
         let splits = tenancy.splits();
-        if splits > 0 && !self.context.is_host {
-            check_split(tenancy, &request)?;
-        }
+        whole::check_request(&self.context, tenancy, &request)?;
         let payer = Payer { account: bill.clone().map(|bill| bill as _), ..payer_of(&self.context) };
         let reads_keys =
             matches!(request, Request::Range(_) | Request::Txn(_)) && guest::written_bytes(&request).is_none();
@@ -256,13 +252,6 @@ impl Selected {
         let has_changed = || self.access.has_changed().unwrap_or(true) || tenancy.splits() != splits;
         if reads_keys && has_changed() { Err(Error::TenantChanged) } else { answer }
     }
-}
-
-/// Fails if `request` needs keys that a split has taken from `tenancy`. Its proxy then finds out where they are.
-fn check_split(tenancy: &Tenancy, request: &Request) -> Result<(), Error> {
-    let mut has_left = parts::needs_whole_tenant(request.rpc());
-    parts::visit_ranges(request, &mut |range| has_left |= tenancy.check_range(range).is_err());
-    if has_left { Err(Error::Moved) } else { Ok(()) }
 }
 
 /// The caller of `context`, without a rate.

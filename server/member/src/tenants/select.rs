@@ -194,7 +194,7 @@ impl Router {
         if settings.suspended && !inside.is_host {
             return Err(Error::TenantSuspended);
         }
-        check_fence(&guest.hosted.slot, inside.is_host, route.claims_host)?;
+        check_fence(&guest.hosted.slot, inside.reads_remains(), inside.is_host && route.claims_host)?;
         let seat = guest.hosted.gate.seat(route, inside.is_host)?;
         Ok(Some(Selected { guest, context: inside, seat, access }))
     }
@@ -250,11 +250,11 @@ fn as_root(context: &Context) -> Context {
     Context { token: None, certificate_name: Some(ROOT.into()), is_host: true, ..context.clone() }
 }
 
-/// The host may read a tenant that has moved. Only its tools enter one that is arriving.
-fn check_fence(slot: &Slot, is_host: bool, is_tool: bool) -> Result<(), Error> {
+/// The host may read a tenant that has moved, if it asks for that. Only its tools enter one that is arriving.
+fn check_fence(slot: &Slot, reads_remains: bool, is_tool_of_host: bool) -> Result<(), Error> {
     match slot.tenancy.fence.state() {
-        FenceState::Moved if !is_host => Err(Error::Moved),
-        FenceState::Arriving if !(is_host && is_tool) => Err(Error::Arriving),
+        FenceState::Moved if !reads_remains => Err(Error::Moved),
+        FenceState::Arriving if !is_tool_of_host => Err(Error::Arriving),
         _ => Ok(()),
     }
 }

@@ -83,6 +83,11 @@ pub fn is_part(record: &v1::Tenant) -> bool {
     record.layout.as_ref().is_some_and(|layout| !layout.whole.is_empty())
 }
 
+/// Whether the tenant of `record` is the home or a part of a split tenant.
+pub fn is_split(record: &v1::Tenant) -> bool {
+    is_part(record) || !departures(record).is_empty()
+}
+
 impl Tenancy {
     /// A tenant with this record, on a member with so many net threads.
     pub fn new(record: Arc<v1::Tenant>, threads: usize) -> Self {

@@ -213,7 +213,7 @@ impl Recorder {
 
     /// Makes all further calls go to the tenant `name` of `cluster`.
     fn select(&mut self, cluster: &Source, name: &str) -> Result<(), ClientError> {
-        self.client = cluster.client.in_tenant(name)?.as_host();
+        self.client = cluster.client.in_tenant(name)?.as_host().aware_of_parts().aware_of_remains();
         (self.history, self.tenant_name) = (self.client.history(KeyRange::All), name.to_owned());
         Ok(())
     }

@@ -54,7 +54,7 @@ impl Cell {
     async fn connect(name: &str, flags: ClientFlags) -> anyhow::Result<Self> {
         let (config, caller) = flags.settings()?;
         let config = crate::silent_members::left_out(config).await;
-        let (endpoints, root) = (config.endpoints.clone(), new_client(config, caller)?);
+        let (endpoints, root) = (config.endpoints.clone(), new_client(config, caller)?.aware_of_parts());
         let members = tokio::time::timeout(flags.answer_timeout(), root.cluster().member_list(true)).await;
         let cluster_id = members.context("no answer")??.header.unwrap_or_default().cluster_id;
         let flags = flags.with_endpoints(endpoints.clone());

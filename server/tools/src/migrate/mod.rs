@@ -192,7 +192,11 @@ impl MigrateArgs {
         let (old, caller) = self.source.settings()?;
         let new = Config { backoff_max: POLL_INTERVAL, ..self.target.settings(&old)? };
         let new_caller = self.target.caller(caller);
-        let connect = |config: &Config, caller| source::connect(config.clone(), caller).map(|client| client.as_host());
+        let connect = |config: &Config, caller| {
+            let client = source::connect(config.clone(), caller)?.as_host().aware_of_remains();
+            let is_in_fleet = tenant.is_some_and(|tenant| tenant.in_fleet.is_some());
+            Ok::<_, ClientError>(if is_in_fleet { client.aware_of_parts() } else { client })
+        };
         let clusters = Clusters {
             runtime: runtime.clone(),
             old_endpoints: old.endpoints.clone(),

@@ -47,7 +47,7 @@ async fn a_part_has_the_history_and_the_leases_of_its_keys() {
     assert_eq!(big.put(POD, "3").await, last + 1);
     assert_eq!(revision_of(big.ok(get("/registry/pods")).await.header), last + 1, "a consistent list reads this key");
     assert_eq!(big.value("/registry/podsecuritypolicies/a").await.as_deref(), Some("stays"));
-    let left = client(&fleet.cells[0]).in_tenant("big").expect("a name").as_host().kv();
+    let left = client(&fleet.cells[0]).in_tenant("big").expect("a name").as_host().aware_of_parts().kv();
     assert_eq!(left.get(KeyRange::prefix("/registry/pods/")).await.expect("the host reads").count, 0);
     assert!(!fleet.run("get /registry/ --prefix --cell c1 --tenant big.pods").await.contains("secrets"));
 
@@ -191,7 +191,11 @@ async fn a_late_member_shows_nothing_of_the_keys_that_have_left() {
     }
     assert_says(&direct.stream(watch("/registry/pods/", last)).await.expect("a stream").end().await, MOVED);
     // Nothing but apply stops the host.
-    let host = Client::new(Config::new(others)).and_then(|root| root.in_tenant("big")).expect("a client").as_host();
+    let host = Client::new(Config::new(others))
+        .and_then(|root| root.in_tenant("big"))
+        .expect("a client")
+        .as_host()
+        .aware_of_parts();
     assert!(host.kv().put(POD, "lost").await.is_err_and(|error| error.to_string().contains(MOVED)));
     direct.put(SECRET, "still served").await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use bytes::Bytes;
 use daymark_core::error::Code;
-use daymark_core::request::Context;
+use daymark_core::request::{Awareness, Context};
 
 use crate::grpc::headers::duration;
 use crate::grpc::status::{Status, truncate_for_error};
@@ -41,6 +41,7 @@ impl Metadata {
             token: token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token))),
             requires_leader: metadata("hasleader") == Some(b"true"),
             client_api_version: version,
+            aware: metadata(Awareness::HEADER).map(Awareness::parse).unwrap_or_default(),
             ..context
         };
         let timeout = headers.get("grpc-timeout").map(|value| parse_timeout(value.as_bytes())).transpose()?;

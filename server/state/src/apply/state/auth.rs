@@ -189,6 +189,7 @@ fn put_row(writer: &mut Writer, key: &[u8], record: Option<Vec<u8>>) {
 }
 
 /// The whole auth table in its stored form, as it is written to an etcd snapshot file or read from one.
+#[derive(Clone)]
 pub struct StoredAuth {
     /// Whether authentication is enabled.
     pub is_enabled: bool,
