@@ -31,6 +31,9 @@ use super::{
     retry, unary,
 };
 
+/// See [`is_unsupported`].
+const UNSUPPORTED: &str = "a tenant is selected, but the server has no tenants: it is etcd, or an older Daymark";
+
 /// How often [`Tenants::update`] reads the settings again because somebody else has changed them.
 const UPDATE_ATTEMPTS_MAX: u32 = 8;
 
@@ -338,8 +341,7 @@ impl Selection {
         };
         match retry::in_time(pool, retry::until_sent(pool, &|| retry::hedged(pool, &ask))).await {
             Err(ClientError::Refused { code: Code::Unimplemented, .. }) => {
-                let text = "a tenant is selected, but the server has no tenants: it is etcd, or an older Daymark";
-                return Err(ClientError::Config(text.to_owned()));
+                return Err(ClientError::Config(UNSUPPORTED.to_owned()));
             }
             // This member knows tenants, but the tenant may not exist, and then other members may not know them.
             Err(error) if is_unknown(&error) || is_token_refused(&error) => return Err(error),
@@ -373,4 +375,15 @@ pub fn is_suspended(error: &ClientError) -> bool {
 /// ```
 pub fn is_unknown(error: &ClientError) -> bool {
     error.refusal() == Some(Refusal::NoSuchTenant)
+}
+
+/// Whether a call was not sent because it selects a tenant, and the server has no tenants.
+///
+/// ```no_run
+/// # async fn example(client: daymark_client::Client) {
+/// let is_etcd = client.kv().get("jobs/1").await.is_err_and(|error| daymark_client::tenant::is_unsupported(&error));
+/// # }
+/// ```
+pub fn is_unsupported(error: &ClientError) -> bool {
+    matches!(error, ClientError::Config(text) if text == UNSUPPORTED)
 }

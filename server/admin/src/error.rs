@@ -38,6 +38,8 @@ pub enum ErrorKind {
     NotFound,
     /// A name is already in use.
     AlreadyExists,
+    /// A client name would lead its certificate to another tenant.
+    ClientNameTaken,
     /// The credentials are wrong, or lack a permission.
     PermissionDenied,
     /// The current state does not allow the operation. Retrying does not help until that state is changed.
@@ -128,6 +130,14 @@ impl From<ClientError> for Error {
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
         Self::new(ErrorKind::Io, error)
+    }
+}
+
+impl From<daymark_storage::StorageError> for Error {
+    fn from(error: daymark_storage::StorageError) -> Self {
+        use daymark_storage::StorageError::{Corrupt, Format};
+        let is_damage = matches!(error, Corrupt { .. } | Format { .. });
+        Self::new(if is_damage { ErrorKind::Corrupt } else { ErrorKind::Io }, error)
     }
 }
 

@@ -13,7 +13,9 @@ mod error;
 
 mod access;
 mod progress;
+pub mod snapshot;
 pub mod source;
+pub mod tenants;
 
 pub use access::{Access, Caller, new_client};
 pub use error::{Context, Error, ErrorKind, Result, server_error};

@@ -24,7 +24,6 @@ mod fleet;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
 pub mod saved_text;
-mod sieve;
 #[allow(clippy::disallowed_methods, reason = "it waits for members")]
 mod silent_members;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]

@@ -51,7 +51,7 @@ fn check(path: &Path, file_bytes: usize) -> bool {
     let mut newest = 0;
     let changes = file.changes(|change| {
         newest = change.at.main;
-        Ok(())
+        Ok::<(), Box<dyn std::error::Error>>(())
     });
     if let (Ok(()), Ok(revision)) = (&changes, file.revision()) {
         assert!(revision >= newest, "a change after the revision of the file");

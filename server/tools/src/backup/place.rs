@@ -241,7 +241,7 @@ impl Place {
             Storage::Directory(dir) => Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground)),
         };
         match opened {
-            Ok(opened) => Ok(opened.map(|(file, _)| file)),
+            Ok(opened) => Ok(opened.map(|(file, _)| file).map_err(Into::into)),
             Err(Unreadable::Damaged(error)) => Ok(Err(error)),
             Err(Unreadable::NoKey(error) | Unreadable::Failed(error)) => {
                 Err(error.context(format!("could not read {name} in {self}")))

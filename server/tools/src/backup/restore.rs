@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use daymark_client::tenant::{Tenant, TenantSettings};
+use daymark_admin::ErrorKind;
+use daymark_admin::tenants::Profile;
+use daymark_client::tenant::Tenant;
 
 use super::catalog::Catalog;
 use super::choice::Choice;
@@ -171,21 +173,18 @@ impl RestoreArgs {
         let mut destination =
             Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };
         let saved = saved.filter(|_| !serves);
-        if let Some(Tenant { name: own, settings: Some(settings), kamaji, .. }) = saved.clone() {
-            // Under another name it is a copy, as a branch is, and the clients of the original must not reach it.
-            destination.kamaji = kamaji && own == name;
-            destination.settings = match own == name {
-                true if self.without_client_names => TenantSettings { client_names: Vec::new(), ..settings },
-                true => settings,
-                false => TenantSettings { client_names: Vec::new(), suspended: false, protected: false, ..settings },
-            };
+        if let Some(saved) = &saved {
+            let profile = Profile { layout: None, ..Profile::of(saved) };
+            destination.profile = if saved.name == name { profile } else { profile.for_copy() };
         }
-        let filled = tenant_fill::fill(runtime, &root, &destination, &file, None, numbering).map_err(explain);
-        let (tenant, revision) =
-            filled.map_err(|error| match format!("{error:#}").contains("another client name") {
-                true => anyhow::anyhow!("{error:#}, or restore it with --without-client-names"),
-                false => error,
-            })?;
+        if self.without_client_names {
+            destination.profile.settings.client_names.clear();
+        }
+        let filled = runtime.wait(tenant_fill::fill(&root, &destination, file.into(), numbering));
+        let (tenant, revision) = filled.map_err(|error| match error.kind() {
+            ErrorKind::ClientNameTaken => anyhow::anyhow!("{error}, or restore it with --without-client-names"),
+            _ => explain(error.into()),
+        })?;
         errln!("restored revision {revision} into the tenant {name}");
         let names = tenant.settings.map(|settings| settings.client_names).unwrap_or_default();
         match (serves, saved) {

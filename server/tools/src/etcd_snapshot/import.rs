@@ -11,6 +11,7 @@ use std::sync::{Arc, mpsc};
 
 use anyhow::ensure;
 use bytes::Bytes;
+pub use daymark_admin::snapshot::Numbering;
 use daymark_member::bootstrap::ids;
 use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_raft::MemberInfo;
@@ -45,29 +46,6 @@ const SORT_OVERHEAD_BYTES: usize = 128;
 const PART_BYTES: usize = if cfg!(test) { 100 } else { 512 << 10 };
 /// So many parts may wait, which keeps the merge going while the import waits for a flush.
 const PARTS_AHEAD: usize = 32;
-
-/// The revision at which a restored cluster continues.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Numbering {
-    /// Continue at the revision of the last restored change, and keep the history.
-    Keep,
-    /// Continue at the revision of the last restored change plus this number. All earlier revisions count as compacted.
-    RaiseBy(i64),
-    /// Continue at this revision, or at the revision after the last restored change if that is higher. All earlier
-    /// revisions count as compacted.
-    RaiseTo(i64),
-}
-
-impl Numbering {
-    /// By how much `revision` is raised.
-    pub fn bump(self, revision: i64) -> i64 {
-        match self {
-            Self::Keep => 0,
-            Self::RaiseBy(bump) => bump,
-            Self::RaiseTo(raised) => (raised - revision).max(1),
-        }
-    }
-}
 
 /// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
 /// a continuous backup has recorded.

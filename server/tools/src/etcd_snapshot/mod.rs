@@ -16,11 +16,11 @@ pub(crate) mod import;
 pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod progress;
-#[doc(hidden)]
-pub mod reader;
 pub(crate) mod restore;
 pub(crate) mod save;
 pub(crate) mod status;
 pub(crate) mod tenants;
 
+#[doc(hidden)]
+pub use daymark_admin::snapshot as reader;
 pub use daymark_state::snapshot_writer as writer;

@@ -6,9 +6,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use aws_lc_rs::digest;
+use anyhow::Context;
 use clap::Args;
+pub use daymark_admin::snapshot::PieceWriter;
 use daymark_client::Client;
 use daymark_storage::disk::{Disk, RealDisk};
 
@@ -19,8 +19,6 @@ use super::reader::{Checksum, EtcdFile};
 use super::status::{plural, size};
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
-
-const CHECKSUM_BYTES: usize = 32;
 
 /// How long the download may take to remove its incomplete file after `--command-timeout` has passed.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,10 +84,6 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
     Ok(())
 }
 
-/// A function that writes a file piece by piece. Its arguments are the next piece and the number of bytes that are
-/// still to come after it.
-pub type PieceWriter<'a> = dyn FnMut(&[u8], u64) -> std::io::Result<()> + 'a;
-
 /// Calls `fill` with a function that writes to `output`, and returns the result of `fill`. The file is kept only if
 /// `fill` succeeds. A write fails early if the disk has too little space for the rest of the file. The first size that
 /// `fill` announces may be an estimate, so each larger one is checked, too.
@@ -117,20 +111,16 @@ pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow:
 /// `write` may block, so `client` must belong to a [`Background`] runtime. That runtime has its own thread, which keeps
 /// the connection alive meanwhile.
 pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_>) -> anyhow::Result<String> {
-    let mut tail = Tail::default();
     let progress = Progress::begin("saving", 0);
-    let each = |piece: bytes::Bytes, remaining: u64| {
-        if tail.bytes == 0 {
-            progress.set_length(piece.len() as u64 + remaining);
-        }
-        write(&piece, remaining)?;
-        tail.add(&piece);
+    let mut received_bytes = 0;
+    let each = |piece: &[u8], remaining: u64| {
+        received_bytes += piece.len() as u64;
+        progress.set_length(remaining.saturating_add(received_bytes));
         progress.add(piece.len() as u64);
-        Ok(())
+        write(piece, remaining)
     };
-    let version = client.maintenance().snapshot(endpoint, each).await?;
-    tail.check()?;
-    Ok(version)
+    let received = daymark_admin::snapshot::receive(client, endpoint, each).await;
+    received.map_err(|error| error.client_error().cloned().map_or_else(|| error.into(), anyhow::Error::from))
 }
 
 /// Fails early if the disk has too little space.
@@ -143,35 +133,6 @@ fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
     }
     let text = format!("the snapshot has {}, and {} are free in {}", size(bytes), size(free), dir.display());
     Err(std::io::Error::new(std::io::ErrorKind::StorageFull, text))
-}
-
-/// Hashes everything except the last bytes, which are the checksum.
-struct Tail {
-    hasher: digest::Context,
-    bytes: u64,
-    held: Vec<u8>,
-}
-
-impl Default for Tail {
-    fn default() -> Self {
-        Self { hasher: digest::Context::new(&digest::SHA256), bytes: 0, held: Vec::new() }
-    }
-}
-
-impl Tail {
-    fn add(&mut self, piece: &[u8]) {
-        self.bytes += piece.len() as u64;
-        self.held.extend_from_slice(piece);
-        let done = self.held.len().saturating_sub(CHECKSUM_BYTES);
-        self.hasher.update(&self.held[..done]);
-        self.held.drain(..done);
-    }
-
-    fn check(self) -> anyhow::Result<()> {
-        ensure!(self.bytes % 512 == CHECKSUM_BYTES as u64, "sha256 checksum not found [bytes: {}]", self.bytes);
-        ensure!(self.hasher.finish().as_ref() == self.held, "what was received is not what was sent: save it again");
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ pub fn status(path: &Path) -> anyhow::Result<Status> {
         } else {
             keys.insert(change.kv.key);
         }
-        Ok(())
+        anyhow::Ok(())
     })?;
     let (total_keys, version) = (keys.len(), file.version()?.unwrap_or_default());
     let tenants = file.tenants()?.len();

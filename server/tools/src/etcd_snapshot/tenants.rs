@@ -14,9 +14,8 @@ use daymark_core::error::Error;
 use daymark_core::limits::EXPORT_SORT_BYTES;
 use daymark_state::apply::state::{alarms, directory};
 use daymark_state::published::members::MemberList;
-use daymark_state::published::tenancy::is_unfinished;
 use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
-use daymark_storage::backend::{Backend, Direction, Family, MemBackend, Span, WriteBatch};
+use daymark_storage::backend::{Backend, Direction, Family, Span, WriteBatch};
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::{self, Keyspace, layout};
 
@@ -30,27 +29,6 @@ use super::writer::Export;
 const BATCH_BYTES: usize = 4 << 20;
 /// The prefix of all rows of bookmarks, see `docs/formats/tables.md`.
 const BOOKMARK_PREFIX: &[u8] = b"bookmark/";
-
-impl EtcdFile {
-    /// The tenants in the file, without those that were being filled. Reads only the directory, which comes first.
-    pub fn tenants(&self) -> anyhow::Result<Vec<Tenant>> {
-        let rows = MemBackend::new();
-        copy_rows(self, &*rows, &BTreeSet::from([DIRECTORY]))?;
-        Ok(directory::read(&*rows)?.into_iter().filter(|tenant| !is_unfinished(tenant)).collect())
-    }
-
-    /// The revision of each tenant, by its id. Reads all their rows.
-    pub fn tenant_revisions(&self) -> anyhow::Result<BTreeMap<u64, i64>> {
-        let mut revisions = BTreeMap::new();
-        self.tenant_rows(|row, value| {
-            if let Some((id, Family::Meta, layout::POSITION_KEY)) = scope::split(row) {
-                revisions.extend(layout::decode_position(value).map(|position| (id, position.current_revision)));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(revisions)
-    }
-}
 
 /// Adds tenants to the database of a restore. The database is opened only if there are any.
 pub struct TenantImport {
@@ -138,7 +116,7 @@ impl TenantImport {
         let mut has_directory = false;
         file.tenant_rows(|_, _| {
             has_directory = true;
-            Ok(ControlFlow::Break(()))
+            anyhow::Ok(ControlFlow::Break(()))
         })?;
         if !has_directory && tenants.is_empty() && absent.is_empty() && used.is_empty() {
             return Ok(());
@@ -218,7 +196,7 @@ fn copy_rows(file: &EtcdFile, backend: &dyn Backend, ids: &BTreeSet<u64>) -> any
         if batch.byte_len() >= BATCH_BYTES {
             backend.write(&mut batch)?;
         }
-        Ok(ControlFlow::Continue(()))
+        anyhow::Ok(ControlFlow::Continue(()))
     })?;
     ensure!(ids.is_subset(&found), "the snapshot names a tenant, but has no data for it");
     if batch.is_empty() { Ok(()) } else { Ok(backend.write(&mut batch)?) }

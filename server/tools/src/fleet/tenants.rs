@@ -252,7 +252,11 @@ impl Fleet {
     /// Finds the cell for a restore of the tenant or part `name`: its own, or for a new one the emptiest. A new one gets
     /// `settings`. Call [`Fleet::end_restore`] afterwards.
     pub async fn begin_restore(&self, name: &str, new: &TenantSettings, wish: Wish<'_>) -> anyhow::Result<Restore> {
-        let mut destination = Destination { name: name.to_owned(), settings: new.clone(), ..Destination::default() };
+        let mut destination = Destination {
+            name: name.to_owned(),
+            profile: daymark_admin::tenants::Profile::new(new.clone()),
+            ..Destination::default()
+        };
         let choose = async || anyhow::Ok(self.choices(wish).await?.place(Load::EMPTY_TENANT).unwrap_or_default());
         let known = self.directory.whole_of(name).await?;
         let Some((whole, record)) = known.filter(|(_, record)| record.home.store != 0 || !record.parts.is_empty())
@@ -272,7 +276,7 @@ impl Fleet {
         );
         let cell = self.cell(&if place.cell.is_empty() { choose().await? } else { place.cell.clone() }).await?;
         destination.allow_unprotected = cell.allow_unprotected;
-        destination.settings.client_names.clone_from(&record.client_names);
+        destination.profile.settings.client_names.clone_from(&record.client_names);
         let departure = |part: &daymark_proxy::records::Part| Departure {
             prefix: part.prefix.clone().into(),
             name: part.name.clone(),
@@ -280,7 +284,7 @@ impl Fleet {
             ..Departure::default()
         };
         destination.only = record.part(name).map(|part| part.prefix.clone().into());
-        destination.layout = match destination.only.clone() {
+        destination.profile.layout = match destination.only.clone() {
             Some(prefix) => Some(TenantLayout { whole: whole.clone(), prefix, departures: Vec::new() }),
             None if record.parts.is_empty() => None,
             None => {
@@ -288,7 +292,7 @@ impl Fleet {
             }
         };
         if destination.only.is_some() {
-            destination.settings = part_settings(destination.settings);
+            destination.profile.settings = part_settings(destination.profile.settings);
         }
         let mut found = cell.find(name).await?.and_then(|listed| listed.tenant);
         // A restore in its place would not serve. The directory has no transfer, so this is from a restored cell.

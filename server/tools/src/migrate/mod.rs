@@ -51,8 +51,8 @@ use crate::etcd_snapshot::input::TemporaryFile;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
-use crate::sieve::{PADDING_KEY, Sieve};
 use crate::{source, tenant_fill};
+use daymark_admin::tenants::sieve::{PADDING_KEY, Sieve};
 
 /// The advice in the error message when the new cluster is not a copy of the old one.
 const START_AGAIN: &str = "the new cluster cannot follow: remove its data, and start again with --snapshot";

@@ -24,8 +24,8 @@ use super::leases::Leases;
 use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::{Form, Revision};
 use super::{Postponed, START_AGAIN, is_transient};
-use crate::sieve::Sieve;
 use crate::source;
+use daymark_admin::tenants::sieve::Sieve;
 
 /// The advice if a revision does not fit into a request with a comparison.
 const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new cluster: restart its members with that, \

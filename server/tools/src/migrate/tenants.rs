@@ -124,19 +124,24 @@ impl Arrival<'_> {
         let (settings, shared_names, old) = self.settings().await?;
         let mut destination = Destination {
             name: self.name.to_owned(),
-            settings: TenantSettings { requests_per_second: -1, protected: false, ..settings },
+            profile: daymark_admin::tenants::Profile {
+                settings: TenantSettings { requests_per_second: -1, protected: false, ..settings },
+                shared_names,
+                kamaji: old.kamaji && old.name == self.name,
+                layout: self.layout(&old),
+                users: None,
+                used_revision: 0,
+            },
             replace: false,
             allow_unprotected: self.new.allow_unprotected,
-            shared_names,
             origin: Some(MoveOrigin { in_fleet: self.new.in_fleet.is_some(), ..self.origin.clone() }),
-            kamaji: old.kamaji && old.name == self.name,
-            layout: self.layout(&old),
             only: self.new.part.map(|part| part.prefix.clone()),
         };
+        let file = std::sync::Arc::new(file);
         let (runtime, root, needs_fences) = (runtime.clone(), self.root.clone(), self.new.in_fleet.is_some());
         let fill = move || loop {
-            let filled = tenant_fill::fill(&runtime, &root, &destination, &file, None, Numbering::Keep);
-            let refusal = filled.as_ref().err().and_then(|error| server_error(error.downcast_ref()?));
+            let filled = runtime.wait(tenant_fill::fill(&root, &destination, file.clone(), Numbering::Keep));
+            let refusal = filled.as_ref().err().and_then(|error| error.server_error());
             if refusal != Some(ServerError::FencesNotEverywhere) || needs_fences || destination.origin.take().is_none()
             {
                 return filled;

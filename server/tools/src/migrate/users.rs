@@ -82,7 +82,7 @@ impl Users {
 /// Reads the users and roles of `cluster` from a snapshot. No other call shows whether a user has a password.
 async fn read_auth(clusters: &Clusters, cluster: &Client, endpoints: &[String]) -> anyhow::Result<StoredAuth> {
     let file = clusters.download(cluster, endpoints).await?;
-    tokio::task::spawn_blocking(move || file.auth()).await?
+    tokio::task::spawn_blocking(move || Ok(file.auth()?)).await?
 }
 
 /// Adds and changes users in `cluster`, which has those of `present`, until it has all of `wanted`.

@@ -83,9 +83,9 @@ pub(super) fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Resul
         let destination = Destination { replace: restore.exists, allow_unprotected, ..restore.destination.clone() };
         let filled = match restore.exists && !args.replace {
             true => Err(anyhow::anyhow!("the tenant {into} exists: give --replace, or another name")),
-            false => {
-                tenant_fill::fill(runtime, &restore.cell.root, &destination, &file, None, restore.numbering(numbering))
-            }
+            false => runtime
+                .wait(tenant_fill::fill(&restore.cell.root, &destination, file.into(), restore.numbering(numbering)))
+                .map_err(Into::into),
         };
         let (_, revision) = runtime.wait(fleet.end_restore(&restore, filled)).map_err(explain)?;
         errln!("restored revision {revision} into the tenant {into}, in the cell {}", restore.cell.name);

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use daymark_admin::tenants::Profile;
 use daymark_client::Client;
 use daymark_client::tenant::{
     CreateTenantRequest, FenceState, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings, TenantUsage,
@@ -271,10 +272,8 @@ impl TenantArgs {
                 (format!("deleted {what} {name}"), cluster.delete(name, *unfinished).await?)
             }
             Command::Branch { name, new_name, revision, settings } => {
-                let original = settings_of(&cluster.find(name).await?.tenant.unwrap_or_default());
-                let inherited =
-                    TenantSettings { client_names: Vec::new(), suspended: false, protected: false, ..original };
-                let settings = Some(settings.applied_to(inherited));
+                let inherited = Profile::of_listed(&cluster.find(name).await?).for_copy();
+                let settings = Some(settings.applied_to(inherited.settings));
                 let tenant = tenants.branch(name, new_name, revision.unwrap_or(0), settings).await?;
                 let at = revision.map(|revision| format!(" at revision {revision}")).unwrap_or_default();
                 let access = view::access(&settings_of(&tenant));
@@ -291,7 +290,7 @@ impl TenantArgs {
             }
             Command::Restore(arguments) => {
                 let (name, settings) = (arguments.name.clone(), arguments.new.settings());
-                let destination = Destination { name, settings, ..Destination::default() };
+                let destination = Destination { name, profile: Profile::new(settings), ..Destination::default() };
                 let (tenant, revision) = arguments.run_into(cluster, destination, arguments.numbering()).await?;
                 let access = view::access(&settings_of(&tenant));
                 (format!("restored tenant {} at revision {revision}; access: {access}", tenant.name), tenant)
@@ -465,7 +464,7 @@ impl RestoreArgs {
                  backup restore --from FILE --tenant NAME --into-tenant NAME`",
                 path.display()
             );
-            tenant_fill::fill(&runtime, &root, &destination, &file, None, numbering)
+            Ok(runtime.wait(tenant_fill::fill(&root, &destination, file.into(), numbering))?)
         };
         let (tenant, revision) = spawn_blocking(restore).await??;
         if tenant.fence.as_ref().is_some_and(|fence| fence.state() == FenceState::Moved) {

@@ -4,22 +4,27 @@
 //! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages that hold
 //! these buckets.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, bail, ensure};
 use aws_lc_rs::digest;
+use daymark_api::daymark::v1::Tenant;
 use daymark_api::{authpb, etcdserverpb as pb, mvccpb};
 use daymark_state::apply::state::auth::StoredAuth;
+use daymark_state::apply::state::directory;
+use daymark_state::published::tenancy::is_unfinished;
+use daymark_state::snapshot_writer::{FENCES_BUCKET, Lease, TENANTS_BUCKET};
 use daymark_storage::StorageError;
+use daymark_storage::backend::scope::{self, DIRECTORY};
+use daymark_storage::backend::{Backend, Family, MemBackend, WriteBatch};
 use daymark_storage::bbolt::{BboltReader, Bucket};
 use daymark_storage::disk::{Disk, DiskFile, OpenMode, RealDisk};
-use daymark_storage::mvcc::Revision;
+use daymark_storage::mvcc::{Revision, layout};
 use prost::Message;
 
-use super::progress::Progress;
-use super::writer::{FENCES_BUCKET, Lease, TENANTS_BUCKET};
+use crate::{Context, Error, ErrorKind, Result};
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
@@ -86,21 +91,22 @@ pub enum Integrity {
 impl EtcdFile {
     /// Opens the snapshot at `path`, which must be a regular file. Also returns whether the checksum is verified.
     /// Verifying the checksum reads the whole file.
-    pub fn open(path: &Path, checksum: Checksum) -> anyhow::Result<(Self, Integrity)> {
+    pub fn open(path: &Path, checksum: Checksum) -> Result<(Self, Integrity)> {
         let disk = RealDisk::new();
         if let Ok(found) = std::fs::metadata(path) {
-            ensure!(found.is_file(), "{} is no regular file: it cannot be read from any place on", path.display());
+            require!(
+                found.is_file(),
+                InvalidArgument,
+                "{} is no regular file: it cannot be read from any place on",
+                path.display()
+            );
         }
         Self::of([disk.open(path, OpenMode::Read)?, disk.open(path, OpenMode::Read)?], path, checksum)
     }
 
     /// Like [`Self::open`], for a file that is open twice: for its checksum and for its pages, so that each has its own
     /// read-ahead. `path` names it in errors.
-    pub fn of(
-        [file, pages]: [Arc<dyn DiskFile>; 2],
-        path: &Path,
-        checksum: Checksum,
-    ) -> anyhow::Result<(Self, Integrity)> {
+    pub fn of([file, pages]: [Arc<dyn DiskFile>; 2], path: &Path, checksum: Checksum) -> Result<(Self, Integrity)> {
         let length = file.len()?;
         refuse_packed(&*file, path)?;
         let has_checksum = length % SECTOR_BYTES == CHECKSUM_BYTES;
@@ -108,7 +114,8 @@ impl EtcdFile {
         if !has_checksum && !matches!(checksum, Checksum::IfPresent | Checksum::Ignored) {
             // The flag helps only with a whole database.
             BboltReader::of(pages, path, database)?;
-            bail!(
+            fail!(
+                Corrupt,
                 "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has \
                  none, give --skip-hash-check for one"
             );
@@ -119,11 +126,9 @@ impl EtcdFile {
         };
         let damage = (checksum == Checksum::InBackground).then(Arc::<OnceLock<_>>::default);
         if let Some(damage) = damage.clone() {
-            std::thread::spawn(move || {
-                damage.set(compare(&*file, database, None).err().map(|error| error.to_string()))
-            });
+            std::thread::spawn(move || damage.set(compare(&*file, database).err().map(|error| error.to_string())));
         } else if integrity == Integrity::Checked {
-            compare(&*file, database, Some(&Progress::begin("checking", database)))?;
+            compare(&*file, database)?;
         }
         let reader = BboltReader::of(pages, path, database)?;
         let buckets = reader.buckets()?;
@@ -133,71 +138,108 @@ impl EtcdFile {
     /// Waits for the background check of [`Checksum::InBackground`], and fails if the file is damaged. Do not make
     /// anything from the file permanent before this call has succeeded. With any other `Checksum`, the call succeeds at
     /// once.
-    pub fn check(&self) -> anyhow::Result<()> {
+    pub fn check(&self) -> Result<()> {
         match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {
-            Some(damage) => bail!("{damage}"),
+            Some(damage) => fail!(Corrupt, "{damage}"),
             None => Ok(()),
         }
     }
 
-    fn bucket(&self, name: &str) -> Option<&Bucket> {
+    pub(super) fn bucket(&self, name: &str) -> Option<&Bucket> {
         self.buckets.iter().find(|bucket| bucket.name == name.as_bytes())
     }
 
-    /// Visits all pairs of a bucket. A missing bucket is empty.
-    fn rows(&self, name: &str, mut visit: impl FnMut(&[u8], &[u8]) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let Some(bucket) = self.bucket(name) else { return Ok(()) };
-        let mut refused = None;
+    /// Visits the pairs of a bucket until `visit` breaks, and returns the value of that break. A missing bucket is empty.
+    fn scan<B>(&self, name: &str, mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<B>>) -> Result<Option<B>> {
+        let Some(bucket) = self.bucket(name) else { return Ok(None) };
+        let mut last = Ok(None);
         let read = self.reader.for_each(bucket, &mut |key, value| {
-            visit(key, value).map_err(|error| {
-                refused = Some(error);
-                StorageError::Stopped
-            })
+            last = visit(key, value).map(ControlFlow::break_value);
+            if matches!(last, Ok(None)) { Ok(()) } else { Err(StorageError::Stopped) }
         });
-        match refused {
-            Some(error) => Err(error.context(format!("bucket {name} of {}", self.path.display()))),
-            None => Ok(read?),
+        match last.with_context(|| format!("bucket {name} of {}", self.path.display()))? {
+            None => Ok(read.map(|()| None)?),
+            broken => Ok(broken),
         }
+    }
+
+    /// Visits all pairs of a bucket.
+    pub(super) fn rows(&self, name: &str, mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+        self.scan::<()>(name, |key, value| visit(key, value).map(ControlFlow::Continue)).map(drop)
     }
 
     /// Calls `visit` for each row of the tenants, until it breaks: those of the directory, and then each tenant's in
     /// order. Stops at the first error.
-    pub fn tenant_rows(
+    pub fn tenant_rows<E: From<Error>>(
         &self,
-        mut visit: impl FnMut(&[u8], &[u8]) -> anyhow::Result<ControlFlow<()>>,
-    ) -> anyhow::Result<()> {
-        let mut has_ended = false;
-        let read = [FENCES_BUCKET, TENANTS_BUCKET].into_iter().try_for_each(|bucket| {
-            self.rows(bucket, |key, value| {
-                has_ended = visit(key, value)?.is_break();
-                ensure!(!has_ended, "the visit has ended");
-                Ok(())
-            })
-        });
-        if has_ended { Ok(()) } else { read }
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, E>,
+    ) -> Result<(), E> {
+        for bucket in [FENCES_BUCKET, TENANTS_BUCKET] {
+            let ended = self.scan(bucket, |key, value| {
+                Ok(visit(key, value).map_or_else(|error| ControlFlow::Break(Err(error)), |flow| flow.map_break(Ok)))
+            })?;
+            if let Some(outcome) = ended {
+                return outcome;
+            }
+        }
+        Ok(())
+    }
+
+    /// The tenants in the file, without those that were being filled. Reads only the directory, which comes first.
+    pub fn tenants(&self) -> Result<Vec<Tenant>> {
+        let mut batch = WriteBatch::default();
+        self.tenant_rows(|row, value| -> Result<_> {
+            let Some((id, ..)) = scope::split(row) else { fail!(Corrupt, "{row:02x?} is no row of a tenant") };
+            if id != DIRECTORY {
+                return Ok(ControlFlow::Break(()));
+            }
+            batch.put(Family::Tenants, row, value);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let rows = MemBackend::new();
+        rows.write(&mut batch)?;
+        Ok(directory::read(&*rows)?.into_iter().filter(|tenant| !is_unfinished(tenant)).collect())
+    }
+
+    /// The revision of each tenant, by its id. Reads all their rows.
+    pub fn tenant_revisions(&self) -> Result<BTreeMap<u64, i64>> {
+        let mut revisions = BTreeMap::new();
+        self.tenant_rows(|row, value| -> Result<_> {
+            if let Some((id, Family::Meta, layout::POSITION_KEY)) = scope::split(row) {
+                revisions.extend(layout::decode_position(value).map(|position| (id, position.current_revision)));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(revisions)
     }
 
     /// Calls `visit` for each change in the file, in the order of revisions. Stops at the first error.
-    pub fn changes(&self, mut visit: impl FnMut(Change) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        ensure!(self.bucket("key").is_some(), "{} has no bucket of keys: it is no snapshot", self.path.display());
-        self.rows("key", |key, value| {
-            let (at, is_delete) = revision(key).with_context(|| format!("{key:02x?} is no revision"))?;
+    pub fn changes<E: From<Error>>(&self, mut visit: impl FnMut(Change) -> Result<(), E>) -> Result<(), E> {
+        require!(
+            self.bucket("key").is_some(),
+            Corrupt,
+            "{} has no bucket of keys: it is no snapshot",
+            self.path.display()
+        );
+        let failed = self.scan("key", |key, value| {
+            let (at, is_delete) = revision(key)?;
             let kv = mvccpb::KeyValue::decode(value).with_context(|| format!("the record of revision {at}"))?;
-            visit(Change { at, kv, is_delete })
-        })
+            Ok(visit(Change { at, kv, is_delete }).map_or_else(ControlFlow::Break, ControlFlow::Continue))
+        })?;
+        failed.map_or(Ok(()), Err)
     }
 
     /// The revision of the snapshot: that of its last change, or the compact revision if that is higher.
-    pub fn revision(&self) -> anyhow::Result<i64> {
+    pub fn revision(&self) -> Result<i64> {
         let last = match self.bucket("key").map(|bucket| self.reader.last_key(bucket)).transpose()?.flatten() {
-            Some(key) => revision(&key).with_context(|| format!("{key:02x?} is no revision"))?.0.main,
+            Some(key) => revision(&key)?.0.main,
             None => 1,
         };
         Ok(last.max(self.compact_revision()?))
     }
 
     /// The compact revision, or -1 if the history was never compacted.
-    pub fn compact_revision(&self) -> anyhow::Result<i64> {
+    pub fn compact_revision(&self) -> Result<i64> {
         let mut compact = -1;
         self.rows("meta", |key, value| {
             if key == b"scheduledCompactRev" || key == b"finishedCompactRev" {
@@ -209,7 +251,7 @@ impl EtcdFile {
     }
 
     /// etcd's storage version, such as `3.6.0`, or `None` if the file does not record one.
-    pub fn version(&self) -> anyhow::Result<Option<String>> {
+    pub fn version(&self) -> Result<Option<String>> {
         let mut version = None;
         self.rows("meta", |key, value| {
             if key == b"storageVersion" {
@@ -221,16 +263,23 @@ impl EtcdFile {
     }
 
     /// All leases, sorted by their unsigned ids.
-    pub fn leases(&self) -> anyhow::Result<Vec<Lease>> {
+    pub fn leases(&self) -> Result<Vec<Lease>> {
         let mut leases = Vec::new();
         self.rows("lease", |key, value| {
             let lease = Lease::decode(value).context("a lease cannot be read")?;
-            ensure!(
+            require!(
                 key == lease.id.to_be_bytes() && lease.id != 0,
+                Corrupt,
                 "a lease under {key:02x?} calls itself {:x}",
                 lease.id
             );
-            ensure!(lease.ttl > 0 && lease.remaining_ttl >= 0, "lease {:x} lasts {} seconds", lease.id, lease.ttl);
+            require!(
+                lease.ttl > 0 && lease.remaining_ttl >= 0,
+                Corrupt,
+                "lease {:x} lasts {} seconds",
+                lease.id,
+                lease.ttl
+            );
             leases.push(lease);
             Ok(())
         })?;
@@ -238,14 +287,15 @@ impl EtcdFile {
     }
 
     /// Users, roles, and whether authentication is enabled.
-    pub fn auth(&self) -> anyhow::Result<StoredAuth> {
+    pub fn auth(&self) -> Result<StoredAuth> {
         let mut auth =
             StoredAuth { is_enabled: false, revision: 1, users: Default::default(), roles: Default::default() };
         self.rows("auth", |key, value| {
             match key {
                 b"authEnabled" => auth.is_enabled = value == [1],
                 b"authRevision" => {
-                    auth.revision = u64::from_be_bytes(value.try_into().context("the auth revision cannot be read")?);
+                    let Ok(bytes) = value.try_into() else { fail!(Corrupt, "the auth revision cannot be read") };
+                    auth.revision = u64::from_be_bytes(bytes);
                 }
                 _ => {}
             }
@@ -253,13 +303,13 @@ impl EtcdFile {
         })?;
         self.rows("authUsers", |name, value| {
             let user = authpb::User::decode(value).context("a user cannot be read")?;
-            ensure!(user.name == name, "a user is kept under another's name");
+            require!(user.name == name, Corrupt, "a user is kept under another's name");
             auth.users.insert(name.to_vec(), value.to_vec());
             Ok(())
         })?;
         self.rows("authRoles", |name, value| {
             let role = authpb::Role::decode(value).context("a role cannot be read")?;
-            ensure!(role.name == name, "a role is kept under another's name");
+            require!(role.name == name, Corrupt, "a role is kept under another's name");
             auth.roles.insert(name.to_vec(), value.to_vec());
             Ok(())
         })?;
@@ -267,7 +317,7 @@ impl EtcdFile {
     }
 
     /// The active alarms.
-    pub fn alarms(&self) -> anyhow::Result<Vec<pb::AlarmMember>> {
+    pub fn alarms(&self) -> Result<Vec<pb::AlarmMember>> {
         let mut alarms = Vec::new();
         self.rows("alarm", |key, _| {
             alarms.push(pb::AlarmMember::decode(key).context("an alarm cannot be read")?);
@@ -278,37 +328,48 @@ impl EtcdFile {
 }
 
 /// Refuses empty and compressed files. Otherwise the error would be a missing checksum.
-fn refuse_packed(file: &dyn DiskFile, path: &Path) -> anyhow::Result<()> {
+fn refuse_packed(file: &dyn DiskFile, path: &Path) -> Result<()> {
     let mut beginning = [0; 8];
     let count = file.read_at(&mut beginning, 0)?;
-    ensure!(count > 0, "{} is empty: the backup has failed, or was not copied", path.display());
-    ensure!(&beginning != b"age-encr", "{} is encrypted: decrypt it first, with age --decrypt", path.display());
+    require!(count > 0, Corrupt, "{} is empty: the backup has failed, or was not copied", path.display());
+    require!(
+        &beginning != b"age-encr",
+        Corrupt,
+        "{} is encrypted: decrypt it first, with age --decrypt",
+        path.display()
+    );
     for (magic, unpack) in PACKED {
-        ensure!(!beginning[..count].starts_with(magic), "{} is packed: unpack it first, with {unpack}", path.display());
+        require!(
+            !beginning[..count].starts_with(magic),
+            Corrupt,
+            "{} is packed: unpack it first, with {unpack}",
+            path.display()
+        );
     }
     Ok(())
 }
 
 /// Compares the SHA-256 of the database with the one stored after it.
-fn compare(file: &dyn DiskFile, length: u64, progress: Option<&Progress>) -> anyhow::Result<()> {
+fn compare(file: &dyn DiskFile, length: u64) -> Result<()> {
     let (mut hasher, mut at) = (digest::Context::new(&digest::SHA256), 0);
     let mut buffer = vec![0; READ_BYTES];
     while at < length {
         let wanted = buffer.len().min((length - at) as usize);
         let count = file.read_at(&mut buffer[..wanted], at)?;
         if count == 0 {
-            bail!("the file became shorter while it was read");
+            fail!(Corrupt, "the file became shorter while it was read");
         }
         hasher.update(&buffer[..count]);
         at += count as u64;
-        if let Some(progress) = progress {
-            progress.add(count as u64);
-        }
     }
     let mut expected = vec![0; CHECKSUM_BYTES as usize];
     file.read_at(&mut expected, length)?;
     let (expected, found) = (hex(&expected), hex(hasher.finish().as_ref()));
-    ensure!(found == expected, "expected sha256 {expected}, got {found}; the file is not what was sent: save it again");
+    require!(
+        found == expected,
+        Corrupt,
+        "expected sha256 {expected}, got {found}; the file is not what was sent: save it again"
+    );
     Ok(())
 }
 
@@ -318,7 +379,11 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Decodes etcd's key of a revision: main, `_`, sub, and `t` for a delete.
-fn revision(key: &[u8]) -> Option<(Revision, bool)> {
+fn revision(key: &[u8]) -> Result<(Revision, bool)> {
+    parse_revision(key).ok_or_else(|| Error::new(ErrorKind::Corrupt, format!("{key:02x?} is no revision")))
+}
+
+fn parse_revision(key: &[u8]) -> Option<(Revision, bool)> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let number = |bytes: &[u8; 8]| i64::try_from(u64::from_be_bytes(*bytes)).ok();

@@ -7,7 +7,7 @@ use daymark_api::mvccpb::KeyValue;
 use daymark_core::parts;
 use daymark_storage::mvcc::Revision;
 
-use crate::etcd_snapshot::reader::Change;
+use crate::snapshot::Change;
 
 /// The key that fills the revisions of other parts. No proxy sends a call for it to a part.
 pub const PADDING_KEY: Bytes = Bytes::from_static(b"daymark-padding");

@@ -1,0 +1,41 @@
+//! [`NewestChanges`], which tells the current version of a key in a snapshot from its history.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+
+use daymark_storage::mvcc::Revision;
+
+use super::reader::{Change, EtcdFile};
+use crate::Result;
+
+/// The position of each key's last change before the compact revision. A file has earlier ones, too, if its compaction
+/// was under way, or if the restore raises the revision. Keys are held as hashes of 128 bits, so that a store with long
+/// keys needs no more memory.
+#[derive(Default)]
+pub struct NewestChanges {
+    hashers: [RandomState; 2],
+    positions: BTreeMap<[u64; 2], Revision>,
+}
+
+impl NewestChanges {
+    pub fn before(file: &EtcdFile, compact: i64) -> Result<Self> {
+        let mut newest = Self::default();
+        if compact > 0 {
+            file.changes(|change| -> Result<()> {
+                if change.at.main < compact {
+                    newest.positions.insert(newest.hash(&change), change.at);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(newest)
+    }
+
+    pub fn contains(&self, change: &Change) -> bool {
+        self.positions.get(&self.hash(change)) == Some(&change.at)
+    }
+
+    fn hash(&self, change: &Change) -> [u64; 2] {
+        self.hashers.each_ref().map(|hasher| hasher.hash_one(&change.kv.key))
+    }
+}

@@ -1,0 +1,11 @@
+//! Operations on the tenants of one cluster, as its root.
+
+mod checks;
+mod fill;
+mod profile;
+pub mod sieve;
+
+pub use checks::{check_client_names, check_protection, shared_names};
+pub use daymark_core::tenant_settings::with_access_of;
+pub use fill::{Destination, Event, Staged, fill, stage};
+pub use profile::{Aspect, Profile};
