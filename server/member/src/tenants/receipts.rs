@@ -35,7 +35,7 @@ pub(super) async fn answer(admin: &Admin, request: v1::FenceRequest) -> Result<v
             Ok(v1::TenantResponse { tenant: Some(v1::Tenant { fence, ..Default::default() }), ..Default::default() })
         }
         (Action::Open, State::Arriving) if given.destination_epoch == record.epoch => {
-            let actor = Actor { identity: None, text: "a proxy, with the original's receipt".into(), kamaji: false };
+            let actor = Actor { text: "a proxy, with the original's receipt".into(), ..Actor::default() };
             let open = v1::FenceRequest {
                 id: record.id,
                 action: action.into(),

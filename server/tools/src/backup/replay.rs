@@ -84,7 +84,8 @@ pub fn replay(
         let later = Later { place, files, last: wanted.revision, checks, compared };
         let filled = usable.and_then(|file| {
             let filled = build(&file, &later);
-            file.check().map(|()| filled)
+            file.check()?;
+            Ok(filled)
         });
         match filled {
             Ok(Ok(())) => return Ok(later.compared.into_inner().unwrap_or_default()),
