@@ -7,7 +7,7 @@
 {{- if $own }}{{ $_ := set $values $key $own }}{{ end }}
 {{- end }}
 {{- $_ := set $values "topologySpreadConstraints" list }}
-{{- $chart := dict "Values" $values "Release" .Release "Chart" .Chart }}
+{{- $chart := dict "Values" $values "Release" .Release "Chart" .Chart "Capabilities" .Capabilities }}
 # For clients: the replicas that are ready. One that is cut off or far behind is not.
 apiVersion: v1
 kind: Service
