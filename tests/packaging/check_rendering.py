@@ -184,8 +184,9 @@ def cells_notify_idle_watchers() -> None:
 
 
 def a_restore_leaves_tenants_out() -> None:
-    job = of_kind(render(f"{RESTORE},restore.withoutTenants={{blue,red}}"), "Job")[0]
-    assert {"--without-tenant=blue", "--without-tenant=red"} <= set(job["spec"]["template"]["spec"]["containers"][0]["args"])
+    job = of_kind(render(f"{RESTORE},restore.withoutTenants={{blue,red}},restore.allowIncomplete=true"), "Job")[0]
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert {"--without-tenant=blue", "--without-tenant=red", "--allow-incomplete"} <= set(container["args"])
 
 
 def the_chart_passes_helm_lint() -> None:

@@ -121,6 +121,8 @@ restore:
   series: ""
   # Tenants to leave out, for example because their backup files are damaged.
   withoutTenants: []
+  # Accept tenants that can only be restored to an earlier state than requested.
+  allowIncomplete: false
   # A secret that only these jobs get, with DAYMARK_BACKUP_IDENTITY: the private key of encrypted backups.
   secret: ""
 

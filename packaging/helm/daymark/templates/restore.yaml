@@ -41,6 +41,9 @@ spec:
             {{- range .Values.restore.withoutTenants }}
             - {{ printf "--without-tenant=%s" . | quote }}
             {{- end }}
+            {{- if .Values.restore.allowIncomplete }}
+            - --allow-incomplete
+            {{- end }}
             {{- include "daymark.directoryFlags" (list . $pod) | nindent 12 }}
             - --name={{ $pod }}
             - --initial-advertise-peer-urls={{ include "daymark.scheme" . }}://{{ $pod }}.{{ include "daymark.domain" . }}:2380
