@@ -101,6 +101,9 @@ class Node:
             group.mkdir(exist_ok=True)
             for file in [*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")]:
                 file.write_text((group.parent / file.name).read_text())
+            # By default, all processes of a node together would weigh as much as a single other one.
+            for file in group.glob("cpu.shares"):
+                file.write_text("4096")
         self.directory.mkdir(parents=True, exist_ok=True)
         booted = self.directory / "booted"
         booted.unlink(missing_ok=True)

@@ -90,8 +90,15 @@ def upgrade(cluster: Cluster) -> None:
     for node in cluster.nodes[:3]:
         node.tag(f"{REGISTRY}/etcd:{TAG}", f"{REGISTRY}/etcd:{tag}")
     configure(cluster, {"etcd": {"local": {"imageRepository": REGISTRY, "imageTag": tag}}})
+
+    def first_is_upgraded() -> bool:
+        """Before it changes anything, kubeadm gives a Job 15 s, which a busy machine may exceed."""
+        done = cluster.first.attempt(UPGRADE_FIRST)
+        assert done.returncode == 0 or "[ERROR CreateJob]" in done.stderr, done.stdout + done.stderr
+        return done.returncode == 0
+
     with under_writes(cluster, "upgrade"):
-        cluster.run(UPGRADE_FIRST)
+        eventually("kubeadm's health check passes", first_is_upgraded)
         for node in cluster.nodes[1:3]:
             node.run(UPGRADE_OTHER)
     runs_image(cluster, f"{REGISTRY}/etcd:{tag}")

@@ -23,10 +23,11 @@ REPOSITORY = "localhost/k8s"
 REGISTRY = "registry.example.org"
 PAUSE = f"{REPOSITORY}/pause:3.10.1"
 STOCK_ETCD_TAG = "3.7.1-0"
+# Before an upgrade, kubeadm runs `pause -v` as a Job, which has to end.
 PAUSE_SOURCE = """
 #include <signal.h>
 #include <unistd.h>
-int main(void) { signal(SIGTERM, _exit); signal(SIGCHLD, SIG_IGN); for (;;) pause(); }
+int main(int count, char **words) { signal(SIGTERM, _exit); signal(SIGCHLD, SIG_IGN); while (count == 1) pause(); }
 """
 
 
