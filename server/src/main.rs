@@ -2,13 +2,14 @@
 //!
 //! If the command line names a sub-command such as `status` or `snapshot`, the program runs that sub-command and exits.
 //! Otherwise the program starts one cluster member with etcd's flags, and runs until it receives SIGTERM or SIGINT.
-//! Under the name `etcdctl`, the program is always the sub-command of that name.
+//! Under the names `etcdctl` and `etcdutl`, the program is the sub-command of that name. Under the name `etcd`, a member
+//! takes over etcd's data directory.
 //! This file also handles the concerns of the whole process: the allocator, the panic hook, signals, exit codes and the
 //! notification of systemd.
 
 #![deny(clippy::unwrap_used)]
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, OsString, c_char};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -25,7 +26,9 @@ use daymark_member::config::{self, Config, flags};
 use daymark_member::logging;
 use daymark_member::member::Member;
 use daymark_member::member::repair::Repair;
+use daymark_member::take_over;
 use daymark_tools::cli::{self, Invocation};
+use daymark_tools::etcd_snapshot::import_database;
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -40,24 +43,36 @@ const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_de
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args_os();
-    let name = arguments.next().and_then(|path| Some(Path::new(&path).file_name()?.to_owned()));
-    let given: Vec<_> = name.filter(|name| name == "etcdctl").into_iter().chain(arguments).collect();
+    let mut arguments = std::env::args_os().peekable();
+    let own_name = arguments.next().as_ref().and_then(etcd_program);
+    // A container's command, such as `etcd --name a`, follows the entry point of its image.
+    let first_word = arguments.next_if(|word| etcd_program(word).is_some());
+    let name = first_word.as_ref().and_then(etcd_program).or(own_name);
+    let is_etcd = name == Some("etcd");
+    let given: Vec<_> = name.filter(|_| !is_etcd).map(OsString::from).into_iter().chain(arguments).collect();
     match cli::read(&given, std::env::vars_os()) {
-        Invocation::Member(flags) => member(flags),
+        Invocation::Member(flags) => member(flags, is_etcd),
         Invocation::Command(command) => command.run(),
         Invocation::Exit(code) => code,
     }
 }
 
+/// The program of etcd that `path` names, if any. A flag such as `--data-dir=/var/lib/etcd` names none.
+fn etcd_program(path: &OsString) -> Option<&'static str> {
+    let name = Path::new(path).file_name().filter(|_| !path.as_encoded_bytes().starts_with(b"-"))?;
+    ["etcd", "etcdctl", "etcdutl"].into_iter().find(|known| name == *known)
+}
+
 /// Runs a member until a signal ends it.
-fn member(given: flags::RawSettings) -> ExitCode {
+fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
     let gathered = config::gather(given, std::env::vars_os());
+    let takes_over = is_etcd && gathered.as_ref().is_ok_and(|(given, _)| !given.has("daymark-take-over"));
     let read = gathered.and_then(|(given, warnings)| Ok((Config::from_given(&given)?, warnings)));
-    let ((config, more), mut warnings) = match read {
+    let ((mut config, more), mut warnings) = match read {
         Ok(read) => read,
         Err(error) => return refuse(&error, "correct the setting; daymark --help explains them all"),
     };
+    config.takes_over |= takes_over;
     warnings.extend(more);
     let raised = raise_file_limit();
     if let Err(error) = logging::init(&config.log) {
@@ -77,7 +92,8 @@ fn member(given: flags::RawSettings) -> ExitCode {
         let started = Member::start(&config, discovery::find_founders, repair.on_fatal(), Arc::new(leave));
         started.inspect_err(|error| repair.after_failed_start(error))
     };
-    let member = match repair.before_start().and_then(|()| start()) {
+    let prepared = take_over::run(&config, import_database).and_then(|()| repair.before_start());
+    let member = match prepared.and_then(|()| start()) {
         Ok(member) => member,
         Err(error) => {
             refuse(&error.cause, &error.remedy);

@@ -94,6 +94,19 @@ pub fn unnamed_file(disk: &dyn Disk, dir: &Path) -> Result<Arc<dyn DiskFile>> {
     }
 }
 
+/// Creates or replaces the file `name` in `dir` durably. A crash leaves either the old file or the new one.
+pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let unfinished = dir.join(format!("{name}.tmp"));
+    if disk.exists(&unfinished)? {
+        disk.remove(&unfinished)?;
+    }
+    let file = disk.open(&unfinished, OpenMode::CreateNew)?;
+    file.write_at(bytes, 0)?;
+    file.sync_all()?;
+    disk.rename(&unfinished, &dir.join(name))?;
+    disk.sync_dir(dir)
+}
+
 /// An open file. A crash may undo writes and length changes since the last sync. Each sector may keep or lose its new
 /// content independently of the others.
 pub trait DiskFile: Send + Sync {

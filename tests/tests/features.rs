@@ -7,6 +7,7 @@
 mod backups;
 mod client;
 mod clusters;
+mod data_directory;
 mod fleet;
 mod http;
 mod keys;

@@ -24,11 +24,16 @@ pub mod pool;
 pub mod propose;
 #[allow(clippy::disallowed_methods, reason = "read barriers have time-outs")]
 pub mod read;
+#[cfg(feature = "rocksdb")]
+pub mod salvage;
 #[allow(
     clippy::disallowed_methods,
     reason = "callers wait, and what needs a clock or chance is decided before it is proposed"
 )]
 pub mod services;
+#[cfg(feature = "rocksdb")]
+#[allow(clippy::disallowed_methods, reason = "it locks files, and waits for other members")]
+pub mod take_over;
 #[allow(clippy::disallowed_methods, reason = "tenants have rates, and periodic work")]
 pub mod tenants;
 

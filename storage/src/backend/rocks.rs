@@ -14,6 +14,7 @@ mod families;
 mod filters;
 mod options;
 mod reads;
+mod salvage;
 mod tables;
 
 use std::path::{Path, PathBuf};
@@ -39,6 +40,7 @@ use crate::error::{Result, StorageError};
 use crate::mvcc::{Revision, layout};
 
 pub use options::RocksOptions;
+pub use salvage::copy_intact;
 
 use errors::{explain, is_stall};
 use families::{Database, Db, Handle};

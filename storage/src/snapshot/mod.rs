@@ -78,6 +78,11 @@ pub fn exists(disk: &dyn Disk, member: &Path) -> Result<bool> {
     Ok(disk.exists(member)? && !sort_names(disk.list(member)?).0.is_empty())
 }
 
+/// The state directories in `member`, oldest first. Unlike [`recover`], this changes nothing.
+pub fn generations(disk: &dyn Disk, member: &Path) -> Result<Vec<PathBuf>> {
+    Ok(sort_names(disk.list(member)?).0.into_iter().map(|generation| state_dir(member, generation)).collect())
+}
+
 /// Whether `path` is or lies in a state directory of `member`, or in an outgoing snapshot, which shares its files.
 pub fn is_in_state(member: &Path, path: &Path) -> bool {
     let name = path.strip_prefix(member).ok().and_then(|inside| inside.iter().next()?.to_str()).unwrap_or_default();

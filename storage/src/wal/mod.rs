@@ -12,6 +12,7 @@
 mod frame;
 mod mark;
 mod recovery;
+mod salvage;
 mod segment;
 mod setup;
 mod spare;
@@ -32,6 +33,7 @@ use crate::disk::Disk;
 use crate::{Result, StorageError};
 
 pub use crate::LogId;
+pub use salvage::SalvagedLog;
 pub use worker::{StepOutcome, WalWorker, run};
 
 use frame::FRAME_HEADER_BYTES;

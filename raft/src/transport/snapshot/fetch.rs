@@ -61,13 +61,13 @@ pub struct Offered {
     manifest: Manifest,
 }
 
-/// Asks the member `from`, to which `stream` leads, for a state that continues `log`: one that has all entries that the
-/// log has released. Waits as long as that member says that it works on it, which it also does if its disk hangs.
+/// Asks the member `from`, to which `stream` leads, for a state that has all entries up to `least`.
+/// Waits as long as that member says that it works on it, which it also does if its disk hangs.
 pub async fn ask_for_state(
     stream: PeerStream,
     identity: Identity,
     from: u64,
-    log: &Wal,
+    least: LogId,
 ) -> Result<Offered, FetchError> {
     let Identity { cluster_id, member_id: sender } = identity;
     let hello =
@@ -80,7 +80,7 @@ pub async fn ask_for_state(
         _ => failed(&error),
     })?;
     let stream = reader.into_stream(writer).map_err(|error| failed(&error))?;
-    Ok(want(stream, cluster_id, log.released().unwrap_or_default()).await?)
+    Ok(want(stream, cluster_id, least).await?)
 }
 
 async fn want(mut stream: PeerStream, cluster_id: u64, least: LogId) -> Result<Offered, Failure> {
@@ -145,7 +145,7 @@ pub async fn fit_log(log: &Wal, applied: LogId, theirs: Vote) -> Result<(), Stor
 /// Answers [`ask_for_state`] of the member `peer`. `vote` returns this member's vote. Errors are logged.
 pub(crate) async fn give(mut stream: PeerStream, shared: &Shared, peer: &str, vote: impl FnOnce() -> RaftVote) {
     if let Err(failure) = send(&mut stream, shared, peer, vote).await {
-        tracing::warn!(peer, error = %failure, "a member with a damaged state got no snapshot");
+        tracing::warn!(peer, error = %failure, "a member that asked for the state got no snapshot");
         if !matches!(failure, Failure::Connection(_)) {
             // The connection may be lost already.
             let _ = write_frame(&mut stream, REFUSED, failure.to_string().as_bytes()).await;
@@ -176,7 +176,7 @@ async fn send(
     };
     made.note_taken();
     let (applied, bytes) = (made.manifest.applied, made.manifest.total_bytes());
-    tracing::info!(peer, %applied, bytes, "sending a snapshot to a member whose state is damaged");
+    tracing::info!(peer, %applied, bytes, "sending a snapshot to a member that asked for the state");
     let pace = Pace::new(bytes, peer, shared.log.as_ref());
     send_files(stream, snapshots, &made, at, pace).await?;
     Ok(write_frame(stream, END, b"").await?)

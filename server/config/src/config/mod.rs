@@ -125,6 +125,8 @@ pub struct Config {
     pub strict_changes: bool,
     /// Whether this member removes all other members from the cluster when it starts. It keeps its data.
     pub force_new_cluster: bool,
+    /// Whether etcd's data in the data directory is converted, instead of refused.
+    pub takes_over: bool,
     /// The state of etcd's feature gates (`--feature-gates`).
     pub gates: FeatureGates,
 
@@ -304,6 +306,7 @@ impl Config {
             compact_hash_check_interval: compact_hash_check_interval(given)?,
             learners_max: usize::try_from(signed(given, "max-learners")?).unwrap_or(0),
             strict_changes: truth(given, "strict-reconfig-check"),
+            takes_over: truth(given, "daymark-take-over"),
             force_new_cluster: truth(given, "force-new-cluster"),
             gates,
             auth_token: auth_token(given)?,

@@ -269,6 +269,7 @@ const OURS: &[Flag] = &[
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine up to 400 MiB, or a 64th up to 4 GiB"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "pause between two slow reads of the whole database, which find damage; 0: off"),
+    used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
     used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma list"),
     used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),

@@ -24,6 +24,7 @@ use daymark_storage::snapshot;
 use daymark_storage::wal::{Identity, Recovered, Wal};
 
 use super::cluster_mismatch::{self, ClusterInfo, LocalMember, sorted};
+use super::etcd_files::EtcdFiles;
 use super::ids::{derive_identity, derive_member_id, restored_identity};
 use super::pairing::Pairing;
 use super::start_error::{REPLACE, StartError};
@@ -274,14 +275,7 @@ pub fn refuse_unusable(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
              again",
         ));
     }
-    if !disk.exists(&member.join("snap"))? {
-        return Ok(());
-    }
-    Err(StartError::new(
-        format!("{} is a data directory of etcd, whose format Daymark does not read", dir.display()),
-        "choose another --data-dir; if that etcd was stopped, `daymark snapshot restore --skip-hash-check` makes one out of \
-         its member/snap/db",
-    ))
+    EtcdFiles::find(disk, dir)?.refuse(dir)
 }
 
 /// Decides how Raft starts, from the recovered log and `--force-new-cluster`. Returns `new`, the choice of
@@ -459,7 +453,7 @@ fn same_urls(one: &[String], other: &[String], resolve: Resolve<'_>) -> Result<(
 
 /// Whether a member has started. It publishes its client URLs then. The name does not show it, because founders have
 /// names before they start.
-fn has_started(cluster: &ClusterInfo, id: u64) -> bool {
+pub(crate) fn has_started(cluster: &ClusterInfo, id: u64) -> bool {
     cluster.members.iter().any(|member| member.id == id && !member.client_ur_ls.is_empty())
 }
 

@@ -11,14 +11,14 @@
 use std::path::{Path, PathBuf};
 
 use daymark_storage::codec::{crc32c, put_u32_at, put_u64_at, u32_at, u64_at};
-use daymark_storage::disk::{Disk, OpenMode};
+use daymark_storage::disk::{Disk, OpenMode, replace_file};
 use daymark_storage::wal::Identity;
 use daymark_storage::{StorageError, snapshot};
 
 use super::start_error::{REPLACE, StartError};
 
 /// The file in `<data-dir>/member`. It lies beside the database, so a snapshot neither carries nor replaces it.
-const STATE_FILE: &str = "paired-log";
+pub(super) const STATE_FILE: &str = "paired-log";
 /// The file in the directory of the log.
 const LOG_FILE: &str = "paired-state";
 
@@ -139,17 +139,8 @@ impl<'a> Pairing<'a> {
         Ok(Some(Record { owner, id: u64_at(&bytes, 28), previous_id: u64_at(&bytes, 36) }))
     }
 
-    /// Replaces a file durably. A crash leaves either the old one or the new one.
     fn write(&self, dir: &Path, name: &str, record: Record) -> daymark_storage::Result<()> {
-        let unfinished = dir.join(format!("{name}.tmp"));
-        if self.disk.exists(&unfinished)? {
-            self.disk.remove(&unfinished)?;
-        }
-        let file = self.disk.open(&unfinished, OpenMode::CreateNew)?;
-        file.write_at(&record.encode(), 0)?;
-        file.sync_all()?;
-        self.disk.rename(&unfinished, &dir.join(name))?;
-        self.disk.sync_dir(dir)
+        replace_file(self.disk, dir, name, &record.encode())
     }
 }
 

@@ -92,7 +92,8 @@ pub fn remedy_of_stop(cause: &Cause) -> String {
 /// rest of the cluster.
 pub(crate) const REPLACE: &str = "replace this member: find its id with `daymark member list`, remove it with `daymark member \
                                   remove`, delete its data directory, add it with `daymark member add` and start it with the \
-                                  flags that the answer shows; a member that was alone is restored from a snapshot";
+                                  flags that the answer shows; a member that was alone is restored from a snapshot, which \
+                                  `daymark snapshot salvage` can make from a copied or damaged directory before you delete it";
 
 impl From<daymark_raft::StartError> for StartError {
     fn from(error: daymark_raft::StartError) -> Self {

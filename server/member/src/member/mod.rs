@@ -71,8 +71,8 @@ use crate::tenants::store::Store;
 use certificates::OwnCertificates;
 use listeners::Listeners;
 use start_log::StartLog;
-pub use storage::wal_dir;
 use storage::{Medium, Storage};
+pub use storage::{create_log, wal_dir};
 
 /// Bytes of encoded events that wait in all watch streams of a net thread together. Above this bound, a stream gets its
 /// next message only when its queue is empty. It takes 256 full queues (`STREAM_QUEUE_BYTES_MAX`) to reach the bound.
@@ -475,6 +475,6 @@ fn raft_ended(on_fatal: &OnFatal, on_removed: &OnFatal) -> Box<dyn FnOnce(End) +
     })
 }
 
-fn current_thread_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+pub(crate) fn current_thread_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }

@@ -118,6 +118,7 @@ fn log_service(config: &Config) {
         "log-rotation-config-json" = config.log.rotation.as_ref().map(rotation_json).unwrap_or_default(),
         "daymark-memory-budget-bytes" = memory_budget(config),
         "daymark-net-threads" = net_threads(config.net_threads),
+        "daymark-take-over" = config.takes_over,
         "daymark-scrub-interval" = duration_text(config.scrub_interval),
         "daymark-share-core" = config.shares_core,
         "daymark-tenant-domain" = ?config.tenants.domains,

@@ -3,21 +3,21 @@
 //! snapshots for other members, and the snapshots that clients download.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Instant;
+use std::sync::{Arc, mpsc};
 
 use daymark_core::failure::{Failure, OnFatal};
 use daymark_core::limits::{self, MemorySplit};
 use daymark_state::apply::registry::Registry;
 use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::Published;
-use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, MemBackend};
 use daymark_storage::disk::{DirLock, Disk};
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{self, SnapshotStore};
-use daymark_storage::wal::{self, Identity, Recovered, Wal, WalOptions};
+use daymark_storage::wal::{self, Identity, Recovered, Vote, Wal, WalOptions};
+use daymark_storage::{LogId, StorageError};
 
 use super::{WAL_QUEUE_BYTES_MAX, WAL_SEGMENT_BYTES};
 use crate::background::disk_space::{Directory, DiskSpaceWatch};
@@ -128,6 +128,31 @@ impl Storage {
         tracing::info!(revision, entries_to_apply, log_ms, state_ms, "opened log and state");
         Ok(Self { keyspace, writer, wal, worker, recovered, installed: place.installed })
     }
+}
+
+/// Creates the empty log for a state that was made without Raft, and whose last entry is `applied`. An interrupted call
+/// can be repeated.
+pub fn create_log(
+    disk: Arc<dyn Disk>,
+    dir: &Path,
+    identity: Identity,
+    applied: LogId,
+    segment_bytes: u64,
+) -> daymark_storage::Result<()> {
+    let options = WalOptions { segment_bytes, salt: rand::random(), ..WalOptions::new(dir, identity) };
+    let (log, worker, _) = Wal::open(disk, options)?;
+    // Whoever waits for the log gets its error.
+    let running = wal::run(worker, drop);
+    let (sender, results) = mpsc::channel();
+    let done = |sender: mpsc::Sender<daymark_storage::Result<()>>| Box::new(move |result| _ = sender.send(result));
+    let vote = Vote { term: applied.term, voted_for: Some(identity.member_id), committed: false };
+    log.save_vote(vote, done(sender.clone()))?;
+    log.release(applied)?;
+    log.stop(done(sender));
+    for _ in 0..2 {
+        results.recv().map_err(|_| StorageError::Stopped)??;
+    }
+    running.join().map_err(|_| StorageError::Stopped)
 }
 
 /// Gives state and log a new pair id, so that earlier copies of either no longer fit. Call this only after Raft has

@@ -25,7 +25,7 @@ mod range_stream;
 pub mod reconfigure;
 mod replicas;
 pub mod snapshot;
-mod tenant_image;
+pub(crate) mod tenant_image;
 pub mod top;
 pub mod watch;
 

@@ -14,6 +14,7 @@ mod data;
 mod demo;
 mod ensure;
 mod etcdctl;
+mod etcdutl;
 mod fleet;
 mod founding;
 mod health;
@@ -117,6 +118,8 @@ pub enum Command {
     Version,
     /// Be etcdctl, with its commands, output and exit codes. So is this program under that name.
     Etcdctl(etcdctl::EtcdctlArgs),
+    /// Run the commands of etcdutl, as this program does under that name.
+    Etcdutl(etcdutl::EtcdutlArgs),
 }
 
 impl Command {
@@ -148,6 +151,7 @@ impl Command {
             Self::Man => manual::page(tree()).and_then(|page| output::print(&page)).map(done),
             Self::Version => output::print(&version::text()).map(done),
             Self::Etcdctl(arguments) => Ok(arguments.run()),
+            Self::Etcdutl(arguments) => arguments.run(),
         };
         outcome.unwrap_or_else(|error| {
             errln!("Error: {error:#}");
@@ -175,6 +179,10 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
         Some(arguments) if arguments[0] == "etcdctl" => {
             let arguments = etcdctl::EtcdctlArgs::new(&arguments[1..], variables);
             return Invocation::Command(Box::new(Command::Etcdctl(arguments)));
+        }
+        Some(arguments) if arguments[0] == "etcdutl" => {
+            let arguments = etcdutl::EtcdutlArgs { arguments: arguments[1..].to_vec() };
+            return Invocation::Command(Box::new(Command::Etcdutl(arguments)));
         }
         Some(arguments) if arguments[0] != "snapshot" => with_environment(&tree, arguments, variables),
         _ => match etcd_snapshot::cli::arguments(given, variables) {

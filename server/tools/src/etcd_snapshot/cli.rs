@@ -26,6 +26,9 @@ pub enum SnapshotCommand {
     Status(StatusArgs),
     /// Create the data directory of one member from a file. For a cluster, repeat it for each member.
     Restore(RestoreArgs),
+    /// Make a file from a copied or damaged data directory, and say what may be missing.
+    #[cfg(feature = "rocksdb")]
+    Salvage(super::salvage::SalvageArgs),
 }
 
 #[derive(Args, Clone, Debug)]
@@ -41,7 +44,7 @@ pub struct StatusArgs {
 
 /// The output formats of etcd's tools.
 #[derive(ValueEnum, Copy, Clone, Debug)]
-pub(super) enum Form {
+pub(crate) enum Form {
     Simple,
     Table,
     Json,
@@ -78,6 +81,8 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Save(args) => save::save(&args),
         SnapshotCommand::Restore(args) => restore(&args),
+        #[cfg(feature = "rocksdb")]
+        SnapshotCommand::Salvage(args) => args.run(),
         SnapshotCommand::Status(args) => {
             if matches!(args.write_out, Form::Protobuf) {
                 bail!("protobuf not supported as output format");
@@ -168,7 +173,7 @@ mod tests {
                     assert!(refused.contains("--discovery-srv is not supported"), "{refused}");
                 }
                 SnapshotCommand::Restore(args) => assert!(!args.skips_checksum(), "the last one counts"),
-                SnapshotCommand::Status(_) => {}
+                _ => {}
             }
         }
         assert!(Cli::try_parse_from(["", "restore", "f", "--skip-hash-check=perhaps"]).is_err());

@@ -8,8 +8,7 @@
 //! The cluster id depends on that state, so members with different states refuse to connect to each other.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -18,12 +17,12 @@ use daymark_member::bootstrap::pairing::Pairing;
 use daymark_member::bootstrap::{identity, ids};
 use daymark_member::config::Config;
 use daymark_member::config::flags::{self, ParseError, Parsed};
-use daymark_member::member::WAL_SEGMENT_BYTES;
+use daymark_member::member::{WAL_SEGMENT_BYTES, create_log};
 use daymark_raft::MemberInfo;
 use daymark_storage::LogId;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::snapshot;
-use daymark_storage::wal::{self, Identity, Vote, Wal, WalOptions};
+use daymark_storage::wal::Identity;
 
 use super::cli::{Form, unsigned};
 use super::import::{LaterChanges, Numbering, ROOM_BESIDE_STATE_BYTES, import};
@@ -95,6 +94,11 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let bumps = args.bump_revision > 0;
     ensure!(bumps == (args.mark_compacted == Some(true)), "--mark-compacted required if --bump-revision > 0");
     let numbering = if bumps { Numbering::RaiseBy(i64::try_from(args.bump_revision)?) } else { Numbering::Keep };
+    ensure!(
+        !args.file.is_dir(),
+        "{} is a directory: `daymark snapshot salvage` makes a file of one",
+        args.file.display()
+    );
     let directory = args.member.directory()?;
     let file = directory.open(&args.file, args.skips_checksum())?;
     if !bumps {
@@ -175,7 +179,7 @@ impl NewDirectory {
             let mut tenants = TenantImport::new(&unfinished);
             add_tenants(&mut tenants)?;
             let identity = ids::restored_identity(*founder, digest ^ tenants.close());
-            make_log(disk.clone(), wal_dir, identity, applied)?;
+            create_log(disk.clone(), wal_dir, identity, applied, WAL_SEGMENT_BYTES)?;
             #[allow(clippy::disallowed_methods, reason = "each restore has a pair id of its own")]
             Pairing::new(&*disk, &config.data_dir, wal_dir).renew(identity, rand::random())?;
             disk.rename(&unfinished, &snapshot::recover(&*disk, &member)?.dir)?;
@@ -274,29 +278,26 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64) {
     }
 }
 
-/// Creates an empty write-ahead log that begins after the entry `begins_behind`. The member continues in its first
-/// segment.
-#[allow(clippy::disallowed_methods, reason = "each member has a salt of its own")]
-fn make_log(disk: Arc<dyn Disk>, dir: &Path, identity: Identity, begins_behind: LogId) -> anyhow::Result<()> {
-    let (segment_bytes, salt) = (WAL_SEGMENT_BYTES, rand::random());
-    let options = WalOptions { segment_bytes, salt, ..WalOptions::new(dir, identity) };
-    let (log, worker, _) = Wal::open(disk, options)?;
-    let running = wal::run(worker, |error| tracing::error!(%error, "the log failed"));
-    let (told, answer) = mpsc::channel();
-    let tell = |told: mpsc::Sender<_>| {
-        move |result| {
-            // The receiver waits below.
-            let _ = told.send(result);
+/// Creates a state in `into` from the database in etcd's data directory, for a member that takes that directory over.
+pub fn import_database(database: &Path, into: &Path, applied: LogId, members: &[MemberInfo]) -> Result<(), String> {
+    crate::terminal::use_log();
+    let imported = || {
+        let (file, _) = input::open(database, into, Checksum::Ignored)?;
+        import(&file, None, into, applied, members, Numbering::Keep)?;
+        // etcdutl keeps the tenants of a snapshot, but raises only the revision outside them, with an empty key.
+        let mut numbering = Numbering::Keep;
+        if !file.tenants()?.is_empty() {
+            let mut previous = 1;
+            file.changes(|change| {
+                let step = change.at.main - std::mem::replace(&mut previous, change.at.main);
+                numbering =
+                    if change.kv.key.is_empty() && step > 0 { Numbering::RaiseBy(step) } else { Numbering::Keep };
+                anyhow::Ok(())
+            })?;
         }
+        TenantImport::new(into).copy_all(&file, numbering)
     };
-    let vote = Vote { term: begins_behind.term, voted_for: Some(identity.member_id), committed: false };
-    log.save_vote(vote, Box::new(tell(told.clone())))?;
-    log.release(begins_behind)?;
-    log.stop(Box::new(tell(told)));
-    for _ in 0..2 {
-        answer.recv_timeout(Duration::from_secs(60)).context("the log's thread does not answer")??;
-    }
-    running.join().map_err(|_| anyhow::anyhow!("the log's thread panicked"))
+    imported().map_err(|error| format!("{error:#}"))
 }
 
 #[cfg(test)]
@@ -310,7 +311,8 @@ mod tests {
     fn a_restored_log_is_salted() {
         let disk = SimDisk::new(1);
         let identity = Identity { cluster_id: 1, member_id: 1 };
-        make_log(Arc::new(disk.clone()), Path::new("/wal"), identity, LogId { term: 1, index: 1 }).expect("made");
+        create_log(Arc::new(disk.clone()), Path::new("/wal"), identity, LogId { term: 1, index: 1 }, 4096)
+            .expect("made");
         let files = disk.contents();
         assert_ne!(files[Path::new("/wal/0000000000000001.wal")][96..104], [0; 8]);
     }

@@ -23,7 +23,7 @@ use super::import::{self, LaterChanges, Numbering};
 use super::progress::Progress;
 use super::reader::EtcdFile;
 use super::save::PieceWriter;
-use super::writer::Export;
+use super::writer::{Export, Exported};
 
 /// Rows are written in batches of this size.
 const BATCH_BYTES: usize = 4 << 20;
@@ -153,17 +153,7 @@ impl TenantImport {
             members: &MemberList::default(),
             check_cancelled: &|| Ok(()),
         };
-        let exported = export.prepare()?;
-        let (mut hasher, progress) =
-            (digest::Context::new(&digest::SHA256), Progress::begin("saving", exported.byte_len()));
-        let mut remaining = exported.byte_len() + digest::SHA256_OUTPUT_LEN as u64;
-        exported.write(&|| Ok(()), &mut |pages| {
-            hasher.update(&pages);
-            progress.add(pages.len() as u64);
-            remaining -= pages.len() as u64;
-            write(&pages, remaining).map_err(|error| Error::File(error.to_string()))
-        })?;
-        Ok(write(hasher.finish().as_ref(), 0)?)
+        write_exported(&export.prepare()?, write)
     }
 
     fn backend(&mut self) -> anyhow::Result<Arc<dyn Backend>> {
@@ -176,6 +166,20 @@ impl TenantImport {
     fn scope(&mut self, id: u64) -> anyhow::Result<Arc<dyn Backend>> {
         Ok(Scope::new(self.backend()?, id))
     }
+}
+
+/// Passes a prepared snapshot and its checksum to `write`.
+pub fn write_exported(exported: &Exported, write: &mut PieceWriter<'_>) -> anyhow::Result<()> {
+    let mut hasher = digest::Context::new(&digest::SHA256);
+    let progress = Progress::begin("saving", exported.byte_len());
+    let mut remaining = exported.byte_len() + digest::SHA256_OUTPUT_LEN as u64;
+    exported.write(&|| Ok(()), &mut |pages| {
+        hasher.update(&pages);
+        progress.add(pages.len() as u64);
+        remaining -= pages.len() as u64;
+        write(&pages, remaining).map_err(|error| Error::File(error.to_string()))
+    })?;
+    Ok(write(hasher.finish().as_ref(), 0)?)
 }
 
 /// Writes the rows that `file` has for `ids`, which must not be empty. As outside the tenants, bookmarks are left out:

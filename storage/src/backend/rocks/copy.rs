@@ -52,7 +52,7 @@ pub(super) fn copy_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(
     disk.sync_dir(to)
 }
 
-fn copy_file(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
+pub(super) fn copy_file(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     let (source, copy) = (disk.open(from, OpenMode::Read)?, disk.open(to, OpenMode::CreateNew)?);
     let (mut buffer, mut at) = (vec![0; COPY_BYTES], 0);
     loop {

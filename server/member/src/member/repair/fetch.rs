@@ -19,6 +19,9 @@ use crate::config::Config;
 use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, storage, wal_dir};
 use crate::peers::tls::PeerTls;
 
+/// The other members are asked until none has made progress for so many election timeouts. They may be starting, too.
+const ELECTIONS_MAX: u32 = 60;
+
 /// Replaces the state, in which `damage` was found. Changes nothing if the log is damaged or does not belong to it.
 pub(super) fn replace_state(config: &Config, notes: &Notes, damage: &str) -> Result<(), StartError> {
     let (disk, wal_dir): (Arc<dyn Disk>, _) = (Arc::new(RealDisk::new()), wal_dir(config));
@@ -45,7 +48,13 @@ pub(super) fn replace_state(config: &Config, notes: &Notes, damage: &str) -> Res
 
     tracing::warn!(damage, "repairing the state: asking the other members for a snapshot");
     let begun = Instant::now();
-    let asking = Asking { identity, log: &log, tls: tls.as_deref(), election: config.election };
+    let asking = Asking {
+        identity,
+        least: log.released().unwrap_or_default(),
+        tls: tls.as_deref(),
+        election: config.election,
+        timeout: ELECTIONS_MAX * config.election,
+    };
     let (received, vote) = match runtime.block_on(asking.fetch(sources, &mut replacement)) {
         Ok(fetched) => fetched,
         Err(NoSnapshot::Removed) => return Err(identity::removed(identity.member_id)),

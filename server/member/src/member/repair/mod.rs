@@ -15,7 +15,7 @@ mod fetch;
 mod notes;
 mod scrub;
 #[cfg(feature = "rocksdb")]
-mod sources;
+pub(crate) mod sources;
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;

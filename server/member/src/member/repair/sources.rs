@@ -1,4 +1,4 @@
-//! Gets an intact snapshot for a repair from whichever other member can give one. The module `fetch` installs it.
+//! Gets an intact snapshot for a repair or a take-over from whichever other member can give one.
 //!
 //! The best source is asked first. Making a snapshot takes minutes for a large state, and for ever on a disk that
 //! hangs, and nobody can tell these apart. So a source is never given up for being slow. The next one is asked beside
@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use daymark_raft::{FetchError, Offered, ask_for_state};
 use daymark_state::apply::state::members::MEMBERSHIP;
-use daymark_storage::StorageError;
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{Backend, CopyMode};
 use daymark_storage::snapshot::{Received, Replacement};
-use daymark_storage::wal::{Identity, Vote, Wal};
+use daymark_storage::wal::{Identity, Vote};
+use daymark_storage::{LogId, StorageError};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -24,8 +24,6 @@ use super::notes::Peer;
 use crate::peers::connect::dial_urls;
 use crate::peers::tls::PeerTls;
 
-/// The other members are asked until none has made progress for so many election timeouts. They may be starting, too.
-const ELECTIONS_MAX: u32 = 60;
 /// The first source works alone for so many election timeouts. The time doubles with each further one, because each
 /// reads its whole state.
 const HEAD_START_ELECTIONS: u32 = 2;
@@ -34,7 +32,7 @@ const MAKING_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// Why there is no intact snapshot.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoSnapshot {
+pub(crate) enum NoSnapshot {
     #[error("this member was removed from the cluster")]
     Removed,
     /// This member's disk is full, or has failed.
@@ -62,23 +60,26 @@ impl Source {
     fn fail(&mut self, why: &dyn std::fmt::Display) {
         let why = format!("{}: {why}", self.urls.join(","));
         if why != self.why {
-            tracing::warn!(error = why, "a member has sent no intact snapshot for the repair");
+            tracing::warn!(error = why, "a member has sent no intact snapshot");
         }
         (self.why, self.failures) = (why, self.failures + 1);
     }
 }
 
-/// The damaged member, as it asks the others.
-pub(super) struct Asking<'a> {
-    pub(super) identity: Identity,
-    pub(super) log: &'a Wal,
-    pub(super) tls: Option<&'a PeerTls>,
-    pub(super) election: Duration,
+/// A member that needs a state, as it asks the others.
+pub(crate) struct Asking<'a> {
+    pub(crate) identity: Identity,
+    /// The state must have this entry.
+    pub(crate) least: LogId,
+    pub(crate) tls: Option<&'a PeerTls>,
+    pub(crate) election: Duration,
+    /// The other members are asked until none has made progress for so long.
+    pub(crate) timeout: Duration,
 }
 
 impl Asking<'_> {
     /// Returns an intact snapshot and the vote of its sender. `peers` has the best source first.
-    pub(super) async fn fetch(&self, peers: Vec<Peer>, into: &mut Replacement) -> Result<(Received, Vote), NoSnapshot> {
+    pub(crate) async fn fetch(&self, peers: Vec<Peer>, into: &mut Replacement) -> Result<(Received, Vote), NoSnapshot> {
         let source = |same: &[Peer]| {
             let urls = same.iter().map(|(_, url)| url.clone()).collect();
             Source { id: same[0].0, urls, failures: 0, why: String::new(), furthest: 0, is_bad: false }
@@ -86,7 +87,7 @@ impl Asking<'_> {
         let mut sources: Vec<_> = peers.chunk_by(|one, other| one.0 == other.0).map(source).collect();
         let (mut progress_at, mut full) = (Instant::now(), None);
         loop {
-            let until = progress_at + ELECTIONS_MAX * self.election;
+            let until = progress_at + self.timeout;
             let Some((place, offered)) = self.first_offer(&mut sources, until).await? else { break };
             let mut source = sources.remove(place);
             let before = into.received_bytes();
@@ -112,7 +113,7 @@ impl Asking<'_> {
             }
             // A transfer that has made progress continues. Otherwise the others go first.
             sources.insert(if received > before { 0 } else { sources.len() }, source);
-            if Instant::now() >= progress_at + ELECTIONS_MAX * self.election {
+            if Instant::now() >= progress_at + self.timeout {
                 break;
             }
             sleep(self.election / 10).await;
@@ -165,7 +166,7 @@ impl Asking<'_> {
                     tracing::info!("peer-urls" = ?sources[place].urls, "asking a member for a snapshot");
                     open.insert(place);
                     asked.push(ask(place, &sources[place], Duration::ZERO));
-                    (next_at, head_start) = (Instant::now() + head_start, (2 * head_start).min(ELECTIONS_MAX * self.election));
+                    (next_at, head_start) = (Instant::now() + head_start, (2 * head_start).min(self.timeout));
                 }
             }
         }
@@ -176,7 +177,7 @@ impl Asking<'_> {
         let dialed = dial_urls(urls, self.tls, 2 * self.election, turn, None).await;
         let stream = dialed.map_err(|error| FetchError::Source(error.to_string()))?;
         let too_long = |_| FetchError::Source(format!("it has made no snapshot within {MAKING_MAX:?}"));
-        timeout(MAKING_MAX, ask_for_state(stream, self.identity, id, self.log)).await.map_err(too_long)?
+        timeout(MAKING_MAX, ask_for_state(stream, self.identity, id, self.least)).await.map_err(too_long)?
     }
 }
 

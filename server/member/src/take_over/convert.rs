@@ -1,0 +1,231 @@
+//! Builds Daymark's state from the data of one etcd member. etcd syncs its log before it acknowledges a write, but its
+//! database only every 100 ms. So the database is imported, and the later entries of the log are applied to the result.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_core::command::{AuthCommand, Command, Identity, LeaseCheckpoint};
+use daymark_core::error::Error;
+use daymark_core::request::Reply;
+use daymark_raft::MemberInfo;
+use daymark_state::apply::state::{ReplicatedState, lease};
+use daymark_state::auth::password::Passwords;
+use daymark_state::auth::{authorize, table};
+use daymark_storage::LogId;
+use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+use daymark_storage::mvcc::{Keyspace, Writer};
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use tokio::runtime::Runtime;
+
+use super::etcd_data::{EtcdData, LET_ETCD_SETTLE, MINOR_VERSION_MAX, unusable};
+use crate::bootstrap::start_error::StartError;
+use crate::config::Config;
+use crate::config::requests::Settings;
+
+/// A function that creates a state in the directory `into` from etcd's `database`, as a restore does.
+pub type ImportDatabase =
+    fn(database: &Path, into: &Path, applied: LogId, members: &[MemberInfo]) -> Result<(), String>;
+
+/// Creates a durable state in `dir` that has the effects of all entries, committed or not. Returns its revision.
+pub(super) fn convert(
+    data: &EtcdData,
+    dir: &Path,
+    config: &Config,
+    import: ImportDatabase,
+    runtime: &Runtime,
+) -> Result<i64, StartError> {
+    let id = data.first_own_entry();
+    let members: Vec<_> = data.members.current.values().cloned().collect();
+    // The state records a member as removed when it leaves the membership, so the import has the former members, too.
+    let former = data.members.removed.iter().filter(|id| !data.members.current.contains_key(id));
+    let former = former.map(|id| MemberInfo { id: *id, ..members[0].clone() });
+    let all: Vec<_> = members.iter().cloned().chain(former).collect();
+    import(&data.database.path, dir, id, &all).map_err(|error| unusable(&error))?;
+
+    let backend = RocksBackend::open(RocksOptions { waits_for_space: false, ..RocksOptions::new(dir) })?;
+    let (keyspace, writer) = Keyspace::open(backend)?;
+    let mut state = ReplicatedState::open(&keyspace)?;
+    state.set_wants_events(false);
+    state.begin_entry(id);
+    let has_same_rules = data.database.minor_version == MINOR_VERSION_MAX;
+    let mut replay = Replay { state, writer, config, runtime, has_same_rules, remaining_secs: BTreeMap::new() };
+    for entry in data.log.after(data.database.applied.index).iter().filter(|entry| !entry.is_membership_change) {
+        replay.apply(entry.id, data.log.data(entry)?)?;
+        replay.writer.commit(id)?;
+        replay.state.take_effects();
+    }
+    let Replay { mut state, mut writer, remaining_secs, .. } = replay;
+    let mut checkpoint = LeaseCheckpoint::default();
+    lease::scan_records(&keyspace, &mut |lease| {
+        if let Some(secs) = remaining_secs.get(&lease.id) {
+            checkpoint.add(lease.id, lease.grant, *secs);
+        }
+    })?;
+    state.apply(&mut writer, None, Command::LeaseCheckpoint(checkpoint))?.map_err(|error| unusable(&error))?;
+    state.set_membership(&mut writer, daymark_raft::encode_members(id, &members))?;
+    writer.commit(id)?;
+    keyspace.flush()?;
+    Ok(writer.latest_revision())
+}
+
+/// Applies etcd's requests to Daymark's state machine.
+struct Replay<'a> {
+    state: ReplicatedState,
+    writer: Writer,
+    config: &'a Config,
+    runtime: &'a Runtime,
+    /// Whether this etcd authorizes transactions exactly as Daymark does.
+    has_same_rules: bool,
+    /// The last checkpoint of each lease.
+    remaining_secs: BTreeMap<i64, i64>,
+}
+
+impl Replay<'_> {
+    fn apply(&mut self, id: LogId, request: Bytes) -> Result<(), StartError> {
+        let refuse = |why: &str| StartError::new(format!("entry {id} of etcd's log {why}"), LET_ETCD_SETTLE);
+        let (mut caller, mut command) = match decode(request).ok_or_else(|| refuse("is an unknown request"))? {
+            Request::WithoutEffect => return Ok(()),
+            Request::Checkpoint(request) => {
+                self.remaining_secs.extend(request.checkpoints.iter().map(|lease| (lease.id, lease.remaining_ttl)));
+                return Ok(());
+            }
+            Request::Command(caller, command) => (caller, *command),
+        };
+        let mut may_be_permitted = false;
+        match &mut command {
+            // etcd authorizes these before it proposes them.
+            Command::Compact(_) | Command::Alarm(_) => caller = None,
+            Command::LeaseGrant(grant) => {
+                let settings = Settings { election: self.config.election, ..Settings::default() };
+                grant.ttl = grant.ttl.max(settings.lease_ttl_secs_min());
+            }
+            // etcd 3.4 hashes a password when it applies the entry.
+            Command::Auth(
+                AuthCommand::UserAdd(pb::AuthUserAddRequest { password, hashed_password, .. })
+                | AuthCommand::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                    password, hashed_password, ..
+                }),
+            ) if hashed_password.is_empty() && !password.is_empty() => {
+                let passwords = Passwords::with_threads(1);
+                let hash = self.runtime.block_on(passwords.hash(std::mem::take(password), self.config.bcrypt_cost));
+                *hashed_password =
+                    table::encode_hash(&hash.map_err(|_| refuse("has a password that cannot be hashed"))?);
+            }
+            Command::Txn(txn) if !self.has_same_rules => {
+                may_be_permitted = authorize::command(self.state.auth(), caller.as_ref(), &always_checked(txn)).is_ok();
+            }
+            _ => {}
+        }
+        match self.state.apply(&mut self.writer, caller.as_ref(), command)? {
+            Ok(Reply::LeaseGrant(granted)) => _ = self.remaining_secs.remove(&granted.id),
+            Err(Error::AnswerTooLarge(_)) => return Err(refuse("has a larger response than Daymark allows")),
+            Err(Error::PermissionDenied | Error::UserNameEmpty | Error::OldAuthRevision) if may_be_permitted => {
+                return Err(refuse("is a transaction that only some versions of etcd permit"));
+            }
+            // etcd has refused the others, too.
+            Ok(_) | Err(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// The part of a transaction that all versions of etcd authorize. Older ones skip nested transactions, and the lease and
+/// the previous value of a put.
+fn always_checked(txn: &pb::TxnRequest) -> Command {
+    let mut txn = txn.clone();
+    for branch in [&mut txn.success, &mut txn.failure] {
+        branch.retain(|op| !matches!(op.request, Some(Op::RequestTxn(_))));
+        for op in branch {
+            if let Some(Op::RequestPut(put)) = &mut op.request {
+                put.prev_kv = false;
+            }
+        }
+    }
+    Command::Txn(txn)
+}
+
+/// The content of a log entry, etcd's `InternalRaftRequest`.
+enum Request {
+    Command(Option<Identity>, Box<Command>),
+    Checkpoint(pb::LeaseCheckpointRequest),
+    WithoutEffect,
+}
+
+#[derive(Message)]
+struct RequestHeader {
+    #[prost(bytes = "bytes", tag = "2")]
+    user: Bytes,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
+/// Returns `None` for a field that is not known, which a generated decoder would skip.
+fn decode(mut request: Bytes) -> Option<Request> {
+    let mut caller = None;
+    let mut operation = None;
+    while !request.is_empty() {
+        let key = decode_key(&mut request).ok()?;
+        let length = decode_varint(&mut request).ok()? as usize;
+        match key {
+            // The id of the request.
+            (1, WireType::Varint) => {}
+            // A request of the v2 API, by which members up to 3.5 announce their URLs and versions.
+            (2, _) => return Some(Request::WithoutEffect),
+            _ if length > request.len() => return None,
+            (100, WireType::LengthDelimited) => {
+                let RequestHeader { user, auth_revision } = parse(request.split_to(length))?;
+                caller = (!user.is_empty()).then_some(Identity { user, auth_revision });
+            }
+            (field, WireType::LengthDelimited) if operation.is_none() => {
+                operation = Some((field, request.split_to(length)));
+            }
+            _ => return None,
+        }
+    }
+    let Some((field, message)) = operation else { return Some(Request::WithoutEffect) };
+    let command = match field {
+        4 => Command::Put(parse(message)?),
+        5 => Command::DeleteRange(parse(message)?),
+        6 => Command::Txn(parse(message)?),
+        7 => Command::Compact(parse(message)?),
+        8 => Command::LeaseGrant(parse(message)?),
+        9 => Command::LeaseRevoke(parse(message)?),
+        10 => Command::Alarm(parse(message)?),
+        11 => return Some(Request::Checkpoint(parse(message)?)),
+        1000 => Command::Auth(AuthCommand::Enable),
+        1011 => Command::Auth(AuthCommand::Disable),
+        1100 => Command::Auth(AuthCommand::UserAdd(parse(message)?)),
+        1101 => Command::Auth(AuthCommand::UserDelete(parse(message)?)),
+        1103 => Command::Auth(AuthCommand::UserChangePassword(parse(message)?)),
+        1104 => Command::Auth(AuthCommand::UserGrantRole(parse(message)?)),
+        1105 => Command::Auth(AuthCommand::UserRevokeRole(parse(message)?)),
+        1200 => Command::Auth(AuthCommand::RoleAdd(parse(message)?)),
+        1201 => Command::Auth(AuthCommand::RoleDelete(parse(message)?)),
+        1203 => Command::Auth(AuthCommand::RoleGrantPermission(parse(message)?)),
+        1204 => Command::Auth(AuthCommand::RoleRevokePermission(parse(message)?)),
+        // Reads, logins, and the announcements of versions and URLs.
+        3 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300..=1302 => return Some(Request::WithoutEffect),
+        _ => return None,
+    };
+    Some(Request::Command(caller, Box::new(command)))
+}
+
+fn parse<M: Message + Default>(message: Bytes) -> Option<M> {
+    M::decode(message).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_request_is_not_skipped() {
+        assert!(matches!(decode(Bytes::from_static(&[4 << 3 | 2, 0])), Some(Request::Command(..))));
+        assert!(decode(Bytes::from_static(&[12 << 3 | 2, 0])).is_none());
+        assert!(decode(Bytes::from_static(&[4 << 3 | 2, 9])).is_none());
+    }
+}

@@ -1,0 +1,215 @@
+//! The changes that a take-over makes to the data directory.
+//!
+//! ```text
+//! proxy                       the record: written before etcd's files change, and removed last
+//! member/take-over/converted  the state that this member has made from etcd's files
+//! member/take-over/fetched    the state that it has received
+//! member/etcd-snap            afterwards: what was in member/snap
+//! member/wal/etcd-wal         afterwards: etcd's log
+//! member/snap                 afterwards: a file, so that neither etcd nor `cp -r` can create the directory
+//! ```
+//!
+//! Invariant: from the first record on, `proxy` or the file `member/snap` exists, and either makes etcd exit. Raft does
+//! not run while there is a record, so an interrupted installation is simply repeated.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use daymark_storage::codec::crc32c;
+use daymark_storage::disk::{Disk, replace_file};
+use daymark_storage::wal::Identity;
+use daymark_storage::{LogId, Result, StorageError, snapshot};
+use serde_json::{Value, json};
+
+use super::agreement::{Status, log_id};
+use super::etcd_data::read_file;
+use crate::bootstrap::etcd_files::{TAKE_OVER_FILE, log_files};
+use crate::bootstrap::pairing::Pairing;
+use crate::bootstrap::start_error::StartError;
+use crate::member::create_log;
+
+const NOTICE: &str =
+    "Daymark has taken over this data directory. This file keeps etcd from starting on outdated data.\n";
+
+/// The durable progress of a take-over.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    pub status: Status,
+    /// Set once the state of the cluster is known, and is complete on this member's disk.
+    pub outcome: Option<Outcome>,
+}
+
+/// The state with which a member starts.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct Outcome {
+    /// Whether it is the converted state, and not the fetched one.
+    pub is_source: bool,
+    pub applied: LogId,
+}
+
+/// The data directory of a member that takes over.
+pub(super) struct Directory {
+    pub disk: Arc<dyn Disk>,
+    pub data_dir: PathBuf,
+    pub wal_dir: PathBuf,
+    pub segment_bytes: u64,
+}
+
+impl Directory {
+    pub fn member(&self) -> PathBuf {
+        self.data_dir.join("member")
+    }
+
+    pub fn scratch(&self) -> PathBuf {
+        self.member().join("take-over")
+    }
+
+    pub fn converted(&self) -> PathBuf {
+        self.scratch().join("converted")
+    }
+
+    pub fn fetched(&self) -> PathBuf {
+        self.scratch().join("fetched")
+    }
+
+    /// Where etcd's database and its log are kept. Each stays on its volume.
+    pub fn originals(&self) -> [PathBuf; 2] {
+        [self.member().join("etcd-snap"), self.wal_dir.join("etcd-wal")]
+    }
+
+    pub fn record_path(&self) -> PathBuf {
+        self.data_dir.join(TAKE_OVER_FILE)
+    }
+
+    /// Removes `dir` if it exists.
+    pub fn discard(&self, dir: &Path) -> Result<()> {
+        if self.disk.exists(dir)? { self.disk.remove_dir(dir) } else { Ok(()) }
+    }
+
+    pub fn read_record(&self) -> Result<Option<Record>> {
+        let path = self.record_path();
+        if !self.disk.exists(&path)? {
+            return Ok(None);
+        }
+        // An earlier process may have ended between its rename and its sync.
+        self.disk.sync_dir(&self.data_dir)?;
+        let record = Record::decode(&read_file(&*self.disk, &path)?);
+        record.map(Some).ok_or_else(|| StorageError::corrupt(&path, 0, "it is no record of a take-over"))
+    }
+
+    pub fn write_record(&self, record: &Record) -> Result<()> {
+        replace_file(&*self.disk, &self.data_dir, TAKE_OVER_FILE, record.encode().as_bytes())
+    }
+
+    /// Sets etcd's files aside, and puts the state and a new log in their place. The record must have `outcome`.
+    pub fn install(&self, identity: Identity, outcome: Outcome) -> std::result::Result<(), StartError> {
+        let disk = &*self.disk;
+        let member = self.member();
+        let [kept_snap, kept_log] = self.originals();
+        if !snapshot::exists(disk, &member)? {
+            let parent = if outcome.is_source { self.converted() } else { self.fetched() };
+            let state = snapshot::recover(disk, &parent)?.dir;
+            disk.rename(&state, &member.join(state.file_name().unwrap_or_default()))?;
+        }
+        if !disk.exists(&kept_snap)? {
+            disk.rename(&member.join("snap"), &kept_snap)?;
+        }
+        disk.sync_dir(&member)?;
+        // An installer may have copied its backup back since an interrupted attempt.
+        if disk.list(&member.join("snap")).is_ok() {
+            disk.remove_dir(&member.join("snap"))?;
+        }
+        replace_file(disk, &member, "snap", NOTICE.as_bytes())?;
+        disk.create_dir_all(&kept_log)?;
+        let preallocated = ["0.tmp", "1.tmp"].map(String::from);
+        for name in log_files(disk, &self.wal_dir)?.into_iter().map(|(_, name)| name).chain(preallocated) {
+            if disk.exists(&self.wal_dir.join(&name))? {
+                disk.rename(&self.wal_dir.join(&name), &kept_log.join(&name))?;
+            }
+        }
+        disk.sync_dir(&kept_log)?;
+        create_log(self.disk.clone(), &self.wal_dir, identity, outcome.applied, self.segment_bytes)?;
+        Pairing::new(disk, &self.data_dir, &self.wal_dir).renew(identity, rand::random())?;
+        self.discard(&self.scratch())?;
+        disk.sync_dir(&member)?;
+        disk.remove(&self.record_path())?;
+        Ok(disk.sync_dir(&self.data_dir)?)
+    }
+}
+
+impl Record {
+    /// A line of JSON, and a line with its checksum.
+    fn encode(&self) -> String {
+        let mut json = self.status.to_json();
+        if let Some(Outcome { is_source, applied }) = self.outcome {
+            json["is_source"] = is_source.into();
+            json["applied"] = json!([applied.term, applied.index]);
+        }
+        let line = json.to_string();
+        format!("{line}\n{}\n", crc32c(line.as_bytes()))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (line, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+        let json: Value = serde_json::from_str(line).ok()?;
+        let outcome = log_id(&json["applied"]).map(|applied| Outcome { is_source: json["is_source"] == true, applied });
+        (checksum.trim().parse() == Ok(crc32c(line.as_bytes())))
+            .then_some(Self { status: Status::from_json(&json)?, outcome })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use daymark_storage::disk::OpenMode;
+    use daymark_storage::sim_disk::SimDisk;
+    use daymark_storage::wal::{Wal, WalOptions};
+
+    use super::*;
+
+    const OWNER: Identity = Identity { cluster_id: 1, member_id: 2 };
+    const OUTCOME: Outcome = Outcome { is_source: true, applied: LogId { term: 3, index: 9 } };
+    /// Each file before and after the installation.
+    const MOVES: [[&str; 2]; 3] = [
+        ["/d/member/snap/db", "/d/member/etcd-snap/db"],
+        ["/w/0-0.wal", "/w/etcd-wal/0-0.wal"],
+        ["/d/member/take-over/converted/db/CURRENT", "/d/member/db/CURRENT"],
+    ];
+
+    fn directory(disk: &SimDisk) -> Directory {
+        Directory { disk: Arc::new(disk.clone()), data_dir: "/d".into(), wal_dir: "/w".into(), segment_bytes: 4096 }
+    }
+
+    #[test]
+    fn an_installation_survives_a_crash_at_each_step() {
+        let before = SimDisk::new(1);
+        for [path, _] in MOVES.map(|paths| paths.map(Path::new)) {
+            before.create_dir_all(path.parent().unwrap()).unwrap();
+            before.open(path, OpenMode::CreateNew).unwrap().sync_all().unwrap();
+            before.sync_dir(path.parent().unwrap()).unwrap();
+        }
+        let record = Record { status: Status::default(), outcome: Some(OUTCOME) };
+        directory(&before).write_record(&record).unwrap();
+        for operation in 1.. {
+            let crashing = before.after_process_exit();
+            crashing.crash_at(crashing.operations() + operation);
+            if directory(&crashing).install(OWNER, OUTCOME).is_ok() {
+                return assert!(operation > 20);
+            }
+            assert!(crashing.crashed());
+            for disk in [crashing.after_process_exit(), crashing.after_power_cut(operation)] {
+                if let Some(found) = directory(&disk).read_record().unwrap() {
+                    assert_eq!(found, record);
+                    directory(&disk).install(OWNER, OUTCOME).unwrap();
+                }
+                let files = disk.contents();
+                assert_eq!(files[Path::new("/d/member/snap")], NOTICE.as_bytes());
+                for paths in MOVES {
+                    assert_eq!(paths.map(|path| files.contains_key(Path::new(path))), [false, true], "{operation}");
+                }
+                Pairing::new(&disk, "/d".as_ref(), "/w".as_ref()).check(OWNER).unwrap();
+                let options = WalOptions { segment_bytes: 4096, ..WalOptions::new("/w", OWNER) };
+                assert_eq!(Wal::open(Arc::new(disk), options).unwrap().2.released, Some(OUTCOME.applied));
+            }
+        }
+    }
+}

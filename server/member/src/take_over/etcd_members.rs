@@ -1,0 +1,160 @@
+//! The membership of an etcd cluster, as one of its members has recorded it.
+//!
+//! Up to 3.5, the member list in etcd's database is not the one that etcd uses: it can lack promotions, and keep the
+//! members from before a restore. So the list comes from the newest Raft snapshot and the changes in the log after it.
+//! Only from 3.6 on does it come from the database.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use daymark_raft::MemberInfo;
+use daymark_storage::codec::crc32c;
+use prost::Message;
+use serde_json::Value;
+
+const ADD_VOTER: i32 = 0;
+const REMOVE: i32 = 1;
+const UPDATE: i32 = 2;
+const ADD_LEARNER: i32 = 3;
+
+#[derive(Message)]
+struct SnapshotFile {
+    #[prost(uint32, tag = "1")]
+    checksum: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    snapshot: Bytes,
+}
+
+#[derive(Message)]
+struct RaftSnapshot {
+    /// The tree of etcd's v2 store, as JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    store: Bytes,
+}
+
+#[derive(Message)]
+struct ConfChange {
+    #[prost(int32, tag = "2")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    member_id: u64,
+    /// The member, as JSON.
+    #[prost(bytes = "bytes", tag = "4")]
+    context: Bytes,
+}
+
+/// The current and the former members. Each function returns `None` for input that it cannot decode.
+#[derive(Default)]
+pub(super) struct EtcdMembers {
+    pub current: BTreeMap<u64, MemberInfo>,
+    pub removed: BTreeSet<u64>,
+}
+
+impl EtcdMembers {
+    /// Decodes the content of a `.snap` file.
+    pub fn of_snapshot(file: &[u8]) -> Option<Self> {
+        let file = SnapshotFile::decode(file).ok().filter(|file| crc32c(&file.snapshot) == file.checksum)?;
+        let store: Value = serde_json::from_slice(&RaftSnapshot::decode(file.snapshot).ok()?.store).ok()?;
+        let folder = |name: &str| store["Root"]["Children"]["0"]["Children"][name]["Children"].as_object();
+        let mut members = Self::default();
+        for (id, node) in folder("members")? {
+            let part = |name: &str| serde_json::from_str::<Value>(node["Children"][name]["Value"].as_str()?).ok();
+            let mut member = member(parse_id(id.as_bytes())?, &part("raftAttributes")?)?;
+            member.name = part("attributes").unwrap_or_default()["name"].as_str().unwrap_or_default().into();
+            members.current.insert(member.id, member);
+        }
+        for (id, _) in folder("removed_members").into_iter().flatten() {
+            members.removed.insert(parse_id(id.as_bytes())?);
+        }
+        Some(members)
+    }
+
+    /// Decodes the rows of the buckets `members` and `members_removed`.
+    pub fn of_buckets(current: &BTreeMap<Vec<u8>, Vec<u8>>, removed: &BTreeMap<Vec<u8>, Vec<u8>>) -> Option<Self> {
+        let decode = |(id, json): (&Vec<u8>, &Vec<u8>)| {
+            let id = parse_id(id)?;
+            Some((id, member(id, &serde_json::from_slice(json).ok()?)?))
+        };
+        Some(Self {
+            current: current.iter().map(decode).collect::<Option<_>>()?,
+            removed: removed.keys().map(|id| parse_id(id)).collect::<Option<_>>()?,
+        })
+    }
+
+    /// Applies a committed change. etcd validates a change after it has committed it, so some have no effect.
+    pub fn apply(&mut self, change: Bytes, learners_max: usize) -> Option<()> {
+        let ConfChange { kind, member_id: id, context } = ConfChange::decode(change).ok()?;
+        if kind == REMOVE {
+            self.removed.extend(self.current.remove(&id).map(|member| member.id));
+            return Some(());
+        }
+        let context: Value = serde_json::from_slice(&context).ok()?;
+        if context["isPromote"] == true {
+            self.current.entry(id).and_modify(|member| (member.is_learner, member.has_vote) = (false, true));
+            return Some(());
+        }
+        let changed = member(id, &context)?;
+        let others = || self.current.values().filter(|other| other.id != id);
+        let is_url_taken = others().flat_map(|other| &other.peer_urls).any(|url| changed.peer_urls.contains(url));
+        let learners = others().filter(|other| other.is_learner).count();
+        match kind {
+            _ if is_url_taken || self.removed.contains(&id) => {}
+            ADD_LEARNER if learners >= learners_max => {}
+            ADD_VOTER | ADD_LEARNER => _ = self.current.entry(id).or_insert(changed),
+            UPDATE => _ = self.current.entry(id).and_modify(|member| member.peer_urls = changed.peer_urls),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Removes all members but `id`, for `--force-new-cluster`.
+    pub fn keep_only(&mut self, id: u64) {
+        self.removed.extend(self.current.keys().filter(|other| **other != id));
+        self.current.retain(|other, _| *other == id);
+        self.current.entry(id).and_modify(|member| (member.is_learner, member.has_vote) = (false, true));
+    }
+}
+
+fn parse_id(hex: &[u8]) -> Option<u64> {
+    u64::from_str_radix(str::from_utf8(hex).ok()?, 16).ok()
+}
+
+/// The client URLs are left out: that a member has announced them shows that it has run Daymark.
+fn member(id: u64, json: &Value) -> Option<MemberInfo> {
+    let is_learner = json["isLearner"] == true;
+    Some(MemberInfo {
+        id,
+        name: json["name"].as_str().unwrap_or_default().into(),
+        peer_urls: serde_json::from_value(json["peerURLs"].clone()).ok()?,
+        client_urls: Vec::new(),
+        is_learner,
+        is_replica: false,
+        has_vote: !is_learner,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_that_etcd_rejects_have_no_effect() {
+        let mut members = EtcdMembers::default();
+        for (kind, member_id, context, expected) in [
+            (ADD_VOTER, 1, r#"{"peerURLs":["a"]}"#, "1a"),
+            (ADD_VOTER, 2, r#"{"peerURLs":["a"]}"#, "1a"),
+            (ADD_LEARNER, 2, r#"{"peerURLs":["b"],"isLearner":true}"#, "1a 2b?"),
+            (ADD_LEARNER, 3, r#"{"peerURLs":["c"],"isLearner":true}"#, "1a 2b?"),
+            (ADD_VOTER, 2, r#"{"peerURLs":null,"isPromote":true}"#, "1a 2b"),
+            (UPDATE, 2, r#"{"peerURLs":["a"]}"#, "1a 2b"),
+            (UPDATE, 2, r#"{"peerURLs":["c"]}"#, "1a 2c"),
+            (REMOVE, 1, "", "2c"),
+            (ADD_VOTER, 1, r#"{"peerURLs":["a"]}"#, "2c"),
+        ] {
+            members.apply(ConfChange { kind, member_id, context: context.into() }.encode_to_vec().into(), 1).unwrap();
+            let text =
+                |it: &MemberInfo| format!("{}{}{}", it.id, it.peer_urls[0], if it.is_learner { "?" } else { "" });
+            assert_eq!(members.current.values().map(text).collect::<Vec<_>>().join(" "), expected);
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! Takes over etcd's data directory in place. `main` calls [`run`] before it starts the member, which then finds an
+//! ordinary directory of Daymark.
+//!
+//! ```text
+//! read etcd's files -> wait for a majority -> the member with the best log converts its data
+//!   -> a majority pledges to it, which locks etcd out -> it installs its state and starts
+//!   -> the others fetch that state, install it and start
+//! ```
+//!
+//! `etcd_data`, `etcd_log` and `etcd_members` read etcd's files, and `convert` makes a state of them. `agreement`
+//! chooses the member from what `survey` learns at the `ports` of the others. `directory` changes the files.
+
+mod agreement;
+mod convert;
+mod directory;
+mod etcd_data;
+mod etcd_log;
+mod etcd_members;
+mod ports;
+mod survey;
+
+use std::collections::BTreeSet;
+use std::fs::{File, TryLockError};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use daymark_core::limits;
+use daymark_storage::disk::RealDisk;
+use daymark_storage::snapshot::{self, Replacement};
+use daymark_storage::wal::Identity;
+use daymark_storage::{LogId, StorageError};
+use tokio::runtime::Runtime;
+
+use crate::bootstrap::etcd_files::EtcdFiles;
+use crate::bootstrap::identity;
+use crate::bootstrap::start_error::{REPLACE, StartError};
+use crate::config::Config;
+use crate::member::repair::sources::{Asking, NoSnapshot};
+use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
+use agreement::{Status, Step};
+pub use convert::ImportDatabase;
+use directory::{Directory, Outcome, Record};
+use etcd_data::EtcdData;
+use ports::Ports;
+use survey::Survey;
+
+/// The pause between two surveys of a member that waits.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a member repeats in its log what it waits for.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Turns etcd's data directory into one of Daymark, and does nothing to any other directory. Blocks until a majority of
+/// the voters does the same.
+pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
+    let directory = directory(config);
+    if !matches!(EtcdFiles::find(&*directory.disk, &config.data_dir)?, EtcdFiles::Data | EtcdFiles::TakeOver) {
+        return Ok(());
+    }
+    let _against_daymark = lock(&config.data_dir)?;
+    let database = directory.member().join("snap/db");
+    let _against_etcd = database.is_file().then(|| lock(&database)).transpose()?;
+    let (status, outcome) = match directory.read_record()? {
+        Some(Record { status, outcome: Some(outcome) }) => (status, outcome),
+        record => {
+            let mut take_over = TakeOver::begin(config, &directory, record.map(|record| record.status))?;
+            let outcome = take_over.agree(import)?;
+            directory.write_record(&Record { status: take_over.status.clone(), outcome: Some(outcome) })?;
+            (take_over.status, outcome)
+        }
+    };
+    if outcome.is_source {
+        tracing::info!("a majority chose this member's data");
+    }
+    directory.install(Identity { cluster_id: status.cluster_id, member_id: status.id }, outcome)?;
+    tracing::info!(originals = ?directory.originals(), "took over etcd's data directory");
+    Ok(())
+}
+
+/// For `daymark check`: describes the take-over that a start would make, or returns `None` if it would make none. Fails
+/// if the start would. The files of an etcd that `may_run` are not read, because they change.
+pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartError> {
+    let directory = directory(config);
+    let dir = config.data_dir.display();
+    match EtcdFiles::find(&*directory.disk, &config.data_dir)? {
+        EtcdFiles::TakeOver => return Ok(Some(format!("the member will continue its take-over of {dir}"))),
+        EtcdFiles::Data => {}
+        _ => return Ok(None),
+    }
+    let database = directory.member().join("snap/db");
+    match lock(&database) {
+        Err(StorageError::InUse { .. }) if !config.takes_over => EtcdFiles::Data.refuse(&config.data_dir)?,
+        Err(StorageError::InUse { .. }) if may_run => {
+            check_room(&directory, database.metadata().map_or(0, |file| file.len()))?;
+        }
+        Err(error @ StorageError::InUse { .. }) => {
+            return Err(StartError::new(error, "stop etcd; with --for-restart, this check allows it"));
+        }
+        _ => {
+            let data = read_if_wanted(config, &directory)?;
+            data.check_membership()?;
+            check_room(&directory, data.database.bytes)?;
+        }
+    }
+    Ok(Some(format!("{dir} holds etcd's data, which the member will take over")))
+}
+
+fn directory(config: &Config) -> Directory {
+    let data_dir = config.data_dir.clone();
+    Directory { disk: Arc::new(RealDisk::new()), data_dir, wal_dir: wal_dir(config), segment_bytes: WAL_SEGMENT_BYTES }
+}
+
+/// Takes the lock that etcd takes on its database. Unlike the lock of a member, it creates no file.
+fn lock(path: &Path) -> daymark_storage::Result<File> {
+    // NFS grants an exclusive lock on a file only if it is open for writing.
+    let opened = File::options().read(true).write(path.is_file()).open(path);
+    let file = opened.map_err(|error| StorageError::io("opening", path, error))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(StorageError::InUse { path: path.into() }),
+        Err(TryLockError::Error(error)) => Err(StorageError::io("locking", path, error)),
+    }
+}
+
+/// Reads etcd's data, if the operator has asked for a take-over or has just restored the directory.
+fn read_if_wanted(config: &Config, directory: &Directory) -> Result<EtcdData, StartError> {
+    let data = EtcdData::read(&*directory.disk, config);
+    if !config.takes_over && !data.as_ref().is_ok_and(EtcdData::is_restored) {
+        EtcdFiles::Data.refuse(&config.data_dir)?;
+    }
+    data
+}
+
+/// Fails unless the state and the log fit beside etcd's files, with the reserve below which a member refuses writes.
+fn check_room(directory: &Directory, database_bytes: u64) -> Result<(), StartError> {
+    let disk = &*directory.disk;
+    for kept in directory.originals() {
+        if disk.exists(&kept)? {
+            return Err(StartError::new(
+                format!("{} is left from an earlier take-over", kept.display()),
+                "move it away",
+            ));
+        }
+    }
+    for (dir, state_bytes) in [(directory.member(), database_bytes), (directory.wal_dir.clone(), 0)] {
+        let (reserve, _) = limits::disk_reserves(disk.volume_bytes(&dir)?);
+        let needed = state_bytes + 2 * directory.segment_bytes + reserve;
+        let free = disk.free_bytes(&dir)?;
+        if free < needed {
+            let (needed, free, dir) = (needed.div_ceil(1 << 20), free >> 20, dir.display());
+            return Err(StartError::new(
+                format!("too little space to take over etcd's data: {dir} needs {needed} MiB, and has {free} MiB free"),
+                "etcd's files are unchanged: free space, enlarge the volume, or compact and defragment etcd",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// One member's part in a take-over, until it has the state of the cluster.
+struct TakeOver<'a> {
+    config: &'a Config,
+    directory: &'a Directory,
+    data: EtcdData,
+    status: Status,
+    is_converted: bool,
+    /// All peer URLs that this member has heard of. Its own list of members may be outdated.
+    urls: BTreeSet<String>,
+    ports: Ports,
+    runtime: Runtime,
+    logged_at: Instant,
+}
+
+impl<'a> TakeOver<'a> {
+    /// `pledged` is the status that an earlier process has recorded.
+    fn begin(config: &'a Config, directory: &'a Directory, pledged: Option<Status>) -> Result<Self, StartError> {
+        let disk = &*directory.disk;
+        let data = if pledged.is_some() { EtcdData::read(disk, config)? } else { read_if_wanted(config, directory)? };
+        let Identity { cluster_id, member_id: id } = data.log.identity;
+        if data.members.removed.contains(&id) {
+            return Err(identity::removed(id));
+        }
+        let members = || data.members.current.values();
+        let pledged = pledged.filter(|_| !config.force_new_cluster);
+        let status = Status {
+            cluster_id,
+            id,
+            last: data.last(),
+            voters: members().filter(|it| !it.is_learner).map(|voter| (voter.id, voter.peer_urls.clone())).collect(),
+            restored_revision: data.is_restored().then_some(data.database.revision),
+            pledge: pledged.as_ref().and_then(|status| status.pledge),
+        };
+        let is_converted = status.pledge == Some(id);
+        if pledged.is_some_and(|pledged| pledged != status)
+            || is_converted && !snapshot::exists(disk, &directory.converted())?
+        {
+            let record = directory.record_path();
+            return Err(StartError::new(
+                format!("the files in {} were replaced during the take-over", directory.member().display()),
+                format!(
+                    "if no member has finished its take-over, stop all and remove {} on each; else {REPLACE}",
+                    record.display()
+                ),
+            ));
+        }
+        // etcd may have run since an earlier conversion, unless this member had pledged.
+        directory.discard(&if is_converted { directory.fetched() } else { directory.scratch() })?;
+        if status.pledge.is_none() {
+            check_room(directory, data.database.bytes)?;
+        }
+        tracing::info!(
+            "local-member-id" = format!("{id:x}"),
+            "cluster-id" = format!("{cluster_id:x}"),
+            "last-entry" = %status.last,
+            "consistent-index" = data.database.applied.index,
+            voters = status.voters.len(),
+            "found etcd's data directory"
+        );
+        let mut urls: BTreeSet<_> = members().flat_map(|member| member.peer_urls.clone()).collect();
+        // A new member has not learnt the membership yet.
+        if !data.members.current.contains_key(&id) {
+            urls.extend(config.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string));
+        }
+        let ports = Ports::open(config)?;
+        let runtime =
+            current_thread_runtime().map_err(|error| StartError::new(error, "see the limits of this process"))?;
+        Ok(Self { config, directory, data, status, is_converted, urls, ports, runtime, logged_at: Instant::now() })
+    }
+
+    fn agree(&mut self, import: ImportDatabase) -> Result<Outcome, StartError> {
+        loop {
+            let survey = self.survey();
+            if let Some(applied) = self.fetch(&survey)? {
+                return Ok(Outcome { is_source: false, applied });
+            }
+            if !self.config.force_new_cluster {
+                self.data.check_membership()?;
+            }
+            let step = agreement::decide(&self.status, self.is_converted, &survey.others);
+            if let Step::Pledge(id) = step {
+                self.pledge(id)?;
+            }
+            self.ports.server.bulletin.lock().status = Some(self.status.clone());
+            match step {
+                Step::Pledge(_) => {}
+                Step::Wait => self.wait(&survey),
+                Step::Convert => self.convert(import)?,
+                Step::Found => return Ok(Outcome { is_source: true, applied: self.data.first_own_entry() }),
+            }
+        }
+    }
+
+    fn survey(&mut self) -> Survey {
+        let own = self.data.members.current.get(&self.status.id).map_or(&[][..], |me| &me.peer_urls);
+        let urls: Vec<_> = self.urls.iter().filter(|url| !own.contains(url)).collect();
+        let tls = self.ports.server.peer_tls.as_deref();
+        let patience = self.config.election.max(Duration::from_secs(1));
+        let survey = self.runtime.block_on(Survey::take(&self.status, &urls, tls, patience));
+        self.urls.extend(survey.others.iter().flat_map(|other| other.voters.values()).flatten().cloned());
+        let listed = survey.finished.values().flat_map(|cluster| &cluster.members);
+        self.urls.extend(listed.flat_map(|member| member.peer_ur_ls.clone()));
+        survey
+    }
+
+    fn wait(&mut self, survey: &Survey) {
+        let voters = &self.status.voters;
+        let present = survey.others.iter().chain([&self.status]).filter(|it| voters.contains_key(&it.id)).count();
+        let activity = match self.status.pledge {
+            Some(id) if id != self.status.id => format!("waiting for the state of member {id:x}"),
+            _ if 2 * present > voters.len() => "waiting for the member with the most recent log".into(),
+            _ => format!("waiting for a majority: {present} of {} voters run Daymark", voters.len()),
+        };
+        self.report(activity, &survey.missing, None);
+        std::thread::sleep(SURVEY_INTERVAL);
+    }
+
+    fn report(&mut self, activity: String, missing: &[String], working_since: Option<Instant>) {
+        let mut bulletin = self.ports.server.bulletin.lock();
+        if bulletin.activity != activity || self.logged_at.elapsed() >= REMINDER_INTERVAL {
+            let missing = (!missing.is_empty()).then(|| missing.join("; "));
+            tracing::info!(
+                missing,
+                "etcd-can-start" = self.status.pledge.is_none(),
+                "taking over etcd's data: {activity}"
+            );
+            self.logged_at = Instant::now();
+        }
+        bulletin.activity = activity;
+        bulletin.working_since = working_since;
+    }
+
+    fn convert(&mut self, import: ImportDatabase) -> Result<(), StartError> {
+        let begun = Instant::now();
+        self.report("converting the database and the log".into(), &[], Some(begun));
+        let state = snapshot::recover(&*self.directory.disk, &self.directory.converted())?.dir;
+        let converted = convert::convert(&self.data, &state, self.config, import, &self.runtime);
+        // The first error is the one to report.
+        let revision = converted.inspect_err(|_| _ = self.directory.discard(&self.directory.scratch()))?;
+        let entries = self.data.log.after(self.data.database.applied.index).len();
+        tracing::info!(revision, "entries-from-log" = entries, took = ?begun.elapsed(), "converted etcd's data");
+        self.is_converted = true;
+        Ok(())
+    }
+
+    fn pledge(&mut self, id: u64) -> Result<(), StartError> {
+        self.data.log.sync()?;
+        self.status.pledge = Some(id);
+        self.directory.write_record(&Record { status: self.status.clone(), outcome: None })?;
+        tracing::info!(source = format!("{id:x}"), "locked etcd out of its data directory");
+        if id != self.status.id {
+            self.directory.discard(&self.directory.converted())?;
+        }
+        Ok(())
+    }
+
+    /// Gets the state from a member that has finished, if there is one. Returns the last entry of that state.
+    fn fetch(&mut self, survey: &Survey) -> Result<Option<LogId>, StartError> {
+        let id = self.status.id;
+        let mut sources = Vec::new();
+        for (url, cluster) in &survey.finished {
+            if cluster.removed.contains(&id) {
+                return Err(identity::removed(id));
+            }
+            if identity::has_started(cluster, id) {
+                // It would vote without the entries that it has acknowledged since.
+                return Err(StartError::new(
+                    format!("member {id:x} has run Daymark before, according to {url}, but has etcd's files now"),
+                    format!("to restore the whole cluster, stop all its members first; else {REPLACE}"),
+                ));
+            }
+            if cluster.members.iter().any(|member| member.id == id) {
+                let sender = cluster.members.iter().find(|member| member.peer_ur_ls.contains(url));
+                sources.extend(sender.map(|sender| (sender.id, url.clone())));
+            }
+        }
+        if sources.is_empty() {
+            return Ok(None);
+        }
+        self.report("fetching the state of the cluster".into(), &[], Some(Instant::now()));
+        let dir = self.directory.fetched();
+        self.directory.disk.create_dir_all(&dir)?;
+        let mut replacement = Replacement::new(self.directory.disk.clone(), &dir, 0);
+        let asking = Asking {
+            identity: self.data.log.identity,
+            // A member that was started on an empty directory has the same cluster id, but not these entries.
+            least: LogId { term: 0, index: self.data.committed() + 1 },
+            tls: self.ports.server.peer_tls.as_deref(),
+            election: self.config.election,
+            timeout: self.config.election,
+        };
+        match self.runtime.block_on(asking.fetch(sources, &mut replacement)) {
+            Ok((received, _)) => {
+                let applied = received.manifest().applied;
+                replacement.install(received)?;
+                Ok(Some(applied))
+            }
+            Err(NoSnapshot::Removed) => Err(identity::removed(id)),
+            Err(NoSnapshot::Disk(error)) => Err(error.into()),
+            Err(NoSnapshot::Sources(_)) => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! What a member serves and asks during a take-over. It answers probes on its client and metrics ports, and gives its
+//! [`Status`] to whoever passes the TLS checks of its peer port. All of this is HTTP/1 with one request per connection,
+//! so an etcd that is asked answers 404, and a gRPC client fails to connect and tries another member.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use daymark_core::limits;
+use daymark_net::listen::eviction::EvictionQueue;
+use daymark_net::listen::listener::{AcceptedSocket, BoundListener, Role, Security, TLS_HANDSHAKE, bind};
+use daymark_net::listen::tls::Tls;
+use daymark_raft::PeerStream;
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::agreement::Status;
+use crate::bootstrap::start_error::StartError;
+use crate::config::Config;
+use crate::member::current_thread_runtime;
+use crate::peers::tls::PeerTls;
+
+const STATUS_PATH: &str = "/daymark/take-over";
+/// The limit for a request and for a response. A status takes about 70 bytes for each voter.
+const MESSAGE_BYTES_MAX: u64 = 64 << 10;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// kubeadm's startup probe kills a member that is not ready within four minutes, so a longer conversion would never
+/// finish. Once a conversion or a transfer has taken this long, the kubelet alone is told that the member is ready.
+const STARTUP_PROBE_GRACE: Duration = Duration::from_secs(120);
+
+/// What the ports tell.
+pub(super) struct Bulletin {
+    /// A pledge is published only after it is durable.
+    pub status: Option<Status>,
+    /// What the member does or waits for.
+    pub activity: String,
+    /// When the current conversion or transfer began.
+    pub working_since: Option<Instant>,
+}
+
+/// The open ports. Dropping this value closes them.
+pub(super) struct Ports {
+    pub server: Arc<Server>,
+    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+}
+
+/// What all connections share.
+pub(super) struct Server {
+    pub bulletin: Mutex<Bulletin>,
+    pub peer_tls: Option<Arc<PeerTls>>,
+    client_tls: Option<Arc<Tls>>,
+}
+
+impl Ports {
+    /// Binds all ports and reads the certificates, so that a wrong setting is refused before anything changes.
+    pub fn open(config: &Config) -> Result<Self, StartError> {
+        let mut bound = bind(&config.listen_peer, Role::Peer, config.socket)?;
+        bound.extend(bind(&config.listen_client, Role::Client, config.socket)?);
+        bound.extend(bind(&config.listen_client_http, Role::ClientHttp, config.socket)?);
+        bound.extend(bind(&config.listen_metrics, Role::Metrics, config.socket)?);
+        bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);
+        let server = Arc::new(Server {
+            bulletin: Mutex::new(Bulletin { status: None, activity: "starting".into(), working_since: None }),
+            peer_tls: config.peer_tls.as_ref().map(PeerTls::open).transpose()?,
+            client_tls: config.client_tls.as_ref().filter(|_| config.needs_tls()).map(Tls::open).transpose()?,
+        });
+        let failed = |error: io::Error| StartError::new(error, "see the limits of this process");
+        let runtime = current_thread_runtime().map_err(failed)?;
+        for listener in bound {
+            runtime.spawn(server.clone().accept_all(listener));
+        }
+        let (stop, stopped) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("take-over".into()).spawn(move || _ = runtime.block_on(stopped));
+        Ok(Self { server, running: Some((stop, thread.map_err(failed)?)) })
+    }
+}
+
+impl Drop for Ports {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.running.take() {
+            drop(stop);
+            // A panic ends the process.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Server {
+    async fn accept_all(self: Arc<Self>, bound: BoundListener) {
+        let (role, security) = (bound.role(), bound.security);
+        let Some(listener) = bound.listen() else { return };
+        let pending = EvictionQueue::new(limits::PENDING_PEERS_MAX);
+        loop {
+            let (socket, _) = listener.next(CONNECTION_TIMEOUT, CONNECTION_TIMEOUT).await;
+            let (server, pending) = (self.clone(), pending.clone());
+            // Most connections are those of etcd and of clients, so a failure is no news.
+            tokio::spawn(async move {
+                pending.run(timeout(CONNECTION_TIMEOUT, server.serve(socket, role, security))).await
+            });
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn serve(&self, socket: AcceptedSocket, role: Role, security: Security) -> io::Result<()> {
+        let (socket, first_byte) = socket.adopt(security == Security::Either).await?;
+        let mut stream: PeerStream = Box::new(socket);
+        if security == Security::Tls || first_byte == TLS_HANDSHAKE {
+            let mut settings = match (role == Role::Peer, &self.peer_tls, &self.client_tls) {
+                (true, Some(tls), _) => tls.fresh().await.server.clone(),
+                (false, _, Some(tls)) => tls.fresh().await,
+                _ => return Ok(()),
+            };
+            Arc::make_mut(&mut settings).alpn_protocols.retain(|protocol| protocol != b"h2");
+            stream = Box::new(TlsAcceptor::from(settings).accept(stream).await?);
+        }
+        let mut request = String::new();
+        let mut reader = BufReader::new((&mut stream).take(MESSAGE_BYTES_MAX));
+        while !request.ends_with("\r\n\r\n") {
+            if reader.read_line(&mut request).await? == 0 || !request.starts_with("GET ") {
+                return Ok(());
+            }
+        }
+        let (code, body) = self.bulletin.lock().respond(&request, role, Instant::now());
+        let head = format!("HTTP/1.1 {code}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+        stream.write_all((head + &body).as_bytes()).await?;
+        stream.shutdown().await
+    }
+}
+
+impl Bulletin {
+    fn respond(&self, request: &str, role: Role, now: Instant) -> (&'static str, String) {
+        let path = request.split([' ', '?']).nth(1).unwrap_or_default();
+        if let Some(status) = self.status.as_ref().filter(|_| path == STATUS_PATH && role == Role::Peer) {
+            return ("200 OK", status.to_json().to_string());
+        }
+        let reason = format!("taking over etcd's data: {}", self.activity);
+        let is_slow = self.working_since.is_some_and(|since| now - since >= STARTUP_PROBE_GRACE);
+        match path {
+            "/livez" => ("200 OK", "ok\n".into()),
+            _ if is_slow && request.contains("kube-probe/") => ("200 OK", reason),
+            "/health" => {
+                ("503 Service Unavailable", serde_json::json!({"health": "false", "reason": reason}).to_string())
+            }
+            _ => ("503 Service Unavailable", reason + "\n"),
+        }
+    }
+}
+
+/// Asks the process at the other end of `stream` for its status. Returns `None` if it is not taking over.
+pub(super) async fn ask_status(mut stream: PeerStream) -> io::Result<Option<Status>> {
+    stream.write_all(format!("GET {STATUS_PATH} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    stream.flush().await?;
+    let mut response = String::new();
+    stream.take(MESSAGE_BYTES_MAX).read_to_string(&mut response).await?;
+    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| Status::from_json(&serde_json::from_str(body).ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_long_work_passes_the_startup_probe() {
+        let begun = Instant::now();
+        for (working_since, secs, path, agent, passes) in [
+            (None, 999, "/livez", "curl/8", true),
+            (None, 999, "/readyz", "kube-probe/1.34", false),
+            (Some(begun), 60, "/readyz", "kube-probe/1.34", false),
+            (Some(begun), 200, "/readyz", "curl/8", false),
+            (Some(begun), 200, "/health?serializable=false", "kube-probe/1.30", true),
+            (None, 0, STATUS_PATH, "curl/8", false),
+        ] {
+            let bulletin = Bulletin { status: Some(Status::default()), activity: String::new(), working_since };
+            let request = format!("GET {path} HTTP/1.1\r\nUser-Agent: {agent}\r\n\r\n");
+            let (code, _) = bulletin.respond(&request, Role::Metrics, begun + Duration::from_secs(secs));
+            assert_eq!(code == "200 OK", passes, "{request}");
+        }
+    }
+}

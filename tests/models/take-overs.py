@@ -1,0 +1,322 @@
+#!/usr/bin/env python3
+"""Generates take-overs of real etcd clusters, and exits with 1 if one loses a write or differs from etcd.
+
+A round starts one, three or five members of etcd 3.4, 3.5 or 3.7, and kills them under all kinds of calls. A member may be
+behind, have joined as a learner, or have been restored by etcdutl. Members then change between etcd and Daymark at random, and
+Daymark is killed at the steps of its take-over. All the while, clients write through every member. The model demands:
+
+- A minority waits, unready, and changes no file. A majority serves, and the other members join it.
+- Each acknowledged write is on every member with its revision, so no two clusters have written.
+- Afterwards etcd exits, also if its old files are copied over the directory, and Daymark starts again.
+- From the files that were set aside, etcd reaches the same keys, history, leases, users, alarms and members."""
+import argparse
+import collections
+import concurrent.futures
+import contextlib
+import glob
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+
+sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
+
+from gateway import decoded, encoded
+from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
+from take_over_clients import EVERYTHING, Client, Dump, dump, eventually, random_call, repeated
+
+VERSIONS = ("3.4", "3.5.1", "3.7.1")
+# Daymark is killed just after it has logged one of these.
+STEPS = ("found etcd's", "converting the", "converted etcd's", "locked etcd out", "majority chose", "fetching the state",
+         "took over", "opened log")
+
+
+class Member(Server):
+    """A member that runs either program on the same directory."""
+
+    def __init__(self, root: str, name: str, flags: Sequence[str], variants: Sequence[str]) -> None:
+        super().__init__("member", "", root, name, flags=flags)
+        # Ports are free between two programs, so each of the rounds that run at a time has its own loopback address.
+        self.host = f"127.{1 + (os.getpid() >> 16)}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+        self.has_tls = "TLS" in variants
+        self.wal_dir = f"{self.dir}-wal" if "--wal-dir" in variants else f"{self.dir}/member/wal"
+        self.place = [f"--wal-dir={self.wal_dir}"] if "--wal-dir" in variants else []
+        self.flags += self.place + ["--peer-auto-tls"] * self.has_tls
+
+    def peer_url(self) -> str:
+        return f"{'https' if self.has_tls else 'http'}://{self.host}:{self.peer}"
+
+    def address(self) -> str:
+        return f"{self.host}:{self.client}"
+
+    def said(self) -> str:
+        with open(f"{self.dir}.log", errors="replace") as log:
+            return log.read()
+
+    def last_logged(self, field: str) -> str:
+        return next(json.loads(line)[field] for line in reversed(self.said().splitlines()) if f'"{field}":' in line)
+
+    def files(self) -> dict[str, int]:
+        paths = glob.glob(f"{self.dir}/**", recursive=True) + glob.glob(f"{self.wal_dir}/*")
+        return {path: os.stat(path).st_mtime_ns for path in paths}
+
+    def locks_etcd_out(self) -> bool:
+        return os.path.isfile(f"{self.dir}/proxy") or os.path.isfile(f"{self.dir}/member/snap")
+
+    def put_originals_back(self) -> None:
+        for kept, name in ((f"{self.dir}/member/etcd-snap", "snap"), (f"{self.wal_dir}/etcd-wal", "wal")):
+            os.rename(kept, f"{self.dir}.{name}")
+        shutil.rmtree(self.wal_dir)
+        shutil.rmtree(f"{self.dir}/member")
+        os.renames(f"{self.dir}.snap", f"{self.dir}/member/snap")
+        os.rename(f"{self.dir}.wal", self.wal_dir)
+
+
+class Round:
+    def __init__(self, program: str, root: str, seed: int) -> None:
+        self.random, self.root = random.Random(seed), root
+        size, version = (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % 3]
+        self.etcd, self.daymark = f"{TOOLS}/etcd-{version}/etcd", f"{root}/etcd"
+        os.symlink(program, self.daymark)
+        chances = {"users": 0.4, "TLS": 0.3, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
+                   "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version == "3.7.1")}
+        self.variants = [f"etcd {version}", f"size {size}", *(name for name, it in chances.items() if self.random.random() < it)]
+        flags = ["--bcrypt-cost=4", "--logger=zap", "--strict-reconfig-check=false"]
+        flags += ["--snapshot-count=40"] * ("snapshots" in self.variants)
+        flags += ["--backend-batch-interval=1h"] * ("long tail" in self.variants)
+        self.members = [Member(root, name, flags, self.variants) for name in "abcde"[:size]]
+        self.majority = size // 2 + 1
+        self.acknowledged: dict[str, str] = {}
+
+    def client(self, member: Member, user: str = "root", timeout: float = 10) -> Client:
+        return Client(member, user if "users" in self.variants else "", timeout)
+
+    def start(self, member: Member, program: str) -> None:
+        member.kill()
+        is_locked_out = program == self.etcd and member.locks_etcd_out()
+        member.binary = program
+        member.spawn(self.members)
+        if is_locked_out:
+            assert member.running().wait(120) != 0, f"etcd has run on the directory of {member.name}"
+            self.variants.append("etcd locked out" + " early" * os.path.exists(f"{member.dir}/proxy"))
+
+    def wait_serving(self, members: Sequence[Member]) -> None:
+        def read() -> None:
+            for member in members:
+                assert member.running().poll() is None, f"{member.name} has exited"
+            for member in members:
+                self.client(member, timeout=2).call("kv/range", key=encoded("none"))
+
+        eventually(read)
+
+    def found(self) -> None:
+        founders = self.members[:-1] if "learner" in self.variants else self.members
+        for member in founders:
+            member.binary = self.etcd
+            member.spawn(founders)
+        for member in founders:
+            member.wait()
+        call = Client(founders[0], "", 60).call
+        if "learner" in self.variants:
+            gone = call("cluster/member/add", peerURLs=[f"http://{founders[0].host}:1"], isLearner=True)["member"]["ID"]
+            eventually(lambda: call("cluster/member/remove", ID=gone))
+            last = self.members[-1]
+            added = eventually(lambda: call("cluster/member/add", peerURLs=[last.peer_url()], isLearner=True))["member"]["ID"]
+            for member in founders:
+                member.wait()
+            last.flags.append("--initial-cluster-state=existing")
+            self.start(last, self.etcd)
+            eventually(lambda: call("cluster/member/promote", ID=added))
+            last.wait()
+        call("kv/put", key=encoded("first"))
+        if "users" in self.variants:
+            for name in ("root", "guest"):
+                call("auth/role/add", name=name)
+                call("auth/user/add", name=name, password=name)
+                call("auth/user/grant", user=name, role=name)
+            call("auth/role/grant", name="guest", perm={"permType": "READWRITE", "key": encoded("k0"), "range_end": encoded("k5")})
+            call("auth/enable")
+
+    def under_load(self, action: Callable[[], object]) -> None:
+        """Does something while etcd serves all kinds of calls. No member may change to Daymark meanwhile."""
+        targets = [member for member in self.members if member.process and member.binary == self.etcd]
+        with contextlib.ExitStack() as stack:
+            for user in ("root", "root", "guest") if targets else ():
+                client = self.client(self.random.choice(targets), user, timeout=1)
+                stack.enter_context(repeated(random_call(client, random.Random(self.random.random())), 0.002))
+            time.sleep(self.random.uniform(0.1, 0.6))
+            action()
+
+    def writer(self, member: Member) -> Callable[[], None]:
+        client = self.client(member, timeout=2)
+
+        def write() -> None:
+            key = f"unique/{member.name}/{time.monotonic_ns()}"
+            self.acknowledged[key] = client.call("kv/put", key=encoded(key))["header"]["revision"]
+
+        return write
+
+    def kill_all(self) -> None:
+        for member in self.members:
+            member.kill()
+
+    def restore(self) -> None:
+        file, tools = f"{self.root}/snapshot.db", os.path.dirname(self.etcd)
+        self.under_load(lambda: None)
+        run([f"{tools}/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=1m",
+             *["--user=root:root"] * ("users" in self.variants)])
+        hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in ([self.daymark, "etcdutl"], [f"{tools}/etcdutl"])}
+        assert len(hashes) == 1, hashes
+        self.kill_all()
+        bump = self.random.choice([[], ["--bump-revision=1000", "--mark-compacted"]])
+        for member in self.members:
+            shutil.rmtree(member.wal_dir)
+            shutil.rmtree(f"{member.dir}/member")
+            # etcdutl's hashkv has changed the file.
+            run([f"{tools}/etcdutl", "snapshot", "restore", file, "--skip-hash-check", "--data-dir", f"{member.dir}.new",
+                 "--name", member.name, "--initial-cluster", self.members[-1].cluster,
+                 "--initial-advertise-peer-urls", member.peer_url(), *member.place, *bump])
+            os.rename(f"{member.dir}.new/member", f"{member.dir}/member")
+
+    def start_minority(self, minority: Sequence[Member]) -> None:
+        for member in minority:
+            self.stop(member)
+            before = member.files()
+            self.start(member, self.daymark)
+            assert self.wait_logged(member, "waiting for a majority", 0, 120), f"{member.name} does not wait"
+            assert [self.client(member).status_of(path) for path in ("/livez", "/readyz")] == [200, 503]
+            assert member.files() == before, f"{member.name} has changed files while it waits"
+
+    def stop(self, member: Member) -> None:
+        how = self.random.choice([signal.SIGKILL] * 4 + [signal.SIGTERM])
+        self.under_load(lambda: member.stop(how))
+
+    def wait_logged(self, member: Member, words: str, offset: int, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        with open(f"{member.dir}.log", errors="replace") as log:
+            text = log.read()[offset:]
+            while words not in text and time.monotonic() < deadline and member.running().poll() is None:
+                time.sleep(0.002)
+                text += log.read()
+        return words in text
+
+    def shuffle_programs(self) -> None:
+        for _ in range(self.random.randrange(len(self.members) + 3)):
+            member = self.random.choice(self.members)
+            if member.binary == self.etcd:
+                self.stop(member)
+            offset, step = len(member.said()), self.random.choice(STEPS)
+            self.start(member, self.daymark)
+            if self.wait_logged(member, step, offset, 1.5):
+                self.variants.append(f'killed after "{step}"')
+                time.sleep(self.random.choice([0, 0.01, 0.1]) * self.random.random())
+            assert member.running().poll() is None, f"{member.name} has exited"
+            self.start(member, self.random.choice([self.etcd, self.daymark]))
+            if member.binary == self.etcd and not member.locks_etcd_out():
+                self.variants.append("etcd again")
+                time.sleep(self.random.uniform(0, 3))
+
+    def take_over(self) -> None:
+        order = self.random.sample(self.members, len(self.members))
+        if "behind" in self.variants:
+            self.stop(self.random.choice(order))
+        if "all killed" in self.variants:
+            self.under_load(self.kill_all)
+        self.start_minority(order[:self.majority - 1])
+        self.shuffle_programs()
+        # A member that has locked etcd out may be the one whose data was chosen.
+        needed = [it for it in order if it.binary == self.daymark or it.locks_etcd_out()]
+        needed += [it for it in reversed(order) if it not in needed][:max(0, self.majority - len(needed))]
+        for group in (needed, order):
+            for member in group:
+                if member.binary == self.etcd:
+                    self.stop(member)
+                    self.start(member, self.daymark)
+            self.wait_serving(group)
+
+    def roll_back_by_mistake(self) -> None:
+        member = self.random.choice(self.members)
+        member.kill()
+        subprocess.run(["cp", "-rT", f"{member.dir}/member/etcd-snap", f"{member.dir}/member/snap"], capture_output=True, check=False)
+        run(["cp", "-rT", f"{member.wal_dir}/etcd-wal", member.wal_dir])
+        assert member.locks_etcd_out()
+        self.start(member, self.etcd)
+        self.start(member, self.daymark)
+        self.wait_serving(self.members)
+
+    def state_of_etcd(self) -> Dump:
+        """Starts etcd on the original files of a majority, so that the member whose data Daymark has chosen is elected."""
+        self.kill_all()
+        [source] = [member for member in self.members if "chose this member's data" in member.said()]
+        others = sorted((it for it in self.members if it != source), key=lambda it: [*map(int, it.last_logged("last-entry").split("-"))])
+        for member in [*others[:self.majority - 1], source]:
+            member.put_originals_back()
+            member.flags += ["--election-timeout=50000", "--initial-election-tick-advance=false"] * (member != source)
+            self.start(member, self.etcd)
+        self.wait_serving([source])
+        if source.last_logged("entries-from-log"):
+            self.variants.append("entries from the log")
+        return eventually(lambda: dump(self.client(source)))
+
+    def check_writes(self, member: Member) -> None:
+        pairs = eventually(lambda: self.client(member).call("kv/range", **EVERYTHING))["kvs"]
+        lost = self.acknowledged.items() - {(decoded(pair["key"]), pair["mod_revision"]) for pair in pairs}
+        assert not lost, f"{member.name} has lost {sorted(lost)}"
+
+    def play(self) -> None:
+        self.found()
+        if "restored" in self.variants:
+            self.restore()
+        with contextlib.ExitStack() as stack:
+            for member in self.members:
+                stack.enter_context(repeated(self.writer(member), 0.1))
+            self.take_over()
+        self.roll_back_by_mistake()
+        for member in self.members:
+            self.check_writes(member)
+        ours = eventually(lambda: dump(self.client(self.random.choice(self.members))))
+        ours.assert_continues(self.state_of_etcd())
+
+
+def play(program: str, seed: int) -> set[str]:
+    clean_up_at_sigterm()
+    with tempfile.TemporaryDirectory(prefix="take-overs-") as root:
+        played = Round(program, root, seed)
+        try:
+            played.play()
+        except BaseException:
+            logs = tempfile.mkdtemp(prefix=f"take-over-{seed}-")
+            for log in glob.glob(f"{root}/*.log"):
+                shutil.copy(log, logs)
+            print(f"The round with the seed {seed} has failed: {', '.join(played.variants)}. Its logs are in {logs}.", flush=True)
+            raise
+        finally:
+            played.kill_all()
+        return set(played.variants)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
+    parser.add_argument("--rounds", type=int, default=9, help="nine pair each size with each version. Default: %(default)s")
+    parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
+    parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
+    options = parser.parse_args()
+    for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
+        del os.environ[name]
+    clean_up_at_sigterm()
+    counts: collections.Counter[str] = collections.Counter()
+    with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
+        for variants in pool.map(play, [options.program] * options.rounds, range(options.seed, options.seed + options.rounds)):
+            counts.update(variants)
+    print(f"{options.rounds} take-overs agree with etcd:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,136 @@
+//! The data directory as installers treat it: etcd's data and traces in it, copies of it, and etcd's program names.
+//! `tests/models/take-overs.py` takes over whole clusters of a real etcd.
+
+use std::{fs, path::Path, process::Command};
+
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Run, daymark},
+};
+
+use super::{connect, members, ok, texts};
+
+/// Unpacks files of a lone etcd 3.7.1 into the cluster's home. `snapshot.db` has three keys, and etcdutl has made
+/// `restored` from it. `killed` has a fourth key that is only in the log. The unused space of the logs is shortened.
+fn unpack(cluster: &Cluster) {
+    Command::new("tar").args(["-xzf", "fixtures/etcd/3.7.1.tar.gz", "-C"]).arg(cluster.home()).run().expect(0, &[]);
+}
+
+fn copy(from: &Path, to: &Path) {
+    Command::new("cp").arg("-rT").args([from, to]).run().expect(0, &[]);
+}
+
+fn on_data_of_etcd(name: &str) -> Cluster {
+    let cluster = members(1).build();
+    unpack(&cluster);
+    copy(&cluster.home().join(name), &cluster.data_dir(0));
+    cluster
+}
+
+#[track_caller]
+fn assert_refused(cluster: &mut Cluster, words: &str) {
+    let said = cluster.refuse(0).stderr;
+    assert!(said.contains(words), "{said}");
+}
+
+/// Flips a bit of the first occurrence of `text`.
+fn damage(file: &Path, text: &str) {
+    let mut bytes = fs::read(file).expect("a file");
+    let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).expect("the text");
+    bytes[at] ^= 1;
+    fs::write(file, bytes).expect("written");
+}
+
+#[tokio::test]
+async fn a_take_over_keeps_the_writes_in_etcds_log() {
+    let mut cluster = on_data_of_etcd("killed");
+    assert_refused(&mut cluster, "--daymark-take-over");
+    cluster.add_flag("--daymark-take-over");
+    for _ in 0..2 {
+        cluster.start(0);
+        assert_eq!(texts(&connect(&cluster, 0).await.all(6).await), ["a=3", "b=2", "c=4", "d=only-in-the-log"]);
+        cluster.kill(0);
+    }
+    assert!(cluster.data_dir(0).join("member/snap").is_file());
+}
+
+#[test]
+fn a_damaged_log_of_etcd_is_refused_without_a_change() {
+    let mut cluster = on_data_of_etcd("killed");
+    let original = cluster.home().join("killed");
+    damage(&original.join("member/wal/0000000000000000-0000000000000000.wal"), "only-in-the-log");
+    copy(&original, &cluster.data_dir(0));
+    cluster.add_flag("--daymark-take-over");
+    assert_refused(&mut cluster, "the record is damaged");
+    Command::new("diff").arg("-r").args([original, cluster.data_dir(0)]).run().expect(0, &[]);
+}
+
+#[tokio::test]
+async fn a_directory_that_etcdutl_restored_needs_no_flag() {
+    let mut cluster = on_data_of_etcd("restored");
+    cluster.start(0);
+    assert_eq!(texts(&connect(&cluster, 0).await.all(0).await), ["a=3", "b=2", "c=4"]);
+}
+
+#[test]
+fn files_of_etcd_stop_a_member_only_if_they_have_keys() {
+    let mut cluster = members(1).start();
+    ok(&cluster, "put own key");
+    cluster.kill(0);
+    unpack(&cluster);
+    let snap = cluster.data_dir(0).join("member/snap");
+    copy(&cluster.home().join("killed/member/snap"), &snap);
+    assert_refused(&mut cluster, "both Daymark's data and etcd's");
+    fs::write(snap.join("db"), "").expect("written");
+    cluster.start(0);
+    assert_eq!(ok(&cluster, "get own"), "own\nkey\n");
+}
+
+#[test]
+fn the_program_answers_to_the_names_of_etcds_tools() {
+    let mut cluster = members(1).start();
+    ok(&cluster, "put own key");
+    unpack(&cluster);
+    let hash = daymark(&["/usr/local/bin/etcdutl", "hashkv"]).arg(cluster.home().join("snapshot.db")).run();
+    assert_eq!(hash.stdout, "2788028894, 5, 4\n", "the output of etcdutl");
+    daymark(&["etcdutl", "-w", "json", "snapshot", "status"])
+        .arg(cluster.home().join("snapshot.db"))
+        .run()
+        .expect(0, &["totalKey"]);
+    daymark(&["etcd", "--version"]).run().expect(0, &["etcd Version"]);
+    let defrag = |cluster: &Cluster| daymark(&["etcdutl", "defrag", "--data-dir"]).arg(cluster.data_dir(0)).run();
+    defrag(&cluster).expect(1, &["in use"]);
+    cluster.terminate(0);
+    defrag(&cluster).expect(0, &[]);
+    cluster.start(0);
+    assert_eq!(ok(&cluster, "get own"), "own\nkey\n");
+}
+
+#[tokio::test]
+async fn a_salvage_recovers_everything_before_the_first_gap() {
+    let mut cluster = members(1).start();
+    ok(&cluster, "tenant create blue --open --allow-unprotected");
+    ok(&cluster, "put --tenant blue its key");
+    cluster.terminate(0);
+    let copied = cluster.home().join("copied");
+    copy(&cluster.data_dir(0), &copied);
+    cluster.start(0);
+    for line in ["put a intact", "put b damaged-value", "put c behind-the-gap"] {
+        ok(&cluster, line);
+    }
+    cluster.terminate(0);
+    // The copy gets the later manifest and log, but not the later tables.
+    let remove_tables = ["-name", "*.sst", "-delete"];
+    Command::new("find").arg(cluster.data_dir(0)).args(remove_tables).run().expect(0, &[]);
+    copy(&cluster.data_dir(0), &copied);
+    damage(&copied.join("member/wal/0000000000000001.wal"), "damaged-value");
+    fs::remove_file(copied.join("member/wal/superblock")).expect("removed");
+
+    let file = cluster.home().join("salvaged.db").display().to_string();
+    let faults = ["superblock", "latest version of the database", "are lost", "up to revision 2 "];
+    daymark(&["snapshot", "salvage"]).arg(&copied).arg(&file).run().expect(0, &faults);
+    cluster.restore(0, &["snapshot", "restore", &file]);
+    cluster.start(0);
+    assert_eq!(texts(&connect(&cluster, 0).await.all(0).await), ["a=intact"]);
+    assert_eq!(ok(&cluster, "get --tenant blue its"), "its\nkey\n");
+}
