@@ -7,12 +7,17 @@ use daymark_storage::wal::{Wal, WalStats};
 
 use crate::runtime::{self, Instant};
 
-/// The usual maximum: a quarter of a gigabit link, which also leaves most of a disk's throughput.
-const BYTES_PER_SEC_MAX: u64 = 32 << 20;
+/// The rate while no client suffers, which in practice is no limit.
+const BYTES_PER_SEC_MAX: u64 = 1 << 30;
+/// The rate after the first sign that clients suffer: a quarter of a gigabit link, which also leaves most of a disk's
+/// throughput.
+const BYTES_PER_SEC_CAUTIOUS: u64 = 32 << 20;
+/// A cluster counts as idle after so many adjustments without a write.
+const IDLE_ADJUSTMENTS: u32 = 5;
 /// The usual minimum, however slow the log is: a transfer has to end.
 const BYTES_PER_SEC_MIN: u64 = 4 << 20;
 
-/// For a large snapshot both rates are raised, so that it arrives within this time at the maximum rate, and within
+/// For a large snapshot the rates are raised, so that it arrives within this time at the cautious rate, and within
 /// [`TIME_MAX`] at the minimum rate. `kubeadm join` gives a new member two minutes, in which the snapshot is also made,
 /// checked and installed.
 const TIME: Duration = Duration::from_secs(45);
@@ -35,10 +40,10 @@ const SLOW_SYNC_MIN: Duration = Duration::from_millis(1);
 /// How often progress is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The rate limiter of one transfer. It adjusts the rate five times a second. It halves the rate if the leader's
-/// write-ahead log syncs more slowly than usual, or if the thread that runs Raft wakes late from a sleep. Both delay
-/// client requests. Otherwise the limiter raises the rate by an eighth. The rate stays between `BYTES_PER_SEC_MIN` and
-/// `BYTES_PER_SEC_MAX`. Both bounds are raised for a large snapshot, which would otherwise take too long.
+/// The rate limiter of one transfer. It adjusts the rate five times a second. It at least halves the rate if there were
+/// writes, and the leader's write-ahead log has synced more slowly than usual or the thread that runs Raft has woken late
+/// from a sleep. Both delay client requests. Otherwise the limiter raises the rate by an eighth, and in an idle cluster at
+/// once to its maximum.
 pub(super) struct Pace<'a> {
     log: Option<&'a Wal>,
     peer: &'a str,
@@ -67,7 +72,9 @@ struct Syncs {
 struct Rate {
     now: u64,
     min: u64,
-    max: u64,
+    cautious: u64,
+    /// The adjustments since the last write.
+    idle: u32,
 }
 
 impl<'a> Pace<'a> {
@@ -86,9 +93,12 @@ impl<'a> Pace<'a> {
         let now = runtime::now();
         // At most one interval of lost time is made up for, because more would be a burst.
         self.due = self.due.max(now.checked_sub(ADJUST_INTERVAL).unwrap_or(now));
-        if self.due > now {
-            runtime::sleep(self.due - now).await;
-            self.late = self.late.max(runtime::now().saturating_duration_since(self.due));
+        // A transfer that never has to wait sleeps briefly before each adjustment, to see how busy the thread is.
+        let is_probe = self.adjusted.elapsed() >= ADJUST_INTERVAL;
+        let wake = if is_probe { self.due.max(now + Duration::from_millis(1)) } else { self.due };
+        if wake > now {
+            runtime::sleep(wake - now).await;
+            self.late = self.late.max(runtime::now().saturating_duration_since(wake));
         }
         self.due += self.rate.time_of(bytes);
         self.adjust();
@@ -105,7 +115,7 @@ impl<'a> Pace<'a> {
         }
         let now = self.log.map(|log| Syncs::of(&log.stats())).unwrap_or_default();
         let is_too_fast = now.are_slower_since(self.syncs) || self.late > WAKE_LATE_MAX;
-        self.rate = if is_too_fast { self.rate.slower() } else { self.rate.faster() };
+        self.rate = self.rate.adjusted(now.count > self.syncs.count, is_too_fast);
         (self.adjusted, self.syncs, self.late) = (runtime::now(), now, Duration::ZERO);
     }
 }
@@ -130,8 +140,17 @@ impl Rate {
     fn of(total: u64) -> Self {
         let in_time = |time: Duration| total.min(IN_TIME_BYTES_MAX) / time.as_secs();
         let min = in_time(TIME_MAX).max(BYTES_PER_SEC_MIN);
-        let max = in_time(TIME).max(BYTES_PER_SEC_MAX);
-        Self { now: max, min, max }
+        let cautious = in_time(TIME).max(BYTES_PER_SEC_CAUTIOUS);
+        Self { now: BYTES_PER_SEC_MAX, min, cautious, idle: 0 }
+    }
+
+    fn adjusted(self, has_writes: bool, is_too_fast: bool) -> Self {
+        match (has_writes, is_too_fast) {
+            (true, true) => Self { idle: 0, ..self.slower() },
+            (true, false) => Self { idle: 0, ..self.faster() },
+            (false, _) if self.idle + 1 < IDLE_ADJUSTMENTS => Self { idle: self.idle + 1, ..self.faster() },
+            (false, _) => Self { now: BYTES_PER_SEC_MAX, ..self },
+        }
     }
 
     fn time_of(self, bytes: usize) -> Duration {
@@ -139,11 +158,11 @@ impl Rate {
     }
 
     fn slower(self) -> Self {
-        Self { now: (self.now / 2).max(self.min), ..self }
+        Self { now: (self.now / 2).clamp(self.min, self.cautious), ..self }
     }
 
     fn faster(self) -> Self {
-        Self { now: (self.now + self.now / 8).min(self.max), ..self }
+        Self { now: (self.now + self.now / 8).min(BYTES_PER_SEC_MAX), ..self }
     }
 }
 
@@ -161,14 +180,22 @@ mod tests {
     fn the_rate_falls_fast_and_rises_slowly_within_its_bounds() {
         let mut rate = Rate::of(100 << 20);
         assert_eq!((rate.now, rate.faster()), (BYTES_PER_SEC_MAX, rate));
-        assert_eq!(rate.slower().now, rate.now / 2);
+        assert_eq!([rate.slower().now, rate.slower().slower().now * 2], [BYTES_PER_SEC_CAUTIOUS; 2]);
         (0..50).for_each(|_| rate = rate.slower());
         assert_eq!(rate.now, BYTES_PER_SEC_MIN);
         let steps = (0..200).take_while(|_| {
             rate = rate.faster();
-            rate.now < BYTES_PER_SEC_MAX
+            rate.now < BYTES_PER_SEC_CAUTIOUS
         });
         assert!((10..40).contains(&steps.count()));
+    }
+
+    #[test]
+    fn a_busy_machine_slows_a_transfer_only_beside_writes() {
+        let after =
+            |rate: Rate, has_writes| (0..IDLE_ADJUSTMENTS).fold(rate, |rate, _| rate.adjusted(has_writes, true));
+        let slowed = after(Rate::of(100 << 20), true);
+        assert_eq!([slowed.now, after(slowed, false).now], [BYTES_PER_SEC_MIN, BYTES_PER_SEC_MAX]);
     }
 
     #[test]
@@ -177,7 +204,7 @@ mod tests {
             let bytes = gib << 30;
             let rate = Rate::of(bytes as u64);
             let slowest = (0..50).fold(rate, |rate, _| rate.slower());
-            let (soon, late) = (rate.time_of(bytes), slowest.time_of(bytes));
+            let (soon, late) = (rate.slower().time_of(bytes), slowest.time_of(bytes));
             assert!(
                 soon <= Duration::from_secs(48) && late <= Duration::from_secs(95),
                 "{gib} GiB: {soon:?}, {late:?}"
@@ -210,7 +237,7 @@ mod tests {
         // fast.
         let mut begun = runtime::now();
         let mut pace = Pace::new(1 << 30, "7", None);
-        let (pieces, piece) = (48, PIECE_BYTES);
+        let (pieces, piece) = (48, 32 * PIECE_BYTES);
         let least = Duration::from_secs_f64(((pieces - 1) * piece) as f64 / BYTES_PER_SEC_MAX as f64);
         for lost in [Duration::ZERO, ADJUST_INTERVAL] {
             if !lost.is_zero() {

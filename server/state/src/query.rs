@@ -16,7 +16,7 @@ use daymark_core::limits;
 pub use daymark_core::messages::{all_ops, contains_put, contains_write, memory, memory_of};
 use daymark_core::request::Request;
 use daymark_storage::mvcc::{
-    Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, WriteTxn,
+    Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, Unread, WriteTxn,
 };
 use prost::Message;
 use prost::encoding::encoded_len_varint;
@@ -33,6 +33,8 @@ pub trait View {
     fn get(&mut self, key: &[u8], wants_value: bool) -> Result<Option<KeyValue>, ReadError>;
     /// The keys in `range`, with their values.
     fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError>;
+    /// Reads values that [`RangeOptions::defers_values`] has left out into their places in `pairs`.
+    fn read_values(&mut self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> Result<(), ReadError>;
     /// The number of keys in `range`.
     fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {
         let options = RangeOptions { count_only: true, ..RangeOptions::default() };
@@ -62,6 +64,10 @@ impl View for ReadTxn {
         ReadTxn::range(self, range, options)
     }
 
+    fn read_values(&mut self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> Result<(), ReadError> {
+        ReadTxn::read_values(self, unread, pairs)
+    }
+
     fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {
         ReadTxn::count(self, range)
     }
@@ -86,6 +92,10 @@ impl View for InTxn<'_, '_> {
 
     fn range(&mut self, range: &KeyRange, options: &RangeOptions) -> Result<RangeResult, ReadError> {
         self.txn.range(range, options, self.revision)
+    }
+
+    fn read_values(&mut self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> Result<(), ReadError> {
+        self.txn.read_values(unread, pairs)
     }
 }
 
@@ -181,6 +191,7 @@ impl Plan {
             descending: self.options.descending,
             bytes_max,
             without_count: true,
+            defers_values: self.sort.is_none_or(|order| order.target != SortTarget::Value),
             ..RangeOptions::default()
         }
     }
@@ -212,7 +223,7 @@ impl Plan {
 
 /// Answers a `Range` request, without the response header. The function reads the range a piece at a time, so that
 /// `meter` can abort a long read. For a sorted response with a limit, only the pairs that come first in the order stay
-/// in memory.
+/// in memory. Separate values are read only for the pairs that pass the filters and the limit.
 pub fn range_in_pieces(
     view: &mut impl View,
     request: &pb::RangeRequest,
@@ -229,22 +240,31 @@ pub fn range_in_pieces(
         let piece = view.range(&range, &plan.piece(found.kvs.len(), meter.next_piece()?))?;
         let next = piece.kvs.last().filter(|_| piece.more).map(|last| last.key.clone());
         found.count += piece.kvs.len() as i64;
-        for kv in piece.kvs.into_iter().filter(|kv| plan.admits(kv)) {
+        let mut deferred = piece.unread.into_iter().peekable();
+        for (place, kv) in piece.kvs.into_iter().enumerate() {
+            let pair = Candidate { kv, unread: deferred.next_if(|value| value.place == place) };
+            if !plan.admits(&pair.kv) {
+                continue;
+            }
             if let Some(first) = &mut first {
-                first.add(kv, meter)?;
+                first.add(pair, meter)?;
                 continue;
             }
             found.more |= plan.options.limit > 0 && found.kvs.len() == plan.options.limit;
             if found.more {
                 break;
             }
-            meter.charge(encoded_len(&kv))?;
-            found.kvs.push(kv);
+            meter.charge(pair.encoded_len())?;
+            pair.add_to(&mut found);
         }
-        let Some(next) = next else {
-            found.kvs.extend(first.into_iter().flat_map(|first| first.pairs).map(|placed| placed.kv));
-            return Ok(plan.finish(found));
-        };
+        if let Some(first) = first.take_if(|_| next.is_none()) {
+            first.pairs.into_iter().for_each(|placed| placed.pair.add_to(&mut found));
+        }
+        if !found.unread.is_empty() {
+            view.read_values(&mut found.unread, &mut found.kvs)?;
+            found.unread.clear();
+        }
+        let Some(next) = next else { return Ok(plan.finish(found)) };
         match plan.options.descending {
             false => range.start = successor(&next),
             true => range.end = RangeEnd::Before(next),
@@ -359,7 +379,15 @@ pub fn pair(kv: KeyValue) -> mvccpb::KeyValue {
 
 /// The bytes that a pair takes in an encoded response, including its field tag and length.
 pub fn encoded_len(kv: &KeyValue) -> usize {
-    let length = pair(kv.clone()).encoded_len();
+    encoded_len_with(kv, kv.value.len())
+}
+
+/// As [`encoded_len`], with a value of this length. Each tag is one byte, and protobuf leaves out empty fields.
+fn encoded_len_with(kv: &KeyValue, value_len: usize) -> usize {
+    let field = |number: u64| if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
+    let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease].map(|number| field(number as u64));
+    let strings = [kv.key.len(), value_len].map(|len| field(len as u64) + len);
+    let length = numbers.iter().chain(&strings).sum::<usize>();
     1 + encoded_len_varint(length as u64) + length
 }
 
@@ -447,6 +475,26 @@ fn holds_for(compare: &pb::Compare, kv: &KeyValue) -> bool {
     }
 }
 
+/// A pair that may get into the response, and whose value may not have been read yet.
+struct Candidate {
+    kv: KeyValue,
+    unread: Option<Unread>,
+}
+
+impl Candidate {
+    /// It does not depend on where the value is stored, which may differ between members.
+    fn encoded_len(&self) -> usize {
+        encoded_len_with(&self.kv, self.unread.map_or(self.kv.value.len(), |value| value.len))
+    }
+
+    fn add_to(self, found: &mut RangeResult) {
+        if let Some(value) = self.unread {
+            found.unread.push(Unread { place: found.kvs.len(), ..value });
+        }
+        found.kvs.push(self.kv);
+    }
+}
+
 /// An order of key-value pairs.
 #[derive(Copy, Clone, Debug)]
 struct Order {
@@ -479,13 +527,13 @@ struct FirstPairs {
 }
 
 impl FirstPairs {
-    fn add(&mut self, kv: KeyValue, meter: &mut impl Meter) -> Result<(), Error> {
-        let placed = Placed { kv, order: self.order };
+    fn add(&mut self, pair: Candidate, meter: &mut impl Meter) -> Result<(), Error> {
+        let placed = Placed { pair, order: self.order };
         if self.pairs.len() == self.count_max {
             let Some(last) = self.pairs.peek_mut().filter(|last| placed < **last) else { return Ok(()) };
-            meter.give_back(encoded_len(&PeekMut::pop(last).kv));
+            meter.give_back(PeekMut::pop(last).pair.encoded_len());
         }
-        meter.charge(encoded_len(&placed.kv))?;
+        meter.charge(placed.pair.encoded_len())?;
         self.pairs.push(placed);
         Ok(())
     }
@@ -493,13 +541,13 @@ impl FirstPairs {
 
 /// A pair that is compared by an order.
 struct Placed {
-    kv: KeyValue,
+    pair: Candidate,
     order: Order,
 }
 
 impl Ord for Placed {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.order.compare(&self.kv, &other.kv)
+        self.order.compare(&self.pair.kv, &other.pair.kv)
     }
 }
 
@@ -516,3 +564,49 @@ impl PartialEq for Placed {
 }
 
 impl Eq for Placed {}
+
+#[cfg(test)]
+mod tests {
+    use daymark_storage::LogId;
+    use daymark_storage::backend::MemBackend;
+    use daymark_storage::mvcc::{Keyspace, layout};
+
+    use super::*;
+
+    impl Meter for usize {
+        fn charge(&mut self, bytes: usize) -> Result<(), Error> {
+            *self += bytes;
+            Ok(())
+        }
+
+        fn give_back(&mut self, bytes: usize) {
+            *self -= bytes;
+        }
+    }
+
+    #[test]
+    fn sorts_and_filters_read_only_the_values_that_they_return() {
+        let backend = MemBackend::new();
+        let (keyspace, mut writer) = Keyspace::open(backend.clone()).unwrap();
+        writer.raise_format(layout::FORMAT_LARGE_VALUES);
+        for number in 0..600_usize {
+            let (mut txn, value) = (writer.begin(), vec![number as u8; [0, 5000, 9000][number % 3]]);
+            txn.put(format!("k{}", number * 7 % 600).into(), value.into(), -(number as i64 % 2)).unwrap();
+            txn.finish();
+        }
+        writer.commit(LogId { term: 1, index: 1 }).unwrap();
+        writer.publish();
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let (sort_order, sort_target) = (SortOrder::Descend as i32, SortTarget::Mod as i32);
+        let newest = pb::RangeRequest { sort_order, sort_target, limit: 5, ..all.clone() };
+        for request in [newest, pb::RangeRequest { min_mod_revision: 596, ..all }] {
+            let (mut view, mut txn, mut charged) = (keyspace.read(0).unwrap(), writer.begin(), 0);
+            let (expected, before) = (range(&mut view, &request).unwrap(), backend.looked_up());
+            assert_eq!(range_in_pieces(&mut view, &request, &mut charged).unwrap(), expected);
+            assert_eq!(range_in_pieces(&mut InTxn { txn: &mut txn, revision: 0 }, &request, &mut 0).unwrap(), expected);
+            assert_eq!(backend.looked_up() - before, 8, "four large values for each read");
+            let pairs = pb::RangeResponse { kvs: expected.kvs, ..Default::default() };
+            assert!(expected.more || charged == pairs.encoded_len());
+        }
+    }
+}

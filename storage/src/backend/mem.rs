@@ -2,7 +2,7 @@
 //! the in-memory test server use it in place of RocksDB. The backend can simulate a crash, which loses everything since
 //! the last flush. It also has hooks to inject faults and count reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use crate::mvcc::layout;
 /// The only file of a checkpoint.
 const ROWS_FILE: &str = "rows";
 
+type Row = (Family, Vec<u8>);
 type Map = Arc<BTreeMap<Bytes, Bytes>>;
 
 /// A function to call before the next iteration of a family.
@@ -40,6 +41,8 @@ pub struct MemBackend {
     before_next_iteration: Mutex<Option<IterationHook>>,
     cannot_reclaim: AtomicBool,
     is_slow: AtomicBool,
+    /// The rows that were looked up while reads were slow, and the number of calls that have added some.
+    cached: Mutex<(BTreeSet<Row>, u64)>,
 }
 
 #[derive(Default)]
@@ -92,6 +95,20 @@ impl MemBackend {
         self.looked_up.load(Ordering::Relaxed)
     }
 
+    /// How often lookups would have waited for a slow disk since the last call, which empties the pretended cache. A batch
+    /// waits once.
+    pub fn take_waits(&self) -> u64 {
+        std::mem::take(&mut *self.cached.lock()).1
+    }
+
+    fn count_lookups(&self, family: Family, keys: &[&[u8]]) {
+        self.looked_up.fetch_add(keys.len() as u64, Ordering::Relaxed);
+        if self.are_reads_slow() {
+            let (rows, waits) = &mut *self.cached.lock();
+            *waits += u64::from(keys.iter().filter(|key| rows.insert((family, key.to_vec()))).count() > 0);
+        }
+    }
+
     /// Number of rows that cursors have visited.
     pub fn rows_visited(&self) -> u64 {
         self.rows_visited.load(Ordering::Relaxed)
@@ -118,14 +135,14 @@ impl Backend for MemBackend {
         if self.are_reads_slow() && super::waiting::is_forbidden() {
             return Err(super::waiting::refuse());
         }
-        self.looked_up.fetch_add(1, Ordering::Relaxed);
+        self.count_lookups(family, &[key]);
         Ok(Self::lookup(&self.state.read().live[family as usize], key, out))
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) -> Result<()> {
         let state = self.state.read();
         let mut out = Vec::new();
-        self.looked_up.fetch_add(keys.len() as u64, Ordering::Relaxed);
+        self.count_lookups(family, keys);
         for (place, key) in keys.iter().enumerate() {
             let found = Self::lookup(&state.live[family as usize], key, &mut out);
             visit(place, found.then_some(&out[..]));

@@ -17,6 +17,7 @@ mod memtable;
 pub mod readers;
 pub mod scope;
 mod waiting;
+mod waste;
 mod write_batch;
 
 use std::ops::ControlFlow;
@@ -30,6 +31,7 @@ pub use mem::MemBackend;
 #[cfg(feature = "rocksdb")]
 pub use rocks::{RocksBackend, RocksOptions};
 pub use waiting::at_once;
+pub use waste::{Waste, WastedScans};
 pub use write_batch::{ChangeRef, Mark, ValueRef, WriteBatch};
 
 /// Free space that a flush should have in addition to the size of the memtables, because RocksDB's compactions also
@@ -229,6 +231,12 @@ pub trait Backend: Send + Sync + 'static {
     fn dead_values(&self) -> &DeadValues;
     /// The rows of [`Family::Tenants`] that the backend may drop.
     fn scopes(&self) -> &scope::Scopes;
+    /// Records that a scan has stepped over rows that a merge would remove.
+    fn note_waste(&self, _waste: Waste) {}
+    /// The ranges in which scans have wasted at least so many steps since their last merge.
+    fn wasteful_ranges(&self, _steps_min: usize) -> Vec<Waste> {
+        Vec::new()
+    }
     /// The data files, in no order. A backend that needs no merges lists none.
     fn files(&self) -> Result<Vec<DataFile>> {
         Ok(Vec::new())

@@ -12,6 +12,7 @@ mod copy;
 mod errors;
 mod families;
 mod filters;
+mod hidden_rows;
 mod options;
 mod reads;
 mod salvage;
@@ -33,7 +34,7 @@ use rocksdb::{
 use super::scope::Scopes;
 use super::{
     Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
-    VisitValue, WriteBatch, waiting,
+    VisitValue, Waste, WastedScans, WriteBatch, waiting,
 };
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
@@ -45,6 +46,7 @@ pub use salvage::copy_intact;
 use errors::{explain, is_stall};
 use families::{Database, Db, Handle};
 use filters::Garbage;
+use hidden_rows::HiddenRows;
 use options::{Sizes, database_options, family_options};
 
 /// Checks for free space before a flush, and the pause between them. A compaction that fills the
@@ -63,7 +65,7 @@ const REPEATABLE_BYTES_MAX: usize = 64 << 20;
 const READ_ONLY_BUDGET_BYTES: usize = 8 << 20;
 
 thread_local! {
-    /// By default RocksDB counts each comparison of keys and much else for each thread. Nobody reads these counters.
+    /// By default RocksDB counts each comparison of keys and much else for each thread. Only `hidden_rows` needs that.
     static COUNTERS_OFF: () = rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
 }
 
@@ -85,6 +87,7 @@ pub struct RocksBackend {
     write_at_once: WriteOptions,
     // Shared with the compaction filters.
     garbage: Arc<Garbage>,
+    wasted_scans: WastedScans,
     options: RocksOptions,
     sizes: Sizes,
     /// Whether a write waits while RocksDB has stopped for lack of disk space.
@@ -174,6 +177,7 @@ impl RocksBackend {
             write,
             write_at_once,
             garbage,
+            wasted_scans: WastedScans::default(),
             waits_for_space: options.waits_for_space.into(),
             waiting_writes: AtomicUsize::new(0),
             options,
@@ -259,6 +263,7 @@ impl RocksBackend {
             );
             return Err(StorageError::Backend { what });
         }
+        self.wasted_scans.forget(family, span);
         Ok(())
     }
 
@@ -368,13 +373,14 @@ impl Backend for RocksBackend {
     }
 
     fn iterate(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>> {
-        self.cursor(family, span, direction, ReadOptions::default())
+        let hidden = HiddenRows::of(&self.wasted_scans, family, span);
+        self.of_present(direction, || self.cursor(family, span, direction, ReadOptions::default(), hidden))
     }
 
     fn iterate_once(&self, family: Family, span: Span<'_>, direction: Direction) -> Result<Box<dyn Cursor + '_>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        self.cursor(family, span, direction, options)
+        self.of_present(direction, || self.cursor(family, span, direction, options, None))
     }
 
     fn view(&self) -> Box<dyn View + '_> {
@@ -449,6 +455,14 @@ impl Backend for RocksBackend {
 
     fn scopes(&self) -> &Scopes {
         &self.garbage.scopes
+    }
+
+    fn note_waste(&self, waste: Waste) {
+        self.wasted_scans.add(waste);
+    }
+
+    fn wasteful_ranges(&self, steps_min: usize) -> Vec<Waste> {
+        self.wasted_scans.above(steps_min)
     }
 
     fn files(&self) -> Result<Vec<DataFile>> {

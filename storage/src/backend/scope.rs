@@ -19,7 +19,7 @@ use hashbrown::HashMap;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
-    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, VisitValue, WriteBatch,
+    Backend, BackendSize, CopyMode, Cursor, DeadValues, Direction, Family, Span, View, VisitValue, Waste, WriteBatch,
 };
 use crate::error::{Result, StorageError};
 use crate::mvcc::layout;
@@ -249,6 +249,11 @@ impl Backend for Scope {
 
     fn scopes(&self) -> &Scopes {
         self.outer.scopes()
+    }
+
+    fn note_waste(&self, Waste { family, first, last, steps }: Waste) {
+        let [first, last] = [first, last].map(|key| row(self.id, family, &key));
+        self.outer.note_waste(Waste { family: Family::Tenants, first, last, steps });
     }
 
     fn merge(&self, _family: Family, _span: Span<'_>) -> Result<()> {

@@ -97,7 +97,7 @@ impl Keyspace {
         let shared = self.shared();
         let floor = self.history_floor();
         shared.backend.reclaim()?;
-        shared.forget_tombstones(Span::ALL, floor);
+        shared.deleted_runs.forget(Span::ALL, floor);
         large::forget_dropped(&shared, Span::ALL)
     }
 

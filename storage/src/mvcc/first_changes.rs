@@ -14,11 +14,11 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ReadResult;
 use super::layout::{self, Record, UndoRecord};
 use super::range::{KeyRange, RangeEnd};
 use super::revision::Revision;
 use super::rewind::Source;
+use super::{ReadResult, warm};
 use crate::backend::{Direction, Family, Span};
 
 /// The lists whose notes are kept, for all keyspaces of the process together, and the keys of each: 4.3 MiB.
@@ -31,6 +31,8 @@ const RECORD_BYTES: usize = 256;
 const LOOKUPS_MIN: usize = 64;
 /// At most so many of one key count. A few keys that change all the time are found by their shortcuts.
 const LOOKUPS_OF_KEY_MAX: usize = 3;
+/// A list of the present meets a few changed keys, too. Their undo records are still in memory.
+const REWINDS_UNWARMED: usize = 4;
 
 /// The notes that no scan uses now, the newest first.
 static KEPT: Mutex<VecDeque<Notes>> = Mutex::new(VecDeque::new());
@@ -55,15 +57,18 @@ pub(super) fn forget(state: u64, floor: i64) {
 pub(super) struct Rewinder<'a> {
     source: &'a Source<'a>,
     range: &'a KeyRange,
+    direction: Direction,
     revision: i64,
     /// Taken at the first rewind, so that a scan of unchanged keys costs nothing.
     notes: Option<Notes>,
     needless_lookups: usize,
+    /// The rewinds until the next ones are warmed, if reads are slow then.
+    warmed: usize,
 }
 
 impl<'a> Rewinder<'a> {
-    pub fn new(source: &'a Source<'a>, range: &'a KeyRange, revision: i64) -> Self {
-        Self { source, range, revision, notes: None, needless_lookups: 0 }
+    pub fn new(source: &'a Source<'a>, range: &'a KeyRange, direction: Direction, revision: i64) -> Self {
+        Self { source, range, direction, revision, notes: None, needless_lookups: 0, warmed: REWINDS_UNWARMED }
     }
 
     /// As [`Source::rewind`], to the revision of the scan.
@@ -76,8 +81,11 @@ impl<'a> Rewinder<'a> {
         if self.needless_lookups >= LOOKUPS_MIN {
             notes.read_on(source, std::mem::take(&mut self.needless_lookups) * BYTES_PER_LOOKUP)?;
         }
-        if let Some(&(distance, sub)) = notes.first.get(&xxh3_64(key)) {
-            let at = Revision { main: revision + i64::from(distance), sub: sub.into() };
+        if self.warmed == 0 && source.shared.backend.are_reads_slow() {
+            self.warmed = warm::rewinds(source, (range, self.direction, key), revision, |key| notes.first_change(key));
+        }
+        self.warmed = self.warmed.saturating_sub(1);
+        if let Some(at) = notes.first_change(key) {
             let undo = source.undo(at, revision, scratch)?;
             if undo.key == key && spans(&undo, revision) {
                 // Decoded again, because the borrow must end where the hint is wrong.
@@ -127,6 +135,11 @@ impl Notes {
         };
         let range = KeyRange { start: Bytes::copy_from_slice(&range.start), end };
         Self { state, revision, range, first: HashMap::new(), next: Revision::first_of(revision + 1) }
+    }
+
+    fn first_change(&self, key: &[u8]) -> Option<Revision> {
+        let (distance, sub) = *self.first.get(&xxh3_64(key))?;
+        Some(Revision { main: self.revision + i64::from(distance), sub: sub.into() })
     }
 
     /// Reads about `bytes_left` more of history.

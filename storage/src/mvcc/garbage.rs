@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 
 use super::revision::Revision;
 use super::{Keyspace, KeyspaceState, large, layout};
-use crate::backend::{DataFile, DeadValue, Family, Span};
+use crate::backend::{DataFile, DeadValue, Family, Span, Waste};
 use crate::error::Result;
 
 /// Less garbage in a family is left alone, and so is garbage below this part of the family's files.
-const RELAXED: Threshold = Threshold { bytes_min: 8 << 20, part: 5 };
+const RELAXED: Threshold = Threshold { bytes_min: 8 << 20, part: 5, uses_savings: true };
 /// The same while the disk is nearly full.
-const URGENT: Threshold = Threshold { bytes_min: 1 << 20, part: 25 };
+const URGENT: Threshold = Threshold { bytes_min: 1 << 20, part: 25, uses_savings: false };
 
 /// One merge of large values reads about this much at most.
 const LARGE_MERGE_BYTES_MAX: u64 = 256 << 20;
@@ -32,13 +32,17 @@ const SMALL_FILE_BYTES: u64 = 1 << 20;
 const BYTES_PER_WASTED_STEP: u64 = 32;
 /// Even a merge of little data takes as long as passing this many tombstones, because it begins with a flush.
 const WASTED_STEPS_MIN: usize = 1 << 16;
-/// The number of key ranges whose waste is remembered.
-const WASTEFUL_RANGES_MAX: usize = 64;
+/// An early flush adds a file, and every ten of them cause a merge of the first level, which has half of
+/// `Search::bytes_max`.
+const FLUSHES_PER_MERGE: u64 = 10;
 
 #[derive(Copy, Clone)]
 struct Threshold {
     bytes_min: u64,
     part: u64,
+    /// Whether dead large values may also take the space that compression has saved, up to half of the files. Each merge
+    /// then frees about four times as much for the same work, and the files still stay below the size of the live values.
+    uses_savings: bool,
 }
 
 impl Threshold {
@@ -79,7 +83,6 @@ pub(super) struct Garbage {
 
 #[derive(Default)]
 struct Known {
-    wasteful: Vec<Waste>,
     /// The arguments of the last search for a merge.
     searched: Option<(u64, bool)>,
     /// Whether `cur` was merged since the last compaction. What is left in it then are tombstones that reads still need.
@@ -88,13 +91,6 @@ struct Known {
     merged_floors: [i64; 2],
     /// How much larger than the caller's rows the files of `meta` were after their last merge.
     meta_rest_bytes: Option<u64>,
-}
-
-/// A key range in which scans have passed `steps` tombstones that a merge would drop.
-struct Waste {
-    first: Vec<u8>,
-    last: Vec<u8>,
-    steps: usize,
 }
 
 impl Garbage {
@@ -112,24 +108,6 @@ impl Garbage {
     pub fn note_new(&self) {
         self.state.lock().is_current_merged = false;
         self.is_new.store(true, Ordering::Relaxed);
-    }
-
-    /// Notes that a scan has passed `steps` old tombstones, from the key `one` to the key `other`.
-    pub fn note_waste(&self, one: Vec<u8>, other: Vec<u8>, steps: usize) {
-        let (first, last) = if one <= other { (one, other) } else { (other, one) };
-        let (mut new, wasteful) = (Waste { first, last, steps }, &mut self.state.lock().wasteful);
-        while let Some(place) = wasteful.iter().position(|old| old.first <= new.last && new.first <= old.last) {
-            let old = wasteful.swap_remove(place);
-            new = Waste { first: new.first.min(old.first), last: new.last.max(old.last), steps: new.steps + old.steps };
-        }
-        if new.steps >= WASTED_STEPS_MIN {
-            self.is_new.store(true, Ordering::Relaxed);
-        }
-        if wasteful.len() == WASTEFUL_RANGES_MAX {
-            wasteful.sort_unstable_by_key(|waste| std::cmp::Reverse(waste.steps));
-            wasteful.pop();
-        }
-        wasteful.push(new);
     }
 }
 
@@ -152,12 +130,14 @@ impl Merges {
         let (garbage, size) = (&shared.garbage, shared.backend.size()?);
         let searched = Some((size.on_disk_bytes, is_urgent));
         let is_same = mem::replace(&mut garbage.state.lock().searched, searched) == searched;
-        if !garbage.is_new.swap(false, Ordering::Relaxed) && is_same {
+        let wasteful = shared.backend.wasteful_ranges(WASTED_STEPS_MIN);
+        if !garbage.is_new.swap(false, Ordering::Relaxed) && is_same && wasteful.is_empty() {
             return Ok(None);
         }
         let threshold = if is_urgent { URGENT } else { RELAXED };
         let search = Search { shared, files: shared.backend.files()?, threshold, bytes_max: size.merge_bytes };
-        let due = [search.large()?, search.history(), search.current(), search.wasteful(), search.meta(table_bytes)];
+        let due =
+            [search.large()?, search.history(), search.current(), search.wasteful(&wasteful), search.meta(table_bytes)];
         // A merge that does not fit now may fit later.
         garbage.is_new.fetch_or(due.iter().any(Option::is_some), Ordering::Relaxed);
         let spare_bytes = free_bytes.saturating_sub(size.flush_bytes_min());
@@ -178,11 +158,11 @@ impl Merges {
         let merged_floor = span.end.and_then(layout::decode_revision_key).map_or(floor, |end| end.main - 1);
         match merge.family {
             Family::Large => large::forget_dropped(shared, span)?,
-            Family::Current => shared.forget_tombstones(span, floor),
+            Family::Current => shared.deleted_runs.forget(span, floor),
             Family::Undo => shared.garbage.state.lock().merged_floors[0] = merged_floor,
             Family::Next => shared.garbage.state.lock().merged_floors[1] = merged_floor,
-            Family::Meta | Family::Lease => shared.garbage.state.lock().meta_rest_bytes = Some(u64::MAX),
-            Family::Tenants => {}
+            Family::Meta if span.end.is_none() => shared.garbage.state.lock().meta_rest_bytes = Some(u64::MAX),
+            Family::Meta | Family::Lease | Family::Tenants => {}
         }
         Ok(())
     }
@@ -192,16 +172,6 @@ impl Merges {
         let shared = &*self.0;
         shared.backend.stop_merging();
         drop(shared.garbage.merging.lock());
-    }
-}
-
-impl KeyspaceState {
-    /// Forgets what scans have reported about `span`, after a merge of it at the history floor `floor`.
-    pub(super) fn forget_tombstones(&self, span: Span<'_>, floor: i64) {
-        self.deleted_runs.forget(span, floor);
-        let is_outside =
-            |waste: &Waste| waste.last[..] < *span.start || span.end.is_some_and(|end| *end <= waste.first[..]);
-        self.garbage.state.lock().wasteful.retain(is_outside);
     }
 }
 
@@ -251,14 +221,17 @@ impl Search<'_> {
         files.sort_unstable_by_key(|file| &file.first);
         let (dead, file_bytes) = (self.dead_values_in(&files)?, self.bytes_of(Family::Large));
         // The files may be compressed.
-        let raw_bytes = (self.shared.usage.load().separate_bytes + dead_bytes(&dead)).max(file_bytes).max(1);
+        let live_bytes = self.shared.usage.load().separate_bytes;
+        let raw_bytes = (live_bytes + dead_bytes(&dead)).max(file_bytes).max(1);
         let on_disk =
             |dead: &[Dead]| (u128::from(dead_bytes(dead)) * u128::from(file_bytes) / u128::from(raw_bytes)) as u64;
         let rated: Vec<Rated<'_>> =
             files.into_iter().map(|file| (file, on_disk(&dead[places_in(file, &dead)]).min(file.bytes))).collect();
         // Not the sum of the ratings: values that RocksDB has dropped by itself from one file lower those of all others.
         // Here they count as garbage instead, until the merge of that file forgets them.
-        let chosen = match self.threshold.is_reached(on_disk(&dead), file_bytes) {
+        let garbage_bytes = on_disk(&dead);
+        let can_wait = self.threshold.uses_savings && file_bytes < live_bytes && garbage_bytes < file_bytes / 2;
+        let chosen = match self.threshold.is_reached(garbage_bytes, file_bytes) && !can_wait {
             true => self.around_the_deadest(&rated),
             false => {
                 rated.split(|(file, _)| file.bytes >= SMALL_FILE_BYTES).find(|small| small.len() >= SMALL_FILES_MIN)
@@ -335,13 +308,14 @@ impl Search<'_> {
         is_due.then(|| self.merge(Family::Current, b"", None, live_bytes))
     }
 
-    /// A range of `cur` in which scans have wasted as much time as its merge takes.
-    fn wasteful(&self) -> Option<Merge> {
-        self.shared.garbage.state.lock().wasteful.iter().find_map(|waste| {
+    /// The first of `ranges` in which scans have wasted as much time as its merge takes.
+    fn wasteful(&self, ranges: &[Waste]) -> Option<Merge> {
+        let level_bytes = (self.bytes_of(Family::Current) + self.bytes_of(Family::Tenants)).min(self.bytes_max / 2);
+        ranges.iter().find_map(|waste| {
             let overlaps = |file: &&DataFile| file.first <= waste.last && waste.first <= file.last;
-            let bytes: u64 = self.files_of(Family::Current).filter(overlaps).map(|file| file.bytes).sum();
-            let is_due = waste.steps >= WASTED_STEPS_MIN && waste.steps as u64 * BYTES_PER_WASTED_STEP >= bytes;
-            is_due.then(|| self.merge(Family::Current, &waste.first, Some(&waste.last), bytes))
+            let bytes: u64 = self.files_of(waste.family).filter(overlaps).map(|file| file.bytes).sum();
+            let is_due = waste.steps as u64 * BYTES_PER_WASTED_STEP >= bytes.max(level_bytes / FLUSHES_PER_MERGE);
+            is_due.then(|| self.merge(waste.family, &waste.first, Some(&waste.last), bytes))
         })
     }
 

@@ -14,7 +14,7 @@ use super::layout::{self, Op, Record, UndoRecord};
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::rewind::Source;
-use super::{Keyspace, ReadError, ReadResult};
+use super::{Keyspace, ReadError, ReadResult, warm};
 use crate::backend::{Direction, Family, Span};
 
 /// The events of a run of consecutive revisions, as one call of [`Keyspace::history`] returns them.
@@ -105,6 +105,7 @@ pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &S
     let mut expected = Revision::first_of(from);
     let mut bytes = 0;
     let mut read = 0;
+    let mut warmed = Revision::default();
     while let Some((key, record)) = cursor.item() {
         let revision = shared.decode_revision(key)?;
         if revision.main != expected.main && expected.sub > 0 {
@@ -125,6 +126,9 @@ pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &S
         expected.sub += 1;
         read += record.len();
         source.count_record();
+        if revision > warmed && shared.backend.are_reads_slow() {
+            warmed = warm::events(&*shared.backend, Span { start: key, ..span }, wants, with_prev);
+        }
         if let Some(event) = reader.event(revision, record, wants)? {
             bytes += event.byte_len();
             match chunk.events_by_revision.last_mut() {

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
-use super::layout::{self, Meta, Op, Position, Record, UndoRecord, Value};
+use super::layout::{self, Meta, Op, Position, Record, Reference, UndoRecord, Value};
 use super::revision::Revision;
 use super::usage::Meter;
-use super::{Keyspace, hash};
+use super::{Keyspace, hash, large};
 use crate::backend::{Backend, Direction, Family, Span, WriteBatch};
 use crate::codec::u64_at;
 use crate::error::{Result, StorageError};
@@ -64,6 +64,8 @@ pub struct Import {
     hash: u128,
     meter: Meter,
     largest_record_bytes: usize,
+    /// Whether the format has been raised for a large value.
+    has_large_values: bool,
     /// Set if the import is staged: the keys whose leases have changed, each with the old lease and the new one.
     staged: Option<Vec<(Bytes, i64, i64)>>,
     // Buffers.
@@ -142,6 +144,7 @@ impl Import {
         Self {
             backend,
             compact_revision: compact_revision.max(-1),
+            has_large_values: false,
             staged: None,
             last: None,
             batch: WriteBatch::default(),
@@ -170,10 +173,7 @@ impl Import {
         self.add(at, key, change, previous);
         self.before = before;
         self.last = Some(at);
-        if self.batch.byte_len() >= BATCH_BYTES {
-            self.write()?;
-        }
-        Ok(())
+        self.write_if_due()
     }
 
     /// A faster form of [`Import::change`] for a change below the compact revision. Of the key's changes below that
@@ -194,13 +194,42 @@ impl Import {
         if change != Imported::Delete {
             self.add(at, key, change, Record::None);
         }
-        if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
+        self.write_if_due()
+    }
+
+    /// As [`Import::compacted_change`], for a put that has been checked, and whose value may have been stored already.
+    pub(super) fn compacted_record(&mut self, key: &[u8], meta: Meta, value: Value<'_>) -> Result<()> {
+        let reference = self.separate(key, meta, value.inline(), true);
+        self.replace(key, &Record::None, &Record::Live(meta, reference.as_ref().map_or(value, Value::Separate)));
+        self.write_if_due()
+    }
+
+    /// Stores a large value separately if `is_wanted`, and returns what its record has instead. The format is raised in
+    /// either case, so that it depends on the data alone. A staged import keeps all values inline, because a member of an
+    /// earlier version may continue it.
+    pub(super) fn separate(&mut self, key: &[u8], meta: Meta, value: &[u8], is_wanted: bool) -> Option<Reference> {
+        if value.len() < layout::SEPARATE_VALUE_BYTES_MIN || self.staged.is_some() {
+            return None;
+        }
+        if !std::mem::replace(&mut self.has_large_values, true) {
+            self.batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_LARGE_VALUES.to_le_bytes());
+        }
+        is_wanted.then(|| {
+            self.batch.put(Family::Large, &layout::revision_key(meta.modified), value);
+            layout::reference(value.len(), hash::of_pair(key, meta, value, &mut self.scratch))
+        })
+    }
+
+    /// Lets merges drop the separate value of `put`, which was replaced before the compact revision.
+    pub(super) fn discard_value(&mut self, put: Revision, len: usize) -> Result<()> {
+        large::note_replaced(&mut self.batch, put, put, len);
+        self.write_if_due()
     }
 
     /// Writes a row of one of the server's tables, such as a lease or a user. Such rows have no history.
     pub fn row(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         self.batch.put(family, key, value);
-        if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
+        self.write_if_due()
     }
 
     /// Returns the revision that was last passed to [`Import::change`]. Before the first such call the result is 1, the
@@ -227,9 +256,14 @@ impl Import {
             return Err(self.wrong(&format!("there is no key {}", key.escape_ascii())));
         };
         let meta = Meta { lease: 0, ..meta };
-        self.replace(key, &previous, &Record::Live(meta, value));
+        let (at, mut reference) = (layout::revision_key(meta.modified), None);
+        // The hash in a reference covers the lease.
+        if matches!(value, Value::Separate(_)) && self.backend.get(Family::Large, &at, &mut self.undo)? {
+            reference =
+                Some(layout::reference(self.undo.len(), hash::of_pair(key, meta, &self.undo, &mut self.scratch)));
+        }
+        self.replace(key, &previous, &Record::Live(meta, reference.as_ref().map_or(value, Value::Separate)));
         // The event of that change also names the lease, unless history does not have the event.
-        let at = layout::revision_key(meta.modified);
         if self.backend.get(Family::Undo, &at, &mut self.undo)?
             && let Some(undo) = layout::decode_undo(meta.modified, &self.undo)
         {
@@ -237,7 +271,7 @@ impl Import {
             layout::encode_undo(&UndoRecord { op: Op::Put(meta), ..undo }, &mut self.record);
             self.batch.put(Family::Undo, &at, &self.record);
         }
-        if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
+        self.write_if_due()
     }
 
     /// Completes the import and makes it durable. `applied` is stored as the last applied log entry. `bump` is added to
@@ -278,7 +312,7 @@ impl Import {
         Ok(())
     }
 
-    fn check(&self, at: Revision, key: &[u8], change: &Imported<'_>) -> Result<()> {
+    pub(super) fn check(&self, at: Revision, key: &[u8], change: &Imported<'_>) -> Result<()> {
         if key.is_empty() || !(0..i64::from(u32::MAX)).contains(&at.sub) || at.main < 2 {
             return Err(self.wrong(&format!("revision {at} with a key of {} bytes cannot be", key.len())));
         }
@@ -317,16 +351,22 @@ impl Import {
     }
 
     fn add(&mut self, at: Revision, key: &[u8], change: Imported<'_>, previous: Record<'_>) {
+        let reference;
         let (newest, op) = match change {
             Imported::Put { value, create_revision, version, lease } => {
                 let meta = Meta { modified: at, create_revision, version, lease };
-                (Record::Live(meta, Value::Inline(value)), Op::Put(meta))
+                // Any number of later changes may replace a compacted value. RocksDB drops an inline one by itself.
+                reference = self.separate(key, meta, value, at.main >= self.compact_revision);
+                (Record::Live(meta, reference.as_ref().map_or(Value::Inline(value), Value::Separate)), Op::Put(meta))
             }
             // No read needs the tombstone, because none is below the compact revision.
             Imported::Delete if at.main <= self.compact_revision => (Record::None, Op::Delete),
             Imported::Delete => (Record::Tombstone(at), Op::Delete),
         };
         self.replace(key, &previous, &newest);
+        if let Record::Live(meta, value @ Value::Separate(_)) = previous {
+            large::note_replaced(&mut self.batch, at, meta.modified, value.byte_len());
+        }
         if at.main < self.compact_revision {
             return;
         }
@@ -372,7 +412,8 @@ impl Import {
                 self.leased.insert(Bytes::copy_from_slice(key), meta.lease);
             }
         }
-        self.largest_record_bytes = self.largest_record_bytes.max(key.len() + self.record.len());
+        let separate_bytes = newest.live().map_or(0, |(_, value)| value.byte_len() - value.inline().len());
+        self.largest_record_bytes = self.largest_record_bytes.max(key.len() + self.record.len() + separate_bytes);
         match newest {
             Record::None => self.batch.delete(Family::Current, key),
             _ => drop(self.batch.put(Family::Current, key, &self.record)),
@@ -382,6 +423,10 @@ impl Import {
 
     fn note_usage(&mut self, revision: i64, compact: i64) {
         self.meter.note(revision, compact, |key, value| _ = self.batch.put(Family::Meta, key, value));
+    }
+
+    pub(super) fn write_if_due(&mut self) -> Result<()> {
+        if self.batch.byte_len() >= BATCH_BYTES { self.write() } else { Ok(()) }
     }
 
     fn write(&mut self) -> Result<()> {
@@ -411,7 +456,7 @@ mod tests {
         /// Each step changes one of four keys. It deletes the key, or puts it with a lease and a value of some length.
         #[test]
         fn leases_hash_and_largest_record_match_the_records(
-            steps in prop::collection::vec((1..5_u8, prop::option::of((0..3_i64, 0..50_usize))), 1..40),
+            steps in prop::collection::vec((1..5_u8, prop::option::of((0..3_i64, 0..4000_usize))), 1..40),
             compact in -1..2_i64,
             bump in 0..2_i64,
         ) {

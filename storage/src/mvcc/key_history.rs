@@ -19,7 +19,7 @@ use super::layout::{self, Record};
 use super::range::KeyRange;
 use super::revision::Revision;
 use super::rewind::Source;
-use super::{Keyspace, ReadError, ReadResult};
+use super::{Keyspace, ReadError, ReadResult, warm};
 use crate::backend::Direction;
 
 /// The bytes of a record that count as one more key for [`KeyHistoryBounds::unchanged_keys_max`].
@@ -166,10 +166,24 @@ impl Walk<'_> {
                 let batch: Vec<Chain> = round.by_ref().filter(is_wanted).take(BATCH_RECORDS).collect();
                 let changes: Vec<Revision> = batch.iter().map(|chain| chain.at).collect();
                 self.source.read_undos(&changes, self.revisions.start() - 1, fills_cache, &mut records)?;
+                self.warm_values(&batch, &records);
                 batch.into_iter().zip(&records).try_for_each(|(chain, record)| self.step(chain, record))?;
             }
         }
         Ok(())
+    }
+
+    /// Lets the values of the events of `chains`, whose undo records are `records`, come from the disk side by side.
+    fn warm_values(&self, chains: &[Chain], records: &[Vec<u8>]) {
+        let backend = &*self.source.shared.backend;
+        if backend.are_reads_slow() {
+            let events = chains.iter().zip(records).filter(|(chain, _)| self.revisions.contains(&chain.at.main));
+            let records = events.flat_map(|(chain, undo)| {
+                let undo = layout::decode_undo(chain.at, undo).filter(|_| self.ranges[chain.range].with_prev);
+                [layout::decode_record(&chain.written), undo.map(|undo| undo.previous)]
+            });
+            warm::values(backend, records);
+        }
     }
 
     /// Adds the event of the change that `chain` points to, whose undo record is `record`.

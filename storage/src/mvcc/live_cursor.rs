@@ -10,14 +10,11 @@ use bytes::Bytes;
 use super::deleted_runs::Run;
 use super::rewind::{Rows, Source};
 use super::{ReadError, ReadResult, layout};
-use crate::backend::{Cursor, Direction, Family, Span};
+use crate::backend::{Cursor, Direction, Family, Span, Waste};
 use crate::error::Result;
 
 /// Tombstones in a run. Passing them takes some 25 microseconds, and skipping them a tenth of that.
 const RUN_TOMBSTONES: usize = 128;
-
-/// A scan that has passed fewer droppable tombstones does not report them.
-const WASTE_REPORTED_MIN: usize = 32;
 
 /// A cursor on the records in a span of `cur`, without the tombstones up to `revision`.
 pub(super) struct LiveCursor<'a> {
@@ -152,9 +149,11 @@ impl Drop for LiveCursor<'_> {
         if !self.found.is_empty() {
             shared.deleted_runs.add(shared, mem::take(&mut self.found), self.revision);
         }
-        let (count, first, last) = mem::take(&mut self.waste);
-        if count >= WASTE_REPORTED_MIN {
-            shared.garbage.note_waste(first, last, count);
+        let (steps, one, other) = mem::take(&mut self.waste);
+        // Background work, such as a hash, causes no writes.
+        if steps > 1 && self.source.fills_cache {
+            let (first, last) = if one <= other { (one, other) } else { (other, one) };
+            shared.backend.note_waste(Waste { family: Family::Current, first, last, steps });
         }
     }
 }

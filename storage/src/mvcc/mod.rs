@@ -32,6 +32,7 @@ mod overlay;
 mod pin;
 mod read;
 mod rewind;
+mod sorted_import;
 mod usage;
 mod write;
 
@@ -52,10 +53,11 @@ pub use history::HistoryChunk;
 pub use key_history::KeyHistoryBounds;
 pub use large::{are_all_separate, note_all_separate};
 pub use pin::{Pin, PinnedTables, VisitVersion};
-pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
+pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult, Unread};
 pub use read::{KvRef, ReadTxn};
 pub use revision::Revision;
 pub use rewind::IsWanted;
+pub use sorted_import::SortedImport;
 pub use usage::{ENTRY_BYTES, Usage};
 pub use write::{TxnChanges, TxnOptions, UnreadValue, Waiting, WriteTxn, Writer};
 

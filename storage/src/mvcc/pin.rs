@@ -70,7 +70,9 @@ impl Pin {
     /// `revision` was already compacted when the pin was created.
     pub fn read(&self, revision: i64) -> ReadTxn {
         assert!(revision >= self.floor, "a pin holds what is above {}", self.floor);
-        ReadTxn::new(self.shared.clone(), revision)
+        let mut read = ReadTxn::new(self.shared.clone(), revision);
+        read.fills_cache = false;
+        read
     }
 
     /// Reads the events from `from_revision` to `to_revision_inclusive`, in a chunk of about `bytes_max` bytes. This

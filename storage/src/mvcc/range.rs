@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::event::KeyValue;
+use super::revision::Revision;
 use crate::backend::Span;
 
 /// The end of a key range.
@@ -110,6 +111,9 @@ pub struct RangeOptions {
     /// Stop reading as soon as `limit` or `bytes_max` is reached, instead of counting the remaining keys.
     /// [`RangeResult::count`] is then only the number of keys that were read.
     pub without_count: bool,
+    /// Leave values empty if reading them takes another lookup, and list them in [`RangeResult::unread`]. The caller then
+    /// reads only those of the pairs that it keeps.
+    pub defers_values: bool,
 }
 
 impl RangeOptions {
@@ -136,6 +140,17 @@ pub struct RangeResult {
     pub more: bool,
     /// Whether pairs were omitted because of `bytes_max`. The caller may then continue after the last pair.
     pub cut_by_bytes: bool,
+    /// With `defers_values`, the values that `kvs` lacks, in the same order.
+    pub unread: Vec<Unread>,
+}
+
+/// A separate value that a list still has to read.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Unread {
+    pub put: Revision,
+    pub len: usize,
+    /// The index of its pair in the list.
+    pub place: usize,
 }
 
 #[cfg(test)]

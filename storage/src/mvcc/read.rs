@@ -15,8 +15,8 @@ use bytes::Bytes;
 use super::event::KeyValue;
 use super::first_changes::Rewinder;
 use super::layout::{Meta, Record, Value};
-use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
-use super::rewind::{self, IsWanted, Source, Unread};
+use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult, Unread};
+use super::rewind::{self, IsWanted, Source};
 use super::{KeyspaceState, ReadResult, warm};
 use crate::backend::Direction;
 
@@ -38,6 +38,8 @@ pub struct ReadTxn {
     is_rehearsal: bool,
     /// See [`ReadTxn::as_writer_would`].
     uses_notes: bool,
+    /// See [`Source::fills_cache`].
+    pub(super) fills_cache: bool,
 }
 
 /// The value and the metadata of a key, borrowed during a scan. The key itself is passed separately.
@@ -92,7 +94,15 @@ impl ReadTxn {
     pub const STEPS_PER_CHECK: usize = rewind::STEPS_PER_CHECK;
 
     pub(super) fn new(shared: Arc<KeyspaceState>, revision: i64) -> Self {
-        Self { shared, revision, steps_max: usize::MAX, is_wanted: None, is_rehearsal: false, uses_notes: true }
+        Self {
+            shared,
+            revision,
+            steps_max: usize::MAX,
+            is_wanted: None,
+            is_rehearsal: false,
+            uses_notes: true,
+            fills_cache: true,
+        }
     }
 
     /// Limits the work of each read to `steps` steps; a longer read fails with [`TooLong`](super::ReadError::TooLong).
@@ -146,6 +156,11 @@ impl ReadTxn {
         read_range(&self.source(), range, options, self.revision)
     }
 
+    /// Reads values that [`RangeOptions::defers_values`] has left out into their places in `pairs`.
+    pub fn read_values(&self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> ReadResult<()> {
+        self.source().read_values(unread, self.revision, pairs)
+    }
+
     /// Returns the number of keys in `range`. The keyspace builds an index that holds the number of keys in each of
     /// many key intervals. Once that index is complete, this call reads only the two ends of the range.
     pub fn count(&self, range: &KeyRange) -> ReadResult<i64> {
@@ -182,6 +197,7 @@ impl ReadTxn {
     fn source(&self) -> Source<'_> {
         let mut source = Source::new(&self.shared, None).within(self.steps_max, self.is_wanted.as_deref());
         (source.counts_tombstones, source.uses_notes) = (!self.is_rehearsal, self.uses_notes);
+        source.fills_cache = self.fills_cache;
         if self.is_rehearsal { source.counting() } else { source }
     }
 }
@@ -241,8 +257,9 @@ pub(super) fn read_range(
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    if !unread.is_empty() {
-        source.read_values(&mut unread, revision, |place, value| result.kvs[place].value = value)?;
+    match options.defers_values {
+        true => result.unread = unread,
+        false => source.read_values(&mut unread, revision, &mut result.kvs)?,
     }
     Ok(result)
 }
@@ -261,7 +278,8 @@ pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> Rea
 
 /// Like [`count`], but visits every key of `range` and does not use the index.
 pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
-    let (mut count, mut scratch, mut rewinder) = (0, Vec::new(), Rewinder::new(source, range, revision));
+    let (mut count, mut scratch, mut rewinder) =
+        (0, Vec::new(), Rewinder::new(source, range, Direction::Forward, revision));
     source.newest_in(range, Direction::Forward, revision, &mut |key, record| {
         source.pass(record)?;
         let newest = source.shared.decode_record(key, record)?;
@@ -289,7 +307,7 @@ pub(super) fn scan(
     revision: i64,
     visit: &mut VisitLive<'_>,
 ) -> ReadResult<()> {
-    let (mut scratch, mut rewinder) = (Vec::new(), Rewinder::new(source, range, revision));
+    let (mut scratch, mut rewinder) = (Vec::new(), Rewinder::new(source, range, direction, revision));
     source.newest_in(range, direction, revision, &mut |key, record| {
         source.pass(record)?;
         let mut record = source.shared.decode_record(key, record)?;

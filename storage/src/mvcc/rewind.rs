@@ -12,10 +12,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
+use super::event::KeyValue;
 use super::layout::{self, Meta, Record, UndoRecord, Value};
 use super::live_cursor::LiveCursor;
 use super::overlay::Overlay;
-use super::range::KeyRange;
+use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::{KeyspaceState, ReadError, ReadResult};
 use crate::backend::{Cursor, Direction, Family, Span};
@@ -41,7 +42,7 @@ const STEPS_PER_UNDO: usize = 16;
 const STEPS_PER_VALUE: usize = 4;
 
 /// A rewind looks for a shortcut after this many undo records. Looking costs about as much as these.
-const UNDOS_BEFORE_SHORTCUT: usize = 4;
+pub(super) const UNDOS_BEFORE_SHORTCUT: usize = 4;
 
 /// Bytes of a record that count as another step: about what is read from a file at once.
 const BYTES_PER_STEP: usize = 8 << 10;
@@ -62,15 +63,6 @@ fn is_piece_cached() -> bool {
     static PIECES: AtomicU32 = AtomicU32::new(0);
     // Multiples of the golden ratio spread evenly.
     PIECES.fetch_add(0x9E37_79B9, Ordering::Relaxed) < u32::MAX / PIECES_PER_CACHED
-}
-
-/// A separate value that a list still has to read.
-#[derive(Copy, Clone)]
-pub(super) struct Unread {
-    pub put: Revision,
-    pub len: usize,
-    /// Where the list wants it.
-    pub place: usize,
 }
 
 /// The data that one read sees: the backend and, in a write transaction, the write batch in progress.
@@ -276,13 +268,11 @@ impl<'a> Source<'a> {
         self.shared.check_floor(revision).err().unwrap_or_else(broken)
     }
 
-    /// Reads separate values of the backend together, and charges no steps. `take` gets the `place` of each with the value.
-    pub fn read_values(
-        &self,
-        wanted: &mut [Unread],
-        revision: i64,
-        mut take: impl FnMut(usize, Bytes),
-    ) -> ReadResult<()> {
+    /// Reads separate values of the backend together, and charges no steps. Each goes to its place in `pairs`.
+    pub fn read_values(&self, wanted: &mut [Unread], revision: i64, pairs: &mut [KeyValue]) -> ReadResult<()> {
+        if wanted.is_empty() {
+            return Ok(());
+        }
         wanted.sort_unstable_by_key(|value| value.put);
         let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
         let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
@@ -290,7 +280,7 @@ impl<'a> Source<'a> {
             let Unread { put, len, place } = wanted[number];
             self.count_record();
             match value {
-                Some(value) if value.len() == len => take(place, Bytes::copy_from_slice(value)),
+                Some(value) if value.len() == len => pairs[place].value = Bytes::copy_from_slice(value),
                 Some(_) => failure = Some(self.other_length(put)),
                 None => failure = Some(self.missing_value(put, revision)),
             }

@@ -45,7 +45,7 @@ impl Care {
 
     /// Call this after a merge of all rows of the tenant, which began at the history floor `floor`.
     pub fn note_merged(&self, floor: i64) -> Result<()> {
-        self.0.forget_tombstones(Span::ALL, floor);
+        self.0.deleted_runs.forget(Span::ALL, floor);
         large::forget_dropped(&self.0, Span::ALL)
     }
 }

@@ -4,16 +4,18 @@
 
 use std::ops::ControlFlow;
 
-use super::layout::{self, Record, Value};
-use super::range::KeyRange;
+use super::layout::{self, Op, Record, Value};
+use super::range::{KeyRange, RangeEnd};
 use super::revision::Revision;
 use super::rewind::Source;
-use crate::backend::{Backend, Direction, Family, scope};
+use crate::backend::{Backend, Direction, Family, Span, for_each, readers, scope};
 
 /// A larger value takes longer to read than to wait for, and would push too much out of the cache.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// One call of [`values_from`] passes records and values of about this size.
 const RANGE_BYTES: usize = 1 << 20;
+/// So many changes or keys of the past are warmed at once.
+const CHANGES_AT_ONCE: usize = 2 * readers::SIDE_BY_SIDE;
 
 /// A key that will be read.
 pub struct Wanted<'a> {
@@ -46,8 +48,8 @@ fn read<T>(backend: &dyn Backend, mut rows: Vec<Row<T>>, mut visit: impl FnMut(&
 }
 
 /// The put and the length of the separate value in `record`, if it is worth warming.
-fn separate_value(record: &[u8]) -> Option<(Revision, usize)> {
-    match layout::decode_record(record)? {
+fn separate_value(record: Option<Record<'_>>) -> Option<(Revision, usize)> {
+    match record? {
         Record::Live(meta, value @ Value::Separate(_)) if value.byte_len() <= VALUE_BYTES_MAX => {
             Some((meta.modified, value.byte_len()))
         }
@@ -60,7 +62,7 @@ pub fn keys(backend: &dyn Backend, keys: &[Wanted<'_>]) {
     let mut values = Vec::new();
     let records = keys.iter().map(|it| row(it.tenant, Family::Current, it.key, it)).collect();
     read(backend, records, |wanted, record| {
-        if let Some((put, _)) = separate_value(record).filter(|_| wanted.with_value) {
+        if let Some((put, _)) = separate_value(layout::decode_record(record)).filter(|_| wanted.with_value) {
             values.push(row(wanted.tenant, Family::Large, &layout::revision_key(put), ()));
         }
     });
@@ -89,11 +91,90 @@ fn values_from(source: &Source<'_>, range: &KeyRange, last: &mut Vec<u8>) {
     let _ = Source::uncached(source.shared).newest_in(range, Direction::Forward, 0, &mut |key, record| {
         key.clone_into(last);
         bytes += key.len() + record.len();
-        if let Some((put, len)) = separate_value(record) {
+        if let Some((put, len)) = separate_value(layout::decode_record(record)) {
             bytes += len;
             values.push(row(None, Family::Large, &layout::revision_key(put), ()));
         }
         Ok(if bytes < RANGE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     });
     read(&*source.shared.backend, values, |(), _| {});
+}
+
+fn revision_row<T>(family: Family, at: Revision, tag: T) -> Row<T> {
+    row(None, family, &layout::revision_key(at), tag)
+}
+
+fn value_row(record: Option<Record<'_>>) -> Option<Row<()>> {
+    separate_value(record).map(|(put, _)| revision_row(Family::Large, put, ()))
+}
+
+/// Warms the separate values of `records`.
+pub(super) fn values<'a>(backend: &dyn Backend, records: impl Iterator<Item = Option<Record<'a>>>) {
+    read(backend, records.filter_map(value_row).collect(), |(), _| {});
+}
+
+/// Warms what the first events of the keys that `wants` accepts are built from, in a `span` of history. It takes the steps
+/// of [`Source::record_written_by`] for all of them together. Returns the last change that it has passed.
+pub(super) fn events(
+    backend: &dyn Backend,
+    span: Span<'_>,
+    wants: &dyn Fn(&[u8]) -> bool,
+    with_prev: bool,
+) -> Revision {
+    let (mut keys, mut values, mut bytes, mut last) = (Vec::new(), Vec::new(), 0, Revision::default());
+    let _ = for_each(backend, Family::Undo, span, &mut |at, record| {
+        last = layout::decode_revision_key(at).unwrap_or(last);
+        bytes += record.len();
+        if let Some(undo) = layout::decode_undo(last, record).filter(|undo| wants(undo.key)) {
+            keys.extend((undo.op != Op::Delete).then(|| row(None, Family::Current, undo.key, last)));
+            values.extend(value_row(with_prev.then_some(undo.previous)));
+        }
+        go_on(keys.len().max(values.len()), bytes)
+    });
+    let (mut links, mut undos) = (Vec::new(), Vec::new());
+    read(backend, keys, |at, record| match layout::decode_record(record) {
+        Some(record) if record.modified() == Some(*at) => values.extend(value_row(Some(record))),
+        _ => links.push(revision_row(Family::Next, *at, ())),
+    });
+    read(backend, links, |(), by| {
+        undos.extend(layout::decode_revision_key(by).map(|by| revision_row(Family::Undo, by, by)));
+    });
+    read(backend, undos, |at, undo| values.extend(value_row(layout::decode_undo(*at, undo).map(|undo| undo.previous))));
+    read(backend, values, |(), _| {});
+    last
+}
+
+/// Warms the undo records that lead the keys of a scan back to `revision`, from the key `from` on. `first_change` may know
+/// a key's first change after `revision`. Returns the number of keys that it has warmed.
+pub(super) fn rewinds(
+    source: &Source<'_>,
+    (range, direction, from): (&KeyRange, Direction, &[u8]),
+    revision: i64,
+    first_change: impl Fn(&[u8]) -> Option<Revision>,
+) -> usize {
+    let rest = match direction {
+        Direction::Forward => KeyRange { start: from.to_vec().into(), end: range.end.clone() },
+        Direction::Backward => {
+            KeyRange { start: range.start.clone(), end: RangeEnd::Before([from, &[0]].concat().into()) }
+        }
+    };
+    let later = |record: Option<Record<'_>>| record?.modified().filter(|at| at.main > revision);
+    let undo_row = |at| revision_row(Family::Undo, at, at);
+    let (mut undos, mut bytes) = (Vec::new(), 0);
+    let _ = Source::new(source.shared, None).newest_in(&rest, direction, revision, &mut |key, record| {
+        bytes += key.len() + record.len();
+        undos.extend(later(layout::decode_record(record)).map(|at| undo_row(first_change(key).unwrap_or(at))));
+        Ok(go_on(undos.len(), bytes))
+    });
+    let keys = undos.len();
+    for _ in 0..super::rewind::UNDOS_BEFORE_SHORTCUT {
+        read(&*source.shared.backend, std::mem::take(&mut undos), |at, undo| {
+            undos.extend(later(layout::decode_undo(*at, undo).map(|undo| undo.previous)).map(undo_row));
+        });
+    }
+    keys
+}
+
+fn go_on(changes: usize, bytes: usize) -> ControlFlow<()> {
+    if changes < CHANGES_AT_ONCE && bytes < RANGE_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }

@@ -617,6 +617,11 @@ impl WriteTxn<'_> {
         read::read_range(&self.writer.source(), range, options, revision)
     }
 
+    /// As [`ReadTxn::read_values`](super::ReadTxn::read_values).
+    pub fn read_values(&self, unread: &mut [super::Unread], pairs: &mut [KeyValue]) -> ReadResult<()> {
+        self.writer.source().read_values(unread, self.main, pairs)
+    }
+
     /// Number of keys of `range`: the count of the committed ones, and the changes of the batch.
     /// Reads little, because all other writes wait for it.
     fn count(&mut self, range: &KeyRange, revision: i64) -> ReadResult<i64> {

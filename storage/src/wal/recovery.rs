@@ -420,7 +420,7 @@ impl LogOnDisk {
                     }
                 }
             }
-            position += FRAME_ALIGNMENT as u64;
+            position += reader.blank_bytes(position)?.max(FRAME_ALIGNMENT as u64);
         }
         Ok(traces)
     }

@@ -232,6 +232,15 @@ impl FrameReader {
         Ok(Ok(Frame { header, crc, bytes: length as u64, payload }))
     }
 
+    /// The number of bytes from `position` on at which no frame can begin, because its header would have only zeros. Most
+    /// of a prepared segment is like that.
+    pub fn blank_bytes(&mut self, position: u64) -> Result<u64> {
+        const STRETCH: usize = 4096;
+        const ZEROS: &[u8] = &[0; STRETCH + FRAME_HEADER_BYTES];
+        let is_blank = position.is_multiple_of(STRETCH as u64) && self.bytes(position, ZEROS.len())? == Some(ZEROS);
+        Ok(if is_blank { STRETCH as u64 } else { 0 })
+    }
+
     /// `length` bytes at `position`; none if the segment or the file ends before.
     fn bytes(&mut self, position: u64, length: usize) -> Result<Option<&[u8]>> {
         if position + length as u64 > self.segment.limit() {

@@ -274,3 +274,21 @@ fn a_value_of_a_few_kilobytes_is_written_once() {
     store.put((0..10).map(key), &value);
     assert!(store.keyspace.written_bytes() - before < 55_000);
 }
+
+#[test]
+fn the_past_is_read_from_a_slow_disk_in_batches() {
+    let (mut store, all) = (Store::new(), KeyRange::all());
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    let [first, second, _] = [1, 2, 3].map(|round| store.put((0..640).map(key), &[round; 3000]));
+    store.backend.set_slow(true);
+    let check = |what: &str, found: usize| {
+        let waits = store.backend.take_waits();
+        assert!(found == 640 && waits <= 64, "{what}: {found} keys after {waits} waits");
+    };
+    let scan = store.keyspace.history(second, second, None, true, usize::MAX).unwrap();
+    check("by revision", scan.events_by_revision[0].1.len());
+    let bounds = KeyHistoryBounds { unchanged_keys_max: 0, changes_max: 2000, bytes_wanted: 0, bytes_max: usize::MAX };
+    check("by key", store.keyspace.history_by_key([(all.clone(), true)], second..=second, bounds).unwrap()[0].len());
+    check("list", store.keys(&all, false, first).len());
+    check("descending list", store.keys(&all, true, first).len());
+}

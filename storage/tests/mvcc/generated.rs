@@ -198,6 +198,7 @@ impl Random {
     fn options(&mut self, revision: i64) -> RangeOptions {
         let bound = |random: &mut Self| if random.one_in(4) { random.between(1, revision + 1) } else { 0 };
         RangeOptions {
+            defers_values: false,
             min_mod: bound(self),
             max_mod: bound(self),
             min_create: bound(self),

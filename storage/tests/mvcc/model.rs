@@ -77,7 +77,7 @@ impl Model {
             let fits = fits.count().max(1);
             kvs.truncate(fits);
         }
-        RangeResult { count, more: kvs.len() < matching, cut_by_bytes: kvs.len() < by_limit, kvs }
+        RangeResult { count, more: kvs.len() < matching, cut_by_bytes: kvs.len() < by_limit, kvs, unread: Vec::new() }
     }
 
     /// What etcd would store: the last put of each key up to the compact revision, and all changes from there on.

@@ -1,9 +1,12 @@
 //! The disk space that a compaction frees on real files.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::{Arc, LazyLock};
 
 use daymark_storage::LogId;
-use daymark_storage::backend::{Backend, Direction, Family, RocksBackend, RocksOptions, Span};
+use daymark_storage::backend::scope::Scope;
+use daymark_storage::backend::{Backend, Direction, Family, RocksBackend, RocksOptions, Span, WriteBatch, for_each};
 use daymark_storage::mvcc::layout::{self, FORMAT_LARGE_VALUES};
 use daymark_storage::mvcc::{KeyRange, Keyspace, RangeOptions, Revision, Writer, hash};
 use xxhash_rust::xxh3::xxh3_64;
@@ -255,4 +258,81 @@ fn tombstones_are_merged_once_scans_have_wasted_enough() {
     assert_eq!((store.collect(), store.rows(Family::Current)), (0, 5000), "one scan is not worth a merge");
     (0..20).for_each(|_| assert_eq!(scan(&store).count, 100));
     assert_eq!((store.collect(), store.rows(Family::Current)), (1, 100));
+}
+
+#[test]
+fn deleted_rows_of_a_table_are_merged_once_scans_suffer() {
+    for (family, tenant) in [(Family::Lease, None), (Family::Meta, None), (Family::Lease, Some(7))] {
+        let (store, mut batch) = (Store::new(), WriteBatch::default());
+        let own: Arc<dyn Backend> = store.backend.clone();
+        let backend = tenant.map_or(own.clone(), |id| Scope::new(own, id));
+        let keys = || (0..5000).map(|number| format!("a{number}"));
+        let merges_after_scans = || {
+            for _ in 0..20 {
+                let span = Span { start: b"a", end: Some(b"b") };
+                for_each(&*backend, family, span, &mut |_, _| ControlFlow::Continue(())).unwrap();
+            }
+            store.collect()
+        };
+        keys().for_each(|key| _ = batch.put(family, key.as_bytes(), b""));
+        backend.write(&mut batch).unwrap();
+        assert_eq!(merges_after_scans(), 0, "live rows are no waste");
+        keys().for_each(|key| batch.delete(family, key.as_bytes()));
+        backend.write(&mut batch).unwrap();
+        assert_eq!([merges_after_scans(), merges_after_scans()], [1, 0], "{family:?} of {tenant:?}");
+    }
+}
+
+#[test]
+fn a_view_of_the_tables_rewrites_no_file() {
+    let mut store = Store::new();
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    for round in 0..12 {
+        store.put(round * 10..round * 10 + 10, 5000);
+        store.keyspace.flush().unwrap();
+    }
+    store.put(0..1, 1);
+    let files = || {
+        store.backend.wait_for_compactions().unwrap();
+        store.backend.files().unwrap()
+    };
+    let before = files();
+    drop(store.keyspace.pin().tables().unwrap());
+    assert_eq!(files(), before);
+}
+
+/// A cursor skips the versions that were replaced before it was opened, but not those that it, or a view, still shows.
+#[test]
+fn cursors_show_their_own_moment_among_many_versions() {
+    let (store, mut batch, mut latest) = (Store::new(), WriteBatch::default(), BTreeMap::new());
+    let (backend, mut moments) = (&*store.backend, Vec::new());
+    for step in 0..6000_u64 {
+        // Some keys get a thousand versions, and others a few.
+        let random = xxh3_64(&step.to_le_bytes());
+        let (key, value) = (vec![random.trailing_zeros() as u8; 1 + (random >> 62) as usize], step.to_be_bytes());
+        if random.is_multiple_of(7) {
+            batch.delete(Family::Lease, &key);
+            latest.remove(&key);
+        } else {
+            batch.put(Family::Lease, &key, &value);
+            latest.insert(key, value.to_vec());
+        }
+        backend.write(&mut batch).unwrap();
+        if step % 97 == 0 {
+            let cursor = backend.iterate(Family::Lease, Span::ALL, Direction::Forward).unwrap();
+            moments.push((latest.clone(), cursor, backend.view()));
+        }
+        if step == 4000 {
+            backend.flush().unwrap();
+        }
+    }
+    for (expected, cursor, view) in moments {
+        for mut cursor in [cursor, view.iterate(Family::Lease, Span::ALL).unwrap()] {
+            for (key, value) in &expected {
+                assert_eq!(cursor.item(), Some((&key[..], &value[..])));
+                cursor.advance().unwrap();
+            }
+            assert_eq!(cursor.item(), None);
+        }
+    }
 }

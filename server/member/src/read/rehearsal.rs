@@ -12,7 +12,7 @@ use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_state::query::{self, View};
-use daymark_storage::mvcc::{KeyRange, KeyValue, Keyspace, RangeOptions, RangeResult, ReadError, ReadTxn};
+use daymark_storage::mvcc::{KeyRange, KeyValue, Keyspace, RangeOptions, RangeResult, ReadError, ReadTxn, Unread};
 
 use super::scan::Long;
 use crate::pool::CancelCheck;
@@ -181,6 +181,11 @@ impl View for Rehearsed<'_> {
         let first = piece.kvs.len().min(ReadTxn::STEPS_PER_CHECK);
         self.steps.take(first + bytes / TXN_READ_BYTES_PER_STEP)?;
         Ok(piece)
+    }
+
+    fn read_values(&mut self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> Result<(), ReadError> {
+        self.steps.take(unread.iter().map(|value| value.len).sum::<usize>() / TXN_READ_BYTES_PER_STEP)?;
+        self.view.read_values(unread, pairs)
     }
 
     fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {

@@ -5,12 +5,11 @@
 //! The caller, `restore.rs`, handles the flags and creates the rest of the data directory, including the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use anyhow::ensure;
-use bytes::Bytes;
 pub use daymark_admin::snapshot::Numbering;
 use daymark_member::bootstrap::ids;
 use daymark_member::member::WAL_SEGMENT_BYTES;
@@ -21,11 +20,10 @@ use daymark_storage::LogId;
 #[cfg(feature = "rocksdb")]
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{self, Backend, Family, Span};
-use daymark_storage::bbolt::{Sorted, Sorter};
-use daymark_storage::codec::u64_at;
+use daymark_storage::bbolt::Sorter;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::import::{Import, Imported};
-use daymark_storage::mvcc::{Keyspace, Revision, layout};
+use daymark_storage::mvcc::{Keyspace, SortedImport, layout};
 use sha1::{Digest, Sha1};
 
 use super::progress::Progress;
@@ -40,12 +38,6 @@ pub const ROOM_BESIDE_STATE_BYTES: u64 = WAL_SEGMENT_BYTES + (128 << 20);
 /// The memory for sorting. Each time it is full, the sorter writes a temporary file and keeps it open. This size limits
 /// a snapshot of 8 GiB to about 128 open files.
 const SORT_MEMORY_BYTES: usize = 64 << 20;
-/// More than the sorter needs for a record, besides its key and its bytes.
-const SORT_OVERHEAD_BYTES: usize = 128;
-/// Sorted records pass from the thread that merges them to the import in parts of this size. Tests have few records.
-const PART_BYTES: usize = if cfg!(test) { 100 } else { 512 << 10 };
-/// So many parts may wait, which keeps the merge going while the import waits for a flush.
-const PARTS_AHEAD: usize = 32;
 
 /// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
 /// a continuous backup has recorded.
@@ -111,29 +103,24 @@ pub fn import_keyspace(
     let disk = RealDisk::new();
     let spare_bytes =
         disk.free_bytes(dir).unwrap_or(0).saturating_sub(file.reader.byte_len() + ROOM_BESIDE_STATE_BYTES);
-    let mut changes = Changes {
-        import: Import::begin(backend.clone(), compact)?,
-        compact,
-        sorter: Some(Sorter::new(&disk, dir, SORT_MEMORY_BYTES, spare_bytes / 2)),
-        record: Vec::new(),
-    };
+    let sorter = Sorter::new(&disk, dir, SORT_MEMORY_BYTES, spare_bytes / 2);
+    let mut changes = SortedImport::new(Import::begin(backend.clone(), compact)?, sorter, file.reader.byte_len());
     let progress = Progress::begin("restoring", file.reader.byte_len());
     file.changes(|change| {
         progress.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
         // etcd's tools raise the revision by adding a record with an empty key.
         let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
-        if is_filler { Ok(()) } else { changes.add(change) }
+        if is_filler { Ok(()) } else { add(&mut changes, change) }
     })?;
     drop(progress);
     let (mut leases, mut later_leases) = (file.leases()?, Vec::new());
     if let Some(later) = later {
-        later_leases = later.visit(file.revision()?, &mut |change| changes.add(change))?;
+        later_leases = later.visit(file.revision()?, &mut |change| add(&mut changes, change))?;
         // Renewals are not recorded, so the time that a lease had left in the snapshot says nothing.
         leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
     }
-    changes.write_sorted()?;
-    let mut import = changes.import;
     let _progress = Progress::begin("indexing", 0);
+    let mut import = changes.finish()?;
     // Nor are revocations. Of the later leases, only those with keys are known to exist.
     let in_use: BTreeSet<_> = import.leased().into_iter().map(|(_, id)| id).collect();
     leases.extend(later_leases.into_iter().filter(|lease| in_use.contains(&lease.id)));
@@ -160,85 +147,11 @@ pub fn import_keyspace(
     Ok(revision + bump)
 }
 
-/// Passes changes to an import. Those below the compact revision are sorted by their keys first, as far as the disk has
-/// room for a second copy: in the order of revisions, RocksDB would merge each of them several times.
-struct Changes<'a> {
-    import: Import,
-    compact: i64,
-    /// `None` after the sorted changes were written.
-    sorter: Option<Sorter<'a, Bytes>>,
-    record: Vec<u8>,
-}
-
-impl Changes<'_> {
-    fn add(&mut self, Change { at, kv, is_delete }: Change) -> anyhow::Result<()> {
-        ensure!(
-            is_delete || kv.mod_revision == at.main,
-            "the record of revision {at} says it is of {}",
-            kv.mod_revision
-        );
-        if let Some(sorter) = self.sorter.as_mut().filter(|_| at.main < self.compact) {
-            self.record.clear();
-            let fields = [at.main, at.sub, i64::from(is_delete), kv.create_revision, kv.version, kv.lease];
-            self.record.extend(fields.map(i64::to_le_bytes).as_flattened());
-            self.record.extend_from_slice(&kv.value);
-            if sorter.has_space_for(kv.key.len() + self.record.len() + SORT_OVERHEAD_BYTES) {
-                // A copy, because the key may share its memory with the value.
-                return Ok(sorter.push(Bytes::copy_from_slice(&kv.key), &self.record, self.record.len())?);
-            }
-        }
-        self.write_sorted()?;
-        let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
-        let put = Imported::Put { value: &kv.value, create_revision, version, lease };
-        Ok(self.import.change(at, &kv.key, if is_delete { Imported::Delete } else { put })?)
-    }
-
-    /// Writes the newest change of each key.
-    fn write_sorted(&mut self) -> anyhow::Result<()> {
-        let Some(sorter) = self.sorter.take() else { return Ok(()) };
-        let (sorted, progress) = (sorter.finish()?, Progress::begin("writing", 0));
-        std::thread::scope(|scope| {
-            let (sender, parts) = mpsc::sync_channel(PARTS_AHEAD);
-            let merging = scope.spawn(move || merge_newest(&sorted, &sender));
-            for Part { records, bytes } in parts {
-                for (key, place) in records {
-                    let (fields, value) = bytes[place].split_at(48);
-                    let [main, sub, is_delete, create_revision, version, lease] =
-                        std::array::from_fn(|field| u64_at(fields, 8 * field).cast_signed());
-                    let put = Imported::Put { value, create_revision, version, lease };
-                    let change = if is_delete == 1 { Imported::Delete } else { put };
-                    self.import.compacted_change(Revision { main, sub }, &key, change)?;
-                }
-                progress.add(bytes.len() as u64);
-            }
-            merging.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-    }
-}
-
-/// Records in the order of their keys.
-#[derive(Default)]
-struct Part {
-    /// Each key, and the place of its record in `bytes`.
-    records: Vec<(Bytes, Range<usize>)>,
-    bytes: Vec<u8>,
-}
-
-/// Sends the last record of each key. It has a thread of its own, because it waits for the disk as often as the import.
-fn merge_newest(sorted: &Sorted<Bytes>, parts: &mpsc::SyncSender<Part>) -> anyhow::Result<()> {
-    let send = |part| parts.send(part).map_err(|_| anyhow::anyhow!("the import has ended"));
-    let (mut merge, mut part) = (sorted.read()?, Part::default());
-    while let Some(next) = merge.next_record()? {
-        if let Some((_, older)) = part.records.pop_if(|(key, _)| *key == next.key) {
-            part.bytes.truncate(older.start);
-        } else if part.bytes.len() >= PART_BYTES {
-            let bytes = Vec::with_capacity(2 * PART_BYTES);
-            send(std::mem::replace(&mut part, Part { records: Vec::new(), bytes }))?;
-        }
-        part.records.push((next.key, part.bytes.len()..part.bytes.len() + next.bytes.len()));
-        part.bytes.extend_from_slice(next.bytes);
-    }
-    send(part)
+fn add(import: &mut SortedImport<'_>, Change { at, kv, is_delete }: Change) -> anyhow::Result<()> {
+    ensure!(is_delete || kv.mod_revision == at.main, "the record of revision {at} says it is of {}", kv.mod_revision);
+    let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
+    let put = Imported::Put { value: &kv.value, create_revision, version, lease };
+    Ok(import.change(at, &kv.key, if is_delete { Imported::Delete } else { put })?)
 }
 
 /// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
@@ -290,58 +203,10 @@ mod tests {
     use daymark_api::mvccpb;
     use daymark_storage::bbolt::BboltWriter;
     use daymark_storage::disk::OpenMode;
-    use daymark_test_support::cases;
-    use proptest::prelude::*;
     use prost::Message;
 
     use super::super::reader::Checksum;
     use super::*;
-
-    /// The current records after changes of four keys, each a put or a delete.
-    fn imported(steps: &[(u8, bool)], compact: i64, sorter: Option<(usize, u64)>) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let (dir, disk) = (tempfile::tempdir().expect("a directory"), RealDisk::new());
-        let backend = RocksBackend::open(RocksOptions::new(dir.path())).expect("it opens");
-        let import = Import::begin(backend.clone(), compact).expect("empty");
-        let sorter = sorter.map(|(memory, space)| Sorter::new(&disk, dir.path(), memory, space));
-        let mut changes = Changes { import, compact, sorter, record: Vec::new() };
-        for (main, &(key, is_delete)) in (2_i64..).zip(steps) {
-            let (key, value) = (vec![key].into(), main.to_string().into());
-            let kv = mvccpb::KeyValue {
-                key,
-                value,
-                create_revision: 2,
-                mod_revision: main,
-                version: main + 5,
-                lease: main + 9,
-            };
-            changes.add(Change { at: Revision::first_of(main), kv, is_delete }).expect("added");
-        }
-        changes.write_sorted().expect("written");
-        changes.import.finish(LogId { term: 1, index: 1 }, 0).expect("finished");
-        let mut rows = Vec::new();
-        for family in [Family::Current, Family::Undo] {
-            let mut add = |key: &[u8], value: &[u8]| {
-                rows.push((key.to_vec(), value.to_vec()));
-                ControlFlow::Continue(())
-            };
-            backend::for_each(&*backend, family, Span::ALL, &mut add).expect("read");
-        }
-        rows
-    }
-
-    proptest! {
-        #![proptest_config(cases!(24))]
-
-        /// The sorter spills after a few records, and may run out of space.
-        #[test]
-        fn sorting_changes_nothing(
-            steps in prop::collection::vec((1..5_u8, prop::bool::weighted(0.3)), 1..40),
-            compact in 1..42_i64,
-            space in 0..5_000_u64,
-        ) {
-            prop_assert_eq!(imported(&steps, compact, Some((400, space))), imported(&steps, compact, None));
-        }
-    }
 
     /// If the key still named the lease, it would survive a new lease with that id.
     #[test]

@@ -37,6 +37,8 @@ void daymark_memtable_seek(Cursor* cursor, const char* key, size_t length, bool 
 void daymark_memtable_first(Cursor* cursor);
 void daymark_memtable_last(Cursor* cursor);
 void daymark_memtable_next_leaf(Cursor* cursor);
+void daymark_memtable_next_unreplaced(Cursor* cursor, uint64_t visible);
+uint64_t daymark_memtable_visible();
 void daymark_memtable_prev(Cursor* cursor);
 void daymark_memtable_register(const char* name);
 }
@@ -66,9 +68,12 @@ class TreeIterator final : public MemTableRep::Iterator {
   const char* key() const override { return cursor_.entries[cursor_.place]; }
 
   void Next() override {
-    if (++cursor_.place >= cursor_.len) {
+    if (visible_ != 0) {
+      daymark_memtable_next_unreplaced(&cursor_, visible_);
+    } else if (++cursor_.place >= cursor_.len) {
       daymark_memtable_next_leaf(&cursor_);
-    } else if (cursor_.place + kAhead < cursor_.len) {
+    }
+    if (cursor_.place + kAhead < cursor_.len) {
       // The beginnings have been fetched with the leaf.
       const char* soon = cursor_.entries[cursor_.place + kAhead];
       for (size_t line = 1; line <= kLines; ++line) {
@@ -99,6 +104,8 @@ class TreeIterator final : public MemTableRep::Iterator {
   }
 
   Cursor cursor_;
+  // See `skipping_replaced` in bridge.rs.
+  const uint64_t visible_ = daymark_memtable_visible();
 };
 
 class TreeRep final : public MemTableRep {

@@ -2,6 +2,7 @@
 //! promises in `memtablerep.h`: entries lie in the memtable's arena, one thread inserts at a time, and nothing is called
 //! after the memtable was destroyed.
 
+use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_void};
 use std::sync::Once;
 
@@ -26,6 +27,36 @@ pub fn option() -> String {
     // SAFETY: the name ends with a zero byte; the function copies it.
     REGISTERED.call_once(|| unsafe { daymark_memtable_register(NAME.as_ptr()) });
     format!("memtable_factory={}", NAME.to_string_lossy())
+}
+
+thread_local! {
+    /// The argument of [`skipping_replaced`], or 0 outside of it.
+    static VISIBLE: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Lets the iterators that `open` creates skip each entry that a write up to the sequence number `visible` has replaced.
+/// RocksDB would pass these one by one. The iterators must move only forward, and must read at `visible` or later. All
+/// others, such as those of snapshots and flushes, get every entry.
+pub fn skipping_replaced<T>(visible: u64, open: impl FnOnce() -> T) -> T {
+    struct Reset;
+    impl Drop for Reset {
+        fn drop(&mut self) {
+            VISIBLE.set(0);
+        }
+    }
+    let _reset = Reset;
+    VISIBLE.set(visible);
+    open()
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn daymark_memtable_visible() -> u64 {
+    VISIBLE.get()
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn daymark_memtable_next_unreplaced(cursor: &mut Cursor, visible: u64) {
+    cursor.next_unreplaced(visible);
 }
 
 /// # Safety

@@ -7,6 +7,9 @@ use super::key::Key;
 use super::node::{Changed, Node, SLOTS, again, between, prefetch};
 use super::tree::Tree;
 
+/// A search from the root costs about as much as passing so many leaves.
+const LEAVES_PER_SEEK: usize = 3;
+
 /// A position in a tree. A cursor works on a copy of one leaf, so it sees every entry that was inserted before its seek,
 /// and perhaps later ones. `bridge.cc` has the same layout.
 #[repr(C)]
@@ -80,6 +83,30 @@ impl Cursor {
         if self.place >= self.len {
             self.next_leaf();
         }
+    }
+
+    /// As [`Cursor::next`], but passes all older entries of the current key if the current one's sequence is at most
+    /// `visible`.
+    pub fn next_unreplaced(&mut self, visible: u64) {
+        // SAFETY: entries stay as long as the tree.
+        let key_of = |entry: *const u8| unsafe { Key::of_entry(entry) };
+        let Some(key) = self.entry().map(key_of) else { return };
+        // Neighbours mostly differ in their last byte.
+        let is_same = |user: &[u8]| user.last() == key.user.last() && user == key.user;
+        let is_older = |entry: &*const u8| is_same(key_of(*entry).user);
+        self.next();
+        if key.sequence > visible || !self.entry().as_ref().is_some_and(is_older) {
+            return;
+        }
+        for _ in 0..LEAVES_PER_SEEK {
+            let rest = &self.entries[self.place as usize..self.len as usize];
+            if !rest.last().is_some_and(is_older) {
+                self.place += rest.partition_point(is_older) as u32;
+                return;
+            }
+            self.next_leaf();
+        }
+        self.seek(&Key { sequence: 0, ..key });
     }
 
     /// The first entry of the next leaf.

@@ -12,4 +12,4 @@ mod node;
 mod tests;
 mod tree;
 
-pub(super) use bridge::option;
+pub(super) use bridge::{option, skipping_replaced};

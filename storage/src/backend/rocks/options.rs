@@ -34,6 +34,10 @@ const FLUSHED_FILES_MERGED: i32 = 10;
 /// it from there. The option can only be set by its text.
 const DELAYED_WRITE_RATE: &str = "delayed_write_rate=67108864";
 
+/// When a view ends, as after each scrape or snapshot, RocksDB would rewrite every file of the last level that was only moved
+/// there, just to clear its sequence numbers. This delay exempts all files.
+const NO_REWRITE_AFTER_VIEWS: &str = "bottommost_file_compaction_delay=4294967295";
+
 /// A machine gets one thread for each compaction, and the rate below, for each so many cores, up to [`SHARES_MAX`] times.
 const CORES_PER_SHARE: usize = 4;
 const SHARES_MAX: usize = 4;
@@ -214,6 +218,7 @@ pub(super) fn family_options(
     garbage: &Arc<Garbage>,
 ) -> std::result::Result<Options, rocksdb::Error> {
     let mut o = Options::default().get_options_from_string(memtable::option())?;
+    o = o.get_options_from_string(NO_REWRITE_AFTER_VIEWS)?;
     // The write buffer manager decides for all families together, so that no family is flushed alone.
     o.set_write_buffer_size(sizes.memtable_bytes);
     // One memtable is filled, one is flushed and one may wait. This bounds the replay after a crash.

@@ -8,7 +8,8 @@ use rocksdb::{DBRawIteratorWithThreadMode, ErrorKind, ReadOptions, ReadTier, Sna
 use super::RocksBackend;
 use super::errors::explain;
 use super::families::Db;
-use crate::backend::{Cursor, Direction, Family, Span, View, VisitValue, readers, waiting};
+use super::hidden_rows::HiddenRows;
+use crate::backend::{Cursor, Direction, Family, Span, View, VisitValue, memtable, readers, waiting};
 use crate::error::{Result, StorageError};
 
 /// The keys of one call of RocksDB's MultiGet, which works in batches of this size.
@@ -93,13 +94,22 @@ impl RocksBackend {
         Ok(keys.len())
     }
 
-    pub(super) fn cursor(
-        &self,
+    /// Opens a cursor that has no snapshot, and so needs no row that has been replaced by now.
+    pub(super) fn of_present<T>(&self, direction: Direction, open: impl FnOnce() -> T) -> T {
+        match direction {
+            Direction::Forward => memtable::skipping_replaced(self.db.latest_sequence_number(), open),
+            Direction::Backward => open(),
+        }
+    }
+
+    pub(super) fn cursor<'a>(
+        &'a self,
         family: Family,
         span: Span<'_>,
         direction: Direction,
         mut options: ReadOptions,
-    ) -> Result<Box<dyn Cursor + '_>> {
+        hidden: Option<HiddenRows<'a>>,
+    ) -> Result<Box<dyn Cursor + 'a>> {
         if span.is_empty() || !self.has(family) {
             return Ok(Box::new(EmptyCursor));
         }
@@ -110,13 +120,12 @@ impl RocksBackend {
         if let Some(end) = span.end {
             options.set_iterate_upper_bound(end);
         }
-        let mut iterator = self.db.raw_iterator_cf_opt(self.family(family), options);
-        match direction {
+        let iterator = self.db.raw_iterator_cf_opt(self.family(family), options);
+        let mut cursor = RocksCursor { iterator, direction, dir: &self.dir, hidden };
+        cursor.step(|iterator| match direction {
             Direction::Forward => iterator.seek_to_first(),
             Direction::Backward => iterator.seek_to_last(),
-        }
-        let cursor = RocksCursor { iterator, direction, dir: &self.dir };
-        cursor.check()?;
+        })?;
         Ok(Box::new(cursor))
     }
 }
@@ -145,7 +154,7 @@ impl View for RocksView<'_> {
     }
 
     fn iterate(&self, family: Family, span: Span<'_>) -> Result<Box<dyn Cursor + '_>> {
-        self.backend.cursor(family, span, Direction::Forward, self.options())
+        self.backend.cursor(family, span, Direction::Forward, self.options(), None)
     }
 }
 
@@ -153,11 +162,16 @@ struct RocksCursor<'a> {
     iterator: DBRawIteratorWithThreadMode<'a, Db>,
     direction: Direction,
     dir: &'a Path,
+    hidden: Option<HiddenRows<'a>>,
 }
 
-impl RocksCursor<'_> {
-    /// Returns an error if the iterator has ended at a damaged block. Only its status tells this from the real end.
-    fn check(&self) -> Result<()> {
+impl<'a> RocksCursor<'a> {
+    /// Moves the iterator. Fails if it has ended at a damaged block, which only its status tells from the real end.
+    fn step(&mut self, step: impl FnOnce(&mut DBRawIteratorWithThreadMode<'a, Db>)) -> Result<()> {
+        match &mut self.hidden {
+            Some(hidden) => hidden.count(|| step(&mut self.iterator)),
+            None => step(&mut self.iterator),
+        }
         if self.iterator.valid() {
             return Ok(());
         }
@@ -173,10 +187,9 @@ impl Cursor for RocksCursor<'_> {
     fn advance(&mut self) -> Result<()> {
         assert!(self.iterator.valid(), "a cursor is not moved past its end");
         match self.direction {
-            Direction::Forward => self.iterator.next(),
-            Direction::Backward => self.iterator.prev(),
+            Direction::Forward => self.step(DBRawIteratorWithThreadMode::next),
+            Direction::Backward => self.step(DBRawIteratorWithThreadMode::prev),
         }
-        self.check()
     }
 }
 
