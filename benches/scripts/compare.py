@@ -32,7 +32,6 @@ but size tiny leaves out the last eight:
   soak                   20 times the quota passes through three members: rewrites, queues, leases, locks, lists, watchers
   api-server             a kube-apiserver on three members with TLS creates, then updates 150 objects a second
   kubernetes             `daymark bench kubernetes` with 5,000 nodes, on three members with TLS
-  nodes                  the most nodes that these carry with a p99 of writes below 100 ms
 """
 import argparse
 import concurrent.futures
@@ -117,7 +116,7 @@ SIZES = {
                   left_out=("three-members", "leases", "keepalives", "idle-watchers", "progress", "slow-readers", "overwrites", "soak")),
     # Shows that the script works, and nothing about speed. The tests run it, and must not need kube-apiserver.
     "tiny": Size(3000, 1000, 100, 1000, 1, 3000, 3000, 1000, 1, 1000, 3000, 1, 3000, soak_mib=32, stored_nodes=10, past_keys=1000, rounds=1,
-                 left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server", "kubernetes", "nodes")),
+                 left_out=("client-crate", "switches", "capacity", "overwrites", "soak", "api-server", "kubernetes")),
 }
 
 
@@ -429,11 +428,6 @@ def kubernetes(side: Side) -> None:
                                 "fill_seconds": report["kinds"]["cache fill"]["latency_micros"]["max"] / 1e6})
 
 
-def nodes(side: Side) -> None:
-    with side.control_plane() as play:
-        side.add("nodes", {"nodes": objects.most_nodes(play, side.size.stored_nodes, 2 * side.size.update_seconds)})
-
-
 LOADS: dict[str, Callable[[Side], None]] = {
     "pods": pods,
     "past": past,
@@ -459,7 +453,6 @@ LOADS: dict[str, Callable[[Side], None]] = {
     "soak": soak,
     "api-server": api_server,
     "kubernetes": kubernetes,
-    "nodes": nodes,
 }
 
 
@@ -504,7 +497,7 @@ def main() -> None:
     needed = [options.etcd, options.benchmark] if "official-puts" in options.loads else [options.etcd]
     if not all(map(os.path.exists, needed)):
         subprocess.run([INSTALL, "measuring"], check=True)
-    needs_certificates = {"api-server", "kubernetes", "nodes"} & set(options.loads)
+    needs_certificates = {"api-server", "kubernetes"} & set(options.loads)
     if ("api-server" in options.loads and not os.path.exists(options.kube_apiserver)) or (needs_certificates and not shutil.which("openssl")):
         subprocess.run([INSTALL, "api-server"], check=True)
     if "client-crate" in options.loads:

@@ -28,6 +28,10 @@ Report = dict[str, Any]
 
 TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 
+# etcd's documented settings for a large Kubernetes cluster, beyond its defaults: no log line for each slow request, and no
+# copy of the database for a follower that is briefly behind.
+ETCD_TUNING = ("--log-level=error", "--snapshot-catchup-entries=20000", "--backend-bbolt-freelist-type=map")
+
 # Last lines of a server's log that are shown when it does not start.
 LOG_LINES_SHOWN = 20
 
@@ -316,7 +320,8 @@ def commit() -> str:
 def most(is_carried: Callable[[int], bool], first: int) -> int:
     """The largest load that is carried, to an eighth. The search doubles it from `first` on, and then bisects."""
     carried, too_much = 0, first
-    while is_carried(too_much):
+    # One disturbed probe would cap the whole search.
+    while is_carried(too_much) or is_carried(too_much):
         carried, too_much = too_much, 2 * too_much
     for _ in range(3):
         load = (carried + too_much) // 2

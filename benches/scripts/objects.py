@@ -10,12 +10,11 @@ from collections.abc import Callable, Iterator, Sequence
 
 from apiserver import Certificates, TlsMember
 from gateway import call, encoded, prefix
-from members import Report, Server, bench, figures, most, run
+from members import Report, Server, bench, figures, run
 
 PODS = "/registry/bench-kubernetes/pods/"
 PODS_ON_NODE = 30
 PODS_IN_NAMESPACE = 100
-NODES_P99_US_MAX = 100_000
 # The background work of a load has ended after this time, in either server.
 SETTLE_SECONDS = 2
 
@@ -90,13 +89,3 @@ def control_plane(options: argparse.Namespace, kind: str, binary: str, root: str
             member.wait()
         yield functools.partial(bench, options, members, "kubernetes", "--cacert", certificates.cert("ca"),
                                 "--cert", certificates.cert("api-server"), "--key", certificates.key("api-server"))
-
-
-def most_nodes(play: Callable[..., Report], stored: int, seconds: int) -> int:
-    """The most nodes whose writes have a p99 below 100 ms, to an eighth. Objects are stored for `stored` nodes."""
-    def is_carried(nodes: int) -> bool:
-        # Latency counts from the time at which a write was due, so a backlog shows.
-        report = play("--nodes", nodes, "--stored-nodes", min(nodes, stored), "--duration", seconds, "--allow-errors")
-        return bool(report["failed"] == 0 and report["latency_micros"]["p99"] < NODES_P99_US_MAX)
-
-    return most(is_carried, 4000)

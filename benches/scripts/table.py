@@ -19,7 +19,6 @@ class Row(NamedTuple):
 
 
 ROWS = (
-    Row("nodes", "nodes", "most nodes on three members with a p99 of writes below 100 ms; more is better", None),
     Row("kubernetes", "cpu_us", "5,000 nodes on three members: CPU of all members for a write, us", 0.75),
     Row("kubernetes", "p99_us", "p99 of a write, us", 0.5),
     Row("kubernetes", "fill_seconds", "an API server lists the objects of {stored_nodes:,} nodes, s", 1.1),

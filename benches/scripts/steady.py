@@ -1,0 +1,214 @@
+#!/usr/bin/env python3
+"""Compares the CPU time of etcd and Daymark on a store that has been in use, including the background work that each
+operation causes. Prints the medians in microseconds per object.
+
+  pods      batched updates with compactions and scrapes; then lists, a sort, a filter, a snapshot, its restore, and a new member
+  leases    the keys and the count of Kubernetes Leases that were renewed 30 times
+  past      a list at a past revision, and a snapshot with history
+"""
+import argparse
+import contextlib
+import os
+import random
+import resource
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+
+from gateway import call, encoded
+from grpc_client import Connection, field
+from members import ETCD_TUNING, TOOLS, Results, Server, clean_up_at_sigterm, default_daymark, machine, run
+
+POD_BYTES = 5120
+LEASE_BYTES = 512
+BATCH = 100
+PAGE = 10_000
+# Each compaction follows updates of 8 % of the Pods.
+COMPACTIONS_PER_TURNOVER = 12
+# Fields of RangeRequest.
+LIMIT, REVISION, SORT_ORDER, SORT_TARGET, KEYS_ONLY, COUNT_ONLY, MIN_MOD_REVISION = 3, 4, 5, 6, 8, 9, 10
+NEWEST_FIRST = field(SORT_ORDER, 2) + field(SORT_TARGET, 3)
+
+Figures = dict[str, float]
+
+
+def wait_for_rest(server: Server) -> None:
+    """Waits until the background work has ended. Daymark pauses between two RocksDB compactions, so one quiet second is too few."""
+    used, deadline = [server.cpu_seconds()], time.monotonic() + 600
+    while len(used) < 5 or used[-1] - used[-5] > 0.15:
+        if time.monotonic() > deadline:
+            server.give_up("does not come to rest")
+        time.sleep(1)
+        used.append(server.cpu_seconds())
+
+
+class Store:
+    """One member with objects of one kind."""
+
+    def __init__(self, options: argparse.Namespace, kind: str, cleanup: contextlib.ExitStack) -> None:
+        self.options, self.kind, self.cleanup = options, kind, cleanup
+        self.root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="daymark-steady-", dir=options.dir))
+        self.server = self.member("m")
+        self.server.start()
+        self.tenant = "blue" if options.tenant and kind == "daymark" else ""
+        if self.tenant:
+            run([options.daymark, "tenant", "create", self.tenant, "--allow-unprotected", "--endpoints", self.server.address()])
+        metadata = {"daymark-tenant": self.tenant} if self.tenant else {}
+        self.connection = cleanup.enter_context(contextlib.closing(Connection(self.server.client, metadata)))
+        self.random = random.Random(1)
+        # LZ4 roughly halves this text, as it does Pods.
+        words = [self.random.randbytes(5).hex() for _ in range(140)]
+        self.text = " ".join(self.random.choices(words, k=400_000)).encode()
+        self.keys: list[bytes] = []
+        self.value_bytes = 0
+
+    def member(self, name: str, *flags: str) -> Server:
+        tuning = ETCD_TUNING if self.kind == "etcd" else ()
+        server = Server(self.kind, getattr(self.options, self.kind), self.root, name, 64 << 30, (*tuning, *flags))
+        self.cleanup.callback(server.kill)
+        return server
+
+    def fill(self, count: int, value_bytes: int) -> None:
+        self.keys = [b"/registry/objects/namespace-%05d/object-%08d" % (number // 100, number) for number in range(count)]
+        self.value_bytes = value_bytes
+        self.update(count)
+
+    def update(self, count: int) -> None:
+        """Writes so many different objects, in random order."""
+        keys = self.random.sample(self.keys, count)
+        for first in range(0, count, BATCH):
+            self.connection.call("KV/Txn", b"".join(field(2, field(2, self.put(key))) for key in keys[first:first + BATCH]))
+
+    def put(self, key: bytes) -> bytes:
+        start = self.random.randrange(len(self.text) - self.value_bytes)
+        return field(1, key) + field(2, self.text[start:start + self.value_bytes])
+
+    def revision(self) -> int:
+        return int(call(self.server, "kv/range", {"key": encoded("none")}, self.tenant)["header"]["revision"])
+
+    def turn_over(self) -> None:
+        """Makes as many updates as there are objects. As in Kubernetes, a compaction keeps the history since the last one."""
+        for _ in range(COMPACTIONS_PER_TURNOVER):
+            before = self.revision()
+            self.update(len(self.keys) // COMPACTIONS_PER_TURNOVER)
+            self.connection.call("KV/Compact", field(1, before) + field(2, 1))
+            self.server.metrics()
+            # In production, garbage collection has minutes to keep up. Deferred, it would be cheaper than it really is.
+            wait_for_rest(self.server)
+
+    def read(self, options: bytes, at_least: int = 1, method: str = "KV/Range", first: int = 0) -> None:
+        self.connection.call(method, field(1, self.keys[first]) + field(2, b"/registry/objects0") + options, at_least)
+
+    def pages(self, options: bytes = b"") -> None:
+        for first in range(0, len(self.keys), PAGE):
+            self.read(field(LIMIT, PAGE) + options, min(PAGE, len(self.keys) - first) * self.value_bytes, first=first)
+
+    def cost(self, work: Callable[[], object], times: int = 1) -> float:
+        before = self.server.cpu_seconds()
+        for _ in range(times):
+            work()
+        return (self.server.cpu_seconds() - before) * 1e6 / times / len(self.keys)
+
+    def save(self) -> None:
+        tenant = ["--tenant", self.tenant] if self.tenant else []
+        run([self.options.daymark, "etcdctl", "--endpoints", self.server.address(), *tenant, "snapshot", "save", f"{self.root}/saved"])
+        wait_for_rest(self.server)
+
+    def restore_cost(self) -> float:
+        """Of the command, and of the restored member until it is at rest."""
+        member = self.member("restored")
+        tool = os.path.join(os.path.dirname(member.binary), "etcdutl") if self.kind == "etcd" else member.binary
+        before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        run([tool, "snapshot", "restore", f"{self.root}/saved", "--data-dir", member.dir, "--name", member.name,
+             "--initial-cluster", f"{member.name}={member.peer_url()}", "--initial-advertise-peer-urls", member.peer_url()])
+        seconds = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
+        member.start()
+        wait_for_rest(member)
+        # It has no log to send, so a new member gets a snapshot from either store.
+        self.server.kill()
+        self.server, self.tenant = member, ""
+        return (seconds + member.cpu_seconds()) * 1e6 / len(self.keys)
+
+    def join_seconds(self) -> float:
+        member = self.member("new", "--initial-cluster-state=existing")
+        call(self.server, "cluster/member/add", {"peerURLs": [member.peer_url()]})
+        begun = time.monotonic()
+        member.spawn([self.server, member])
+        member.wait()
+        return time.monotonic() - begun
+
+
+def pods(store: Store) -> Figures:
+    count = store.options.pods
+    store.fill(count, POD_BYTES)
+    store.turn_over()
+    idle = store.cost(lambda: time.sleep(4)) / 4
+    begun = time.monotonic()
+    update = store.cost(store.turn_over) - idle * (time.monotonic() - begun)
+    recent = field(MIN_MOD_REVISION, store.revision())
+    return {"update": update,
+            "disk_mb": store.server.disk_bytes() / 1e6,
+            "list": store.cost(store.pages, 3),
+            "range_stream": store.cost(lambda: store.read(b"", count * POD_BYTES, "KV/RangeStream"), 3),
+            "sort_with_limit": store.cost(lambda: store.read(field(LIMIT, 1) + NEWEST_FIRST, POD_BYTES), 3),
+            "filter": store.cost(lambda: store.read(recent, POD_BYTES), 3),
+            "snapshot": store.cost(store.save),
+            "restore": store.restore_cost(),
+            "join_seconds": store.join_seconds()}
+
+
+def leases(store: Store) -> Figures:
+    count = store.options.pods // 8
+    store.fill(count, LEASE_BYTES)
+    for _ in range(30):
+        store.update(count)
+    wait_for_rest(store.server)
+    return {"keys": store.cost(lambda: store.read(field(KEYS_ONLY, 1), count * len(store.keys[0])), 50),
+            "count": store.cost(lambda: store.read(field(COUNT_ONLY, 1)), 50)}
+
+
+def past(store: Store) -> Figures:
+    count = store.options.pods * 5 // 2
+    store.fill(count, LEASE_BYTES)
+    first = field(REVISION, store.revision())
+    for _ in range(3):
+        store.update(count)
+    wait_for_rest(store.server)
+    return {"list": store.cost(lambda: store.pages(first)), "current_list": store.cost(store.pages), "snapshot": store.cost(store.save)}
+
+
+LOADS = {"pods": pods, "leases": leases, "past": past}
+KINDS: Sequence[str] = ("etcd", "daymark")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--pods", type=int, default=40_000, help="the size of the store; the other loads grow with it")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--tenant", action="store_true", help="keep Daymark's objects in a tenant")
+    parser.add_argument("--only", choices=KINDS, help="measure one store, as for a profile")
+    parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
+    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
+    parser.add_argument("--dir", help="where the data directories are made")
+    parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds")
+    parser.add_argument("--load", action="append", choices=LOADS, help="default: all")
+    options = parser.parse_args()
+    clean_up_at_sigterm()
+    results = Results()
+    for _ in range(options.rounds):
+        for load in options.load or LOADS:
+            for kind in [options.only] if options.only else KINDS:
+                with contextlib.ExitStack() as cleanup:
+                    results.add(kind, load, LOADS[load](Store(options, kind, cleanup)))
+    if options.json:
+        results.write(options.json, {"pods": options.pods, "tenant": options.tenant})
+    if not options.only:
+        print(f"{machine()}:\n\n| load | figure | etcd | Daymark | ratio |\n|---|---|---|---|---|")
+        for load, figures in results.loads.items():
+            for figure in figures:
+                etcd, daymark = (results.median(load, figure, kind) for kind in KINDS)
+                print(f"| {load} | {figure} | {etcd:.3g} | {daymark:.3g} | {daymark / etcd:.2f} |")
+
+
+if __name__ == "__main__":
+    main()
