@@ -65,6 +65,19 @@ fn first(report: &Value, load: &str, figure: &str, side: &str) -> f64 {
 }
 
 #[test]
+fn a_used_store_is_compared_with_etcd() {
+    if etcd::oracle_or_skip("a_used_store_is_compared_with_etcd").is_none() {
+        return;
+    }
+    let (_, costs) = script("steady.py", &["--pods=400", "--rounds=1", "--load=leases", "--load=past"]);
+    let sizes = ["--no-search", "--etcd-nodes=20", "--daymark-nodes=20", "--seconds=3", "--probe-seconds=1"];
+    let (_, capacity) = script("capacity.py", &sizes);
+    for side in ["etcd", "daymark"] {
+        assert!(first(&costs, "past", "list", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
+    }
+}
+
+#[test]
 fn distant_members_are_compared_with_etcd() {
     if etcd::oracle_or_skip("distant_members_are_compared_with_etcd").is_none() {
         return;
