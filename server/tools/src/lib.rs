@@ -24,8 +24,6 @@ mod fleet;
 #[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
 pub mod saved_text;
-#[allow(clippy::disallowed_methods, reason = "it waits for members")]
-mod silent_members;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
 mod times;

@@ -113,7 +113,7 @@ impl BookmarkArgs {
             ) {
                 config.request_timeout = None;
             }
-            let client = new_client(crate::silent_members::left_out(config).await, caller)?;
+            let client = new_client(config, caller)?;
             self.reach.check_answer(&client).await?;
             self.reach.within_timeout(self.execute(&client.bookmarks())).await?
         });

@@ -53,7 +53,6 @@ pub struct Cell {
 impl Cell {
     async fn connect(name: &str, flags: ClientFlags) -> anyhow::Result<Self> {
         let (config, caller) = flags.settings()?;
-        let config = crate::silent_members::left_out(config).await;
         let (endpoints, root) = (config.endpoints.clone(), new_client(config, caller)?.aware_of_parts());
         let members = tokio::time::timeout(flags.answer_timeout(), root.cluster().member_list(true)).await;
         let cluster_id = members.context("no answer")??.header.unwrap_or_default().cluster_id;
@@ -111,7 +110,7 @@ impl Fleet {
     pub async fn connect(flags: &ClientFlags) -> anyhow::Result<Self> {
         let flags = flags.for_directory();
         let (config, caller) = flags.settings()?;
-        let client = new_client(crate::silent_members::left_out(config).await, caller)?;
+        let client = new_client(config, caller)?;
         flags.check_answer(&client).await.context("the fleet directory")?;
         Ok(Self { directory: Directory { client }, flags, cells: RefCell::default() })
     }

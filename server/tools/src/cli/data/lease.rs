@@ -1,8 +1,6 @@
 //! `daymark lease`: grants, renews, inspects and revokes leases.
 
-use std::time::{Duration, Instant};
-
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::ClientError;
@@ -11,9 +9,6 @@ use super::arguments::lease_id;
 use super::formats::{Done, lease_text};
 use super::printer::Format;
 use super::session::{Dialect, Session};
-
-/// The pause after a renewal has failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct LeaseArgs {
@@ -105,26 +100,20 @@ async fn time_to_live(session: &Session, id: i64, keys: bool) -> anyhow::Result<
     })
 }
 
-/// Renews a lease whenever a third of its TTL has passed. A failed renewal is repeated until the TTL is over.
+/// Renews a lease, and prints each renewal, until the lease ends.
 async fn keep_alive(session: &Session, id: i64) -> anyhow::Result<()> {
-    let (mut sent, mut renewal) = (Instant::now(), renew(session, id).await?);
-    while renewal.ttl > 0 {
-        // Without a reader, the lease would end although this command reports success.
-        print_renewal(session, &renewal).map_err(|error| anyhow::anyhow!("cannot print the renewal: {error}"))?;
-        let (renewed, ttl) = (sent, Duration::from_secs(renewal.ttl.unsigned_abs()));
-        tokio::time::sleep((ttl / 3).saturating_sub(renewed.elapsed())).await;
-        renewal = loop {
-            sent = Instant::now();
-            // A member may be silent, so time must be left to ask the others.
-            let attempt = tokio::time::timeout(ttl / 6, renew(session, id)).await;
-            match attempt.unwrap_or(Err(ClientError::TimedOut(ttl / 6))) {
-                Ok(renewal) => break renewal,
-                Err(_) if renewed.elapsed() < ttl => tokio::time::sleep(RETRY_PAUSE).await,
-                Err(error) => {
-                    return Err(anyhow::anyhow!("{error}")).context("the lease could not be renewed within its TTL");
-                }
-            }
-        };
+    match session.in_time(session.client.lease().keep_alive(id)).await {
+        Ok(mut keeper) => loop {
+            let renewal = match keeper.renewed().await {
+                Ok(renewal) => renewal,
+                Err(ClientError::LeaseNotFound(_)) => break,
+                Err(error) => bail!("the lease could not be renewed within its TTL: {error}"),
+            };
+            // Without a reader, the lease would end although this command reports success.
+            print_renewal(session, &renewal).map_err(|error| anyhow::anyhow!("cannot print the renewal: {error}"))?;
+        },
+        Err(ClientError::LeaseNotFound(_)) => {}
+        Err(error) => return Err(error.into()),
     }
     if session.printer.format == Format::Simple {
         session.printer.print_text(|page| page.line(&format!("lease {} expired or revoked.", lease_text(id))))?;

@@ -72,7 +72,7 @@ impl SessionArgs {
         let logs_in = config.credentials.is_some();
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {
-            let client = new_client(crate::silent_members::left_out(config.clone()).await, caller)?;
+            let client = new_client(config.clone(), caller)?;
             let (flags, token) = (self.flags.clone(), caller.token.map(str::to_owned));
             command(Session { client, timeout, printer, dialect, flags, config, token }).await
         });
@@ -91,7 +91,8 @@ impl SessionArgs {
 }
 
 fn explain(flags: &ClientFlags, error: ClientError, who_may: &'static str) -> anyhow::Error {
-    let is_silent = error.outcome_unknown() || matches!(error, ClientError::Unreachable(_));
+    let is_silent =
+        error.outcome_unknown() || matches!(error, ClientError::Unreachable(_) | ClientError::Unavailable(_));
     let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
     let error = flags.explain(error, who_may);
     match REMEDIES.iter().find(|(words, _)| text.contains(words) && !is_of_tenant) {
@@ -215,9 +216,9 @@ impl Session {
             return self.in_time(Box::pin(raw.read(&path, request))).await;
         }
         let response = self.in_time(Box::pin(raw.write(&path, request))).await;
-        let refusal = response.as_ref().err().and_then(server_error);
-        let is_fenced = matches!(refusal, Some(ServerError::Frozen | ServerError::Moved | ServerError::Arriving));
-        if matches!(response, Err(ClientError::TimedOut(_) | ClientError::Unavailable(_))) && !is_fenced {
+        if let Err(error @ (ClientError::TimedOut(_) | ClientError::Unavailable(_))) = &response
+            && error.outcome_unknown()
+        {
             errln!("Warning: the request may have taken effect, or may still do so.");
         }
         response

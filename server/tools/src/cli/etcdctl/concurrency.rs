@@ -20,7 +20,7 @@ use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
 use daymark_client::lease::Keeper;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
-use daymark_client::{ClientError, KeyRange};
+use daymark_client::{ClientError, KeyRange, Refusal};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cli::data::arguments::bytes;
@@ -28,7 +28,6 @@ use crate::cli::data::exit::Failure;
 use crate::cli::data::formats::Done;
 use crate::cli::data::printer::Format;
 use crate::cli::data::session::Session;
-use crate::source::says;
 
 /// The TTL of a candidate in an election, and of a lock whose `--ttl` is not positive.
 const DEFAULT_TTL_SECS: i64 = 60;
@@ -55,7 +54,7 @@ impl LockArgs {
         let ttl_secs = if self.ttl > 0 { self.ttl } else { DEFAULT_TTL_SECS };
         let mut candidate = Candidate::new(&session, &self.name, ttl_secs).await?;
         let outcome = match (candidate.win(Bytes::new()).await, self.program.split_first()) {
-            (Ok(won), Some((program, arguments))) => run_program(program, arguments, &candidate.key, &won),
+            (Ok(won), Some((program, arguments))) => candidate.run(program, arguments, &won).await,
             (Ok(won), None) => candidate.hold(&won, "session expired").await,
             (Err(error), _) => Err(error),
         };
@@ -179,7 +178,32 @@ impl<'a> Candidate<'a> {
         tokio::select! {
             () = self.signals.next() => Ok(()),
             _ = self.lease.lost() => bail!(expired),
+            Ok(()) = deletion(self.session, &self.key, won) => bail!(expired),
         }
+    }
+
+    /// Runs the program under the lock. As in etcdctl, it is not stopped if the lock ends first, but that is reported
+    /// at once.
+    async fn run(&mut self, program: &OsString, arguments: &[OsString], won: &pb::RangeResponse) -> anyhow::Result<()> {
+        let mut running = tokio::task::spawn_blocking({
+            let (program, arguments, key, won) = (program.clone(), arguments.to_vec(), self.key.clone(), won.clone());
+            move || run_program(&program, &arguments, &key, &won)
+        });
+        let lapse = tokio::select! {
+            biased;
+            error = self.lease.lost() => Some(error).filter(|error| error.refusal() != Some(Refusal::LeaseNotFound)),
+            ended = &mut running => return ended?,
+            Ok(()) = deletion(self.session, &self.key, won) => None,
+        };
+        let cause = match &lapse {
+            Some(error) => format!("its lease has expired ({error})"),
+            None => "its key was deleted or its lease revoked".to_owned(),
+        };
+        errln!("Warning: the lock is lost, because {cause}; {} is still running", program.display());
+        running.await??;
+        // A program may release its lock early through ETCD_LOCK_KEY, so only an expiry is a failure.
+        anyhow::ensure!(lapse.is_none(), "session expired: the lock was lost before the program ended");
+        Ok(())
     }
 
     /// Revokes the lease, and returns the first error of `outcome` and of that. Unlike a delete of the key, a revocation
@@ -188,7 +212,7 @@ impl<'a> Candidate<'a> {
         let (session, request) = (self.session, pb::LeaseRevokeRequest { id: self.lease.id() });
         // It is safe to repeat.
         match session.read::<Done>("Lease/LeaseRevoke", request).await {
-            Err(error) if !says(&error, "requested lease not found") => outcome.and(Err(error.into())),
+            Err(error) if error.refusal() != Some(Refusal::LeaseNotFound) => outcome.and(Err(error.into())),
             _ => outcome,
         }
     }
@@ -201,7 +225,6 @@ async fn wait_in_queue(session: &Session, queue: &Bytes, put: pb::PutRequest) ->
     // A second put leaves the key in its place, so this one is safe to repeat.
     persist(async || session.read::<pb::PutResponse>("KV/Put", put.clone()).await).await?;
     let own = pb::RangeRequest { key: put.key, ..Default::default() };
-    let created = |read: &pb::RangeResponse| read.kvs.first().map(|pair| pair.create_revision);
     const DELETED: &str = "session is expired: the key of this candidate was deleted";
     let place = created(&read(&own).await?).context(DELETED)?;
     let next_older = pb::RangeRequest { max_create_revision: place - 1, ..by_age(queue, SortOrder::Descend) };
@@ -214,6 +237,22 @@ async fn wait_in_queue(session: &Session, queue: &Bytes, put: pb::PutRequest) ->
     let won = read(&own).await?;
     anyhow::ensure!(created(&won) == Some(place), DELETED);
     Ok(won)
+}
+
+/// Returns when `key`, which `won` has read, is deleted.
+async fn deletion(session: &Session, key: &Bytes, won: &pb::RangeResponse) -> Result<(), ClientError> {
+    let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
+    let mut read = won.clone();
+    while created(&read) == created(won) {
+        next_events(&mut watch_after(session, KeyRange::Key(key.clone()), &read).await?).await?;
+        read = persist(async || session.read("KV/Range", request.clone()).await).await?;
+    }
+    Ok(())
+}
+
+/// The create revision of the key in `read`, which is its place in the queue.
+fn created(read: &pb::RangeResponse) -> Option<i64> {
+    read.kvs.first().map(|pair| pair.create_revision)
 }
 
 /// The prefix of the keys of all candidates.
@@ -251,9 +290,7 @@ async fn next_events(watcher: &mut Watcher) -> Result<Option<Vec<Event>>, Client
 async fn persist<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     loop {
         match call().await {
-            Err(ClientError::Unreachable(_) | ClientError::Unavailable(_) | ClientError::TimedOut(_)) => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
+            Err(error) if error.is_transient() => tokio::time::sleep(RETRY_PAUSE).await,
             outcome => return outcome,
         }
     }

@@ -1,14 +1,23 @@
-//! `etcdctl alarm`, `move-leader` and `downgrade`.
+//! `etcdctl alarm`, `move-leader` and `downgrade`, and the wait before `snapshot save`.
+
+use std::io;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb::{self as pb, alarm_request::AlarmAction, downgrade_request::DowngradeAction};
 use daymark_client::ClientError;
+use daymark_client::dial::Dialer;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::members::member_id;
+use crate::blocking::Background;
 use crate::cli::data::exit::Exit;
 use crate::cli::data::formats::{Done, Fields, Formats, Json};
 use crate::cli::data::printer::Format;
 use crate::cli::data::session::Session;
+use crate::client_flags::ClientFlags;
+
+const LISTENER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub struct AlarmArgs {
@@ -129,4 +138,22 @@ impl DowngradeArgs {
             }),
         }
     }
+}
+
+/// Waits, at most for the command timeout, while nothing listens at the endpoint. Scripts start a member and send it
+/// their first command at once. The call that follows reports any failure.
+pub fn wait_for_listener(flags: &ClientFlags) -> anyhow::Result<()> {
+    let dialer = Dialer::new(flags.endpoint()?, flags.settings()?.0.tls.as_ref())?;
+    let is_absent =
+        |error: io::Error| matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
+    Background::start()?.wait(async {
+        let begun = Instant::now();
+        while let Ok(connected) = timeout(LISTENER_POLL_INTERVAL, dialer.connect()).await
+            && connected.is_err_and(is_absent)
+            && begun.elapsed() < flags.answer_timeout()
+        {
+            sleep(LISTENER_POLL_INTERVAL).await;
+        }
+    });
+    Ok(())
 }

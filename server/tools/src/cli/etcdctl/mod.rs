@@ -130,6 +130,7 @@ impl Command {
                 // `daymark snapshot save` would choose among several endpoints.
                 if let SnapshotCommand::Save(save) = &command {
                     save.reach.check_one_member()?;
+                    maintenance::wait_for_listener(&save.reach)?;
                 }
                 etcd_snapshot::cli::run(command)
             }

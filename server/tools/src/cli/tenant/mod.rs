@@ -208,7 +208,6 @@ impl TenantArgs {
         }
         let (runtime, (config, caller)) = (Background::start()?, self.reach.settings()?);
         let done = runtime.wait(self.reach.within_timeout(async {
-            let config = crate::silent_members::left_out(config).await;
             let (runtime, endpoints) = (runtime.clone(), config.endpoints.clone());
             let root = new_client(config, caller)?;
             self.reach.check_answer(&root).await?;
