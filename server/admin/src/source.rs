@@ -15,6 +15,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::{Caller, ErrorKind, new_client, server_error};
 
+/// How long [`member_with`] waits for one member, which may be frozen, before it also asks the next.
+const HEAD_START: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// The smallest possible key. It is used for reads in which the key does not matter, such as a read that only fetches
 /// the response header.
 pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -72,8 +75,16 @@ pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, Clien
 pub async fn member_with(client: &Client, endpoints: &[String], header: &ResponseHeader) -> crate::Result<String> {
     let mut failure =
         crate::Error::new(ErrorKind::Unavailable, format!("no member has reached revision {}", header.revision));
-    for endpoint in endpoints {
-        match client.maintenance().status(endpoint).await.map(|status| status.header.unwrap_or_default()) {
+    let maintenance = &client.maintenance();
+    let mut statuses = stream::FuturesUnordered::new();
+    for (turn, endpoint) in (0..).zip(endpoints) {
+        statuses.push(async move {
+            tokio::time::sleep(HEAD_START * turn).await;
+            (endpoint, maintenance.status(endpoint).await)
+        });
+    }
+    while let Some((endpoint, status)) = statuses.next().await {
+        match status.map(|status| status.header.unwrap_or_default()) {
             Ok(own) if own.cluster_id == header.cluster_id && own.revision >= header.revision => {
                 return Ok(endpoint.clone());
             }

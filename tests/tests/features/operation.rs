@@ -101,6 +101,30 @@ fn etcdctl_commands_work_without_etcdctl() {
     assert_eq!(etcdctl("lock door --ttl=3600 echo inside").stdout, "inside\n");
 }
 
+#[tokio::test]
+async fn etcdctl_lock_reports_a_loss_while_its_program_runs() {
+    let cluster = members(1).start();
+    let directory = tempfile::tempdir().expect("a directory");
+    let program = format!("echo inside; while [ -d {} ]; do sleep 0.1; done", directory.path().display());
+    let mut command = daymark(&["etcdctl"]);
+    let mut holder =
+        Running::start(command.args(cluster.arguments(0, "lock door --ttl=3600")).args(["--", "sh", "-c", &program]));
+    holder.says("inside", 1).await;
+    ok(&cluster, "del door/ --prefix");
+    holder.says("the lock is lost", 1).await;
+}
+
+#[tokio::test]
+async fn etcdctl_snapshot_save_waits_for_a_starting_member() {
+    let mut cluster = members(1).build();
+    let directory = tempfile::tempdir().expect("a directory");
+    let line = format!("snapshot save {}/saved.db --command-timeout=2m", directory.path().display());
+    let mut save = Running::start(daymark(&["etcdctl"]).args(cluster.arguments(0, &line)));
+    cluster.ask(0, "get a").expect(1, &["Connection refused"]);
+    cluster.start_all();
+    assert!(save.end().await.success(), "{}", save.said());
+}
+
 #[test]
 fn bench_sends_the_requested_load() {
     let cluster = members(1).start();
