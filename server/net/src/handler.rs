@@ -16,6 +16,10 @@ use daymark_core::subject::Client;
 /// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
 /// metadata.
 pub trait Handler: 'static {
+    /// How long a call keeps the transport's memory for its request, if not until it is answered. Other requests wait
+    /// for that memory. A handler that sets this has to bound the requests that it holds.
+    const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = None;
+
     /// Serves a unary call. The future is dropped when the client cancels the call or its deadline passes.
     fn call<'a>(
         self: &'a Rc<Self>,

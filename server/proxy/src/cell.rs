@@ -2,7 +2,11 @@
 //!
 //! A task for each member connects, and asks the member now and then whether it reaches its leader. Calls never wait for
 //! that. A client stays with one member while that member works, because a member speeds up a consistent list only if
-//! the list and the watch come over one connection.
+//! the list and the watch come over one connection. A member gets further connections only when its
+//! `--max-concurrent-streams` is reached, so that one tenant's streams do not block the calls of others.
+//!
+//! A connection is probed for as long as it has calls, or else it is closed. Clients' keepalives end at the proxy, so
+//! nothing else would get a watch away from a member that hangs.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -23,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::link::{Failure, Link, frame};
-use crate::table::CellEntry;
+use crate::table::{CellEntry, Table};
 
 /// For a connection and the first answer on it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,13 +41,22 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection that is silent for this long is closed, so that its streams resume elsewhere. A member answers a probe
 /// at the end of its `grpc-timeout` in any case.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// How long the calls of a dropped connection may still take. A member gives up a write before that.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// The most connections of one thread to one member. It allows 25,000 streams if the member allows 100 on each.
+const LINKS_MAX: usize = 256;
 /// How long the first calls to a cell wait for all of its connections, so that each gets the member that it will keep.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
 
 /// One member, as one net thread reaches it.
 pub struct Member {
     cell: Weak<CellEntry>,
-    link: RefCell<Option<Rc<Link>>>,
+    cell_name: String,
+    endpoint: String,
+    table: Arc<Table>,
+    links: RefCell<Vec<Rc<Link>>>,
+    /// Notified when a link has ended, or none has room.
+    link_wanted: Notify,
     /// `None` until the first attempt to connect has ended.
     is_doubted: std::cell::Cell<Option<bool>>,
     doubt: Notify,
@@ -68,11 +81,19 @@ pub fn headers(forwarded: &Forwarded<'_>) -> Result<HeaderMap, Error> {
 
 impl Cell {
     /// Begins to connect to all members.
-    pub fn open(entry: &Arc<CellEntry>, tls: Option<&Tls>) -> Self {
+    pub fn open(table: &Arc<Table>, entry: &Arc<CellEntry>, tls: Option<&Tls>) -> Self {
         let start = |endpoint: &String| {
-            let (link, is_doubted, doubt) = Default::default();
-            let member = Rc::new(Member { cell: Arc::downgrade(entry), link, is_doubted, doubt });
-            tokio::task::spawn_local(member.clone().keep_connected(endpoint.clone(), tls.cloned()));
+            let member = Rc::new(Member {
+                cell: Arc::downgrade(entry),
+                cell_name: entry.name.clone(),
+                endpoint: endpoint.clone(),
+                table: table.clone(),
+                links: RefCell::default(),
+                link_wanted: Notify::new(),
+                is_doubted: std::cell::Cell::new(None),
+                doubt: Notify::new(),
+            });
+            tokio::task::spawn_local(member.clone().keep_connected(tls.cloned()));
             member
         };
         Self {
@@ -98,11 +119,32 @@ impl Cell {
         let is_doubted = move |at: usize| doubted.checked_shr(at as u32).is_some_and(|bits| bits & 1 == 1);
         let round = move |wanted| (first..count).chain(0..first).filter(move |at| is_doubted(*at) == wanted);
         let members = round(false).chain(round(true)).map(|at| &*self.members[at]);
-        members.filter_map(|member| Some((member, member.link.borrow().clone()?)))
+        members.filter_map(|member| Some((member, member.link()?)))
     }
 }
 
 impl Member {
+    /// A connection with room for a call. If there is none, one is opened for a later attempt.
+    fn link(&self) -> Option<Rc<Link>> {
+        let link = self.links.borrow().iter().find(|link| link.has_room()).cloned();
+        if link.is_none() {
+            self.link_wanted.notify_one();
+        }
+        link
+    }
+
+    fn needs_link(&self) -> bool {
+        let links = self.links.borrow();
+        links.len() < LINKS_MAX && !links.iter().any(|link| link.has_room())
+    }
+
+    /// Whether `link` is still of use. After a change of the cell's addresses it gets no new calls, but those that it has
+    /// continue if its member is still listed.
+    fn keeps(&self, link: &Link) -> bool {
+        let is_listed = || self.table.cell(&self.cell_name).is_some_and(|cell| cell.endpoints.contains(&self.endpoint));
+        self.cell.strong_count() > 0 || (link.calls.get() > 0 && is_listed())
+    }
+
     fn is_doubted(&self) -> bool {
         self.is_doubted.get() == Some(true)
     }
@@ -120,11 +162,16 @@ impl Member {
         self.cell.upgrade().map(|cell| cell.doubted.fetch_add(change, Ordering::Relaxed));
     }
 
-    async fn keep_connected(self: Rc<Self>, endpoint: String, tls: Option<Tls>) {
+    async fn keep_connected(self: Rc<Self>, tls: Option<Tls>) {
+        let Self { cell_name: cell, endpoint, .. } = &*self;
         let [mut pause, pause_max] = RECONNECT_PAUSES;
         let mut reported = String::new();
-        while let Some(cell) = self.cell.upgrade().map(|cell| cell.name.clone()) {
-            let connected = timeout(CONNECT_TIMEOUT, connect(&endpoint, tls.as_ref())).await;
+        while self.cell.strong_count() > 0 {
+            if !self.needs_link() {
+                self.link_wanted.notified().await;
+                continue;
+            }
+            let connected = timeout(CONNECT_TIMEOUT, connect(endpoint, tls.as_ref())).await;
             match connected.unwrap_or_else(|_| Err(format!("no answer within {CONNECT_TIMEOUT:?}"))) {
                 Ok((link, answer)) => {
                     match &answer {
@@ -137,12 +184,8 @@ impl Member {
                     }
                     (pause, reported) = (RECONNECT_PAUSES[0], String::new());
                     self.set_doubted(answer.is_err());
-                    self.link.replace(Some(link.clone()));
-                    tokio::select! {
-                        () = link.closed.notified() => {}
-                        () = self.probe_regularly(&link, &cell, &endpoint) => {}
-                    }
-                    self.link.replace(None);
+                    self.links.borrow_mut().push(link.clone());
+                    tokio::task::spawn_local(self.clone().supervise(link));
                     continue;
                 }
                 Err(error) if error != reported => {
@@ -157,24 +200,59 @@ impl Member {
         }
     }
 
-    /// Returns when the connection has been silent for too long, or the cell has left the fleet.
-    async fn probe_regularly(&self, link: &Rc<Link>, cell: &str, endpoint: &str) {
+    /// Probes `link` while it is in use, and then ends it with all its streams.
+    async fn supervise(self: Rc<Self>, link: Rc<Link>) {
+        tokio::select! {
+            () = link.closed.notified() => {}
+            () = self.probe_regularly(&link) => {}
+        }
+        self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, &link));
+        self.link_wanted.notify_one();
+        if link.calls.get() > 0 {
+            // Without this reference, the connection closes as soon as its last call ends.
+            let draining = Rc::downgrade(&link);
+            drop(link);
+            sleep(DRAIN_TIMEOUT).await;
+            draining.upgrade().inspect(|link| link.abort());
+        } else {
+            link.abort();
+        }
+    }
+
+    /// Returns when the connection has been silent for too long, or is of no further use.
+    async fn probe_regularly(&self, link: &Rc<Link>) {
+        let Self { cell_name: cell, endpoint, .. } = self;
         let mut has_failed = false;
-        while self.cell.strong_count() > 0 {
+        // The shortest of them is that of the network, without a busy moment of either end.
+        let mut round_trips = [Duration::ZERO; 3];
+        while self.keeps(link) {
             let interval = if self.is_doubted() { DOUBTED_PROBE_INTERVAL } else { PROBE_INTERVAL };
             let _ = timeout(interval, self.doubt.notified()).await;
             if !self.is_doubted() && link.calls.get() == 0 && !link.take_used() {
                 continue;
             }
+            let begun = Instant::now();
             let mut asked = std::pin::pin!(probe(link));
             let answer = match timeout(PROBE_TIMEOUT, &mut asked).await {
                 Ok(answer) => answer,
                 Err(_) => {
                     self.set_doubted(true);
-                    let Ok(answer) = timeout(SILENCE_MAX - PROBE_TIMEOUT, asked).await else { return link.abort() };
-                    answer
+                    link.take_received();
+                    loop {
+                        match timeout(SILENCE_MAX - PROBE_TIMEOUT, &mut asked).await {
+                            Ok(answer) => break answer,
+                            // The probe waits behind a tenant's large responses.
+                            Err(_) if link.take_received() => {}
+                            Err(_) => return link.abort(),
+                        }
+                    }
                 }
             };
+            if answer.is_ok() {
+                round_trips.rotate_right(1);
+                round_trips[0] = begun.elapsed();
+                link.fit_windows(round_trips.into_iter().min().unwrap_or_default());
+            }
             // A call may have caused the doubt, so this goes by the answers.
             match (&answer, std::mem::replace(&mut has_failed, answer.is_err())) {
                 (Err(failure), false) => tracing::warn!(cell, endpoint, ?failure, "a member does not reach its leader"),
@@ -190,8 +268,12 @@ impl Member {
 async fn connect(endpoint: &str, tls: Option<&Tls>) -> Result<(Rc<Link>, Result<(), Error>), String> {
     let dialer = Dialer::new(endpoint, tls).map_err(|error| error.to_string())?;
     let link = Link::open(&dialer).await.map_err(|error| error.to_string())?;
+    let begun = Instant::now();
     match probe(&link).await {
-        Ok(()) => Ok((link, Ok(()))),
+        Ok(()) => {
+            link.fit_windows(begun.elapsed());
+            Ok((link, Ok(())))
+        }
         Err(Failure::Status(error)) => Ok((link, Err(error))),
         Err(_) => Err("it has closed the connection; does it want TLS, or another certificate?".to_owned()),
     }

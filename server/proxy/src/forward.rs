@@ -23,6 +23,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::{Instant, sleep};
 
 use crate::cell::{self, Cell};
+use crate::fair_share::{Account, Reservation, Resource};
 use crate::link::{Failure, Link, frame};
 use crate::table::{Entry, Table};
 use crate::targets::{Reach, Target};
@@ -33,6 +34,8 @@ use crate::{session, switches};
 const HOLD_MAX: Duration = Duration::from_secs(15);
 /// The pause between two attempts grows by half from the first of these to the second.
 const PAUSES: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(50)];
+/// A smaller request takes less memory than the state of its call.
+const UNCOUNTED_REQUEST_BYTES_MAX: usize = 1 << 10;
 /// No token is that long. With more, the headers could exceed what a member takes.
 const TOKEN_BYTES_MAX: usize = 32 << 10;
 /// `grpc-timeout` has at most eight digits.
@@ -44,6 +47,9 @@ pub struct Forwarder {
     pub answers: Arc<Budget>,
     tls: Option<Tls>,
     cells: RefCell<HashMap<String, Rc<Cell>>>,
+    /// The streams of this thread, and what each tenant has of them.
+    streams: Arc<Resource>,
+    stream_accounts: RefCell<HashMap<String, Arc<Account>>>,
 }
 
 /// One try of a call: a connection, and the headers for it.
@@ -75,8 +81,21 @@ pub fn error_of(failure: Failure) -> Error {
 }
 
 impl Forwarder {
-    pub fn new(table: Arc<Table>, tls: Option<Tls>, answers: Arc<Budget>) -> Self {
-        Self { table, answers, tls, cells: RefCell::default() }
+    pub fn new(table: Arc<Table>, tls: Option<Tls>, answers: Arc<Budget>, streams_max: usize) -> Self {
+        let streams = Resource::new(streams_max);
+        Self { table, answers, tls, cells: RefCell::default(), streams, stream_accounts: RefCell::default() }
+    }
+
+    /// Counts a stream against its tenant's share of this thread's streams.
+    pub async fn admit_stream(&self, context: &Context) -> Result<Reservation, Error> {
+        let entry = self.select(context).await?;
+        let mut accounts = self.stream_accounts.borrow_mut();
+        if accounts.len() == accounts.capacity() {
+            accounts.retain(|_, account| account.held() > 0);
+            accounts.reserve(1);
+        }
+        let account = accounts.entry(entry.name.clone()).or_insert_with(|| self.streams.account());
+        account.reserve(1).ok_or_else(|| session::limited(Error::TooManyStreams, &entry, "streams"))
     }
 
     /// The tenant of a caller.
@@ -92,6 +111,10 @@ impl Forwarder {
     /// Forwards a unary call to the part that has `reach`.
     pub async fn unary(&self, context: &Context, request: &Request, reach: Reach<'_>) -> Result<Reply, Error> {
         let (rpc, message) = (request.rpc(), frame(request.encoded_len(), |bytes| request.encode(bytes)));
+        let entry = self.select(context).await?;
+        let usage = &entry.usage;
+        let reserve = || usage.requests.reserve(message.len()).ok_or(Error::TooManyRequests);
+        let _reservation = (message.len() > UNCOUNTED_REQUEST_BYTES_MAX).then(reserve).transpose()?;
         let only_reads = match request {
             Request::Txn(txn) => !messages::contains_write(txn),
             _ => rpc.writes() == Writes::Nothing,
@@ -101,6 +124,7 @@ impl Forwarder {
             headers.extend(deadline.map(timeout_header));
             let received = async {
                 let (_upload, mut download) = link.call(rpc, headers, Some(message.clone())).await?;
+                download.charge_to(usage.responses.clone());
                 let response: Bytes = download.next(&self.answers).await?.ok_or(Failure::Broken)?;
                 download.next(&self.answers).await.map(|_| response)
             };
@@ -217,7 +241,7 @@ impl Forwarder {
             return Some(known.clone());
         }
         cells.retain(|_, cell| cell.entry.strong_count() > 0);
-        let cell = Rc::new(Cell::open(&entry, self.tls.as_ref()));
+        let cell = Rc::new(Cell::open(&self.table, &entry, self.tls.as_ref()));
         cells.insert(name.to_owned(), cell.clone());
         Some(cell)
     }

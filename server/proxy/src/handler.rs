@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
@@ -113,6 +114,9 @@ fn leases_of(request: &Request) -> BTreeSet<i64> {
 }
 
 impl Handler for Proxy {
+    /// Requests that wait for a cell that is down, or for their tenant's rate, must not hold up those of other tenants.
+    const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = Some(Duration::from_secs(1));
+
     fn call<'a>(
         self: &'a Rc<Self>,
         context: &'a Context,

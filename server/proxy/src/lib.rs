@@ -18,6 +18,7 @@
 
 mod cell;
 pub mod directory;
+mod fair_share;
 mod follower;
 mod forward;
 mod handler;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 
 use daymark_client::config::Tls;
 use daymark_core::metrics::Metrics;
+use daymark_core::metrics::exposition::Exposition;
 pub use daymark_net::listen::forwarding::HEARTBEAT_TTL;
 use daymark_net::{NetOptions, NetThreads};
 
@@ -61,13 +63,26 @@ pub async fn follow(directory: Directory) -> Arc<Table> {
     table
 }
 
-/// Starts the threads that serve clients by `table`. The caller gives them their listeners.
-pub fn start(table: Arc<Table>, options: Options, net: NetOptions) -> std::io::Result<NetThreads> {
+/// Starts the threads that serve clients by `table`. The caller gives them their listeners. `expose` adds metrics.
+pub fn start(
+    table: Arc<Table>,
+    options: Options,
+    net: NetOptions,
+    expose: impl Fn(&mut Exposition) + Send + Sync + 'static,
+) -> std::io::Result<NetThreads> {
     let exposed = table.clone();
-    let metrics = Metrics::new(net.threads, false, Arc::new(move |_, out| exposed.expose(out)));
+    let metrics = Metrics::new(
+        net.threads,
+        false,
+        Arc::new(move |_, out| {
+            exposed.expose(out);
+            expose(out);
+        }),
+    );
+    let streams_max = daymark_net::STREAMS_OF_THREAD_MAX;
     let answers = net.answers.clone();
     NetThreads::start(net, metrics, move |thread| {
-        let forwarder = Forwarder::new(table.clone(), options.tls.clone(), answers.clone());
+        let forwarder = Forwarder::new(table.clone(), options.tls.clone(), answers.clone(), streams_max);
         let proxy = Rc::new(Proxy { forwarder, advertised: options.advertised.clone() });
         if thread == 0 {
             tokio::task::spawn_local(switches::follow_all(proxy.clone()));

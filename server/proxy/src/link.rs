@@ -6,26 +6,35 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use daymark_client::dial::{Dialer, Stream};
 use daymark_core::budget::{Budget, Share};
 use daymark_core::error::{Code, Error, Limited};
 use daymark_core::rpc::Rpc;
+use daymark_core::{limits, machine};
 use h2::{Reason, RecvStream, SendStream, client};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, Method, Request, Uri, Version};
 use percent_encoding::percent_decode;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
-/// What the proxy holds of a stream whose client does not read. It allows 250 MB/s at a round trip of 1 ms.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The largest window that HTTP/2 has, so that unread streams do not stall the others.
+use crate::fair_share::{Account, Reservation};
+
+/// The window of a stream is what the proxy holds if the client does not read. It starts small, and grows with the
+/// round-trip time of the link, so that one response can arrive at [`STREAM_BYTES_PER_SECOND`].
+const STREAM_WINDOW_BYTES_MIN: u32 = 256 << 10;
+const STREAM_WINDOW_BYTES_MAX: u32 = 16 << 20;
+const STREAM_BYTES_PER_SECOND: f64 = 100e6;
+/// The streams of a link that are kept for the proxy's own probes and heartbeats.
+const OWN_STREAMS: usize = 2;
+/// The largest window/// The largest window that HTTP/2 has, so that unread streams do not stall the others.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 /// Bytes before each gRPC message: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -51,6 +60,8 @@ pub struct Link {
     /// The calls and streams that are under way.
     pub calls: Cell<usize>,
     was_used: Cell<bool>,
+    has_received: Rc<Cell<bool>>,
+    stream_window: watch::Sender<u32>,
     /// Notified when it takes no further calls.
     pub closed: Rc<Notify>,
     connection: AbortHandle,
@@ -75,20 +86,35 @@ impl Link {
     pub async fn open(dialer: &Dialer) -> io::Result<Rc<Self>> {
         let (scheme, authority) = (dialer.scheme().parse(), dialer.authority().parse());
         let (scheme, authority) = (scheme.map_err(io::Error::other)?, authority.map_err(io::Error::other)?);
-        let (requests, connection) = client::Builder::new()
-            .initial_window_size(STREAM_WINDOW_BYTES)
+        let has_received = Rc::<Cell<bool>>::default();
+        let (requests, mut connection) = client::Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES_MIN)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .enable_push(false)
             // Clients cancel as they like, and the responses that were under way must not end the connection.
             .max_local_error_reset_streams(None)
-            .handshake(OneBuffer(dialer.connect().await?))
+            .handshake(Socket { stream: dialer.connect().await?, has_received: has_received.clone() })
             .await
             .map_err(io::Error::other)?;
         let closed = Rc::new(Notify::new());
         let ended = closed.clone();
+        let (stream_window, mut wanted_window) = watch::channel(STREAM_WINDOW_BYTES_MIN);
         let connection = tokio::task::spawn_local(async move {
-            // Every call that is under way gets the error.
-            let _ = connection.await;
+            let mut window = STREAM_WINDOW_BYTES_MIN;
+            loop {
+                tokio::select! {
+                    biased;
+                    // Every call that is under way gets the error.
+                    _ = &mut connection => break,
+                    Ok(()) = wanted_window.changed() => {}
+                }
+                // It never shrinks, because `h2` sends no update for a stream whose window that would close. A change
+                // fails while the previous one is unacknowledged; the next measurement repeats it.
+                let wanted = *wanted_window.borrow();
+                if wanted > window && connection.set_initial_window_size(wanted).is_ok() {
+                    window = wanted;
+                }
+            }
             ended.notify_one();
         });
         Ok(Rc::new(Self {
@@ -97,6 +123,8 @@ impl Link {
             authority,
             calls: Cell::new(0),
             was_used: Cell::new(false),
+            has_received,
+            stream_window,
             closed,
             connection: connection.abort_handle(),
         }))
@@ -105,6 +133,23 @@ impl Link {
     /// Whether a call has begun since the last call of this method.
     pub fn take_used(&self) -> bool {
         self.was_used.take()
+    }
+
+    /// Whether any bytes have arrived since the last call of this method.
+    pub fn take_received(&self) -> bool {
+        self.has_received.take()
+    }
+
+    /// Whether another call can begin without waiting for the member's limit of streams.
+    pub fn has_room(&self) -> bool {
+        self.calls.get() < self.requests.current_max_send_streams().saturating_sub(OWN_STREAMS).max(1)
+    }
+
+    /// Sizes the windows of all streams for a link with this `round_trip` time.
+    pub fn fit_windows(&self, round_trip: Duration) {
+        static RESPONSES_BYTES_MAX: LazyLock<usize> =
+            LazyLock::new(|| limits::answer_budget(machine::memory_bytes()).0);
+        self.stream_window.send_replace(window_for(round_trip, *RESPONSES_BYTES_MAX));
     }
 
     /// Ends the connection with all its calls.
@@ -136,7 +181,16 @@ impl Link {
         let (parts, body) = response.await.map_err(|error| self.failure(&error))?.into_parts();
         let status = parts.headers.contains_key("grpc-status").then(|| status_of(&parts.headers));
         let is_ended = status.transpose()?.is_some();
-        let download = Download { body, chunk: Bytes::new(), partial: Vec::new(), share: None, is_ended, _call: call };
+        let download = Download {
+            body,
+            chunk: Bytes::new(),
+            partial: Vec::new(),
+            share: None,
+            account: None,
+            reservation: None,
+            is_ended,
+            _call: call,
+        };
         Ok((Upload { stream, is_full: false }, download))
     }
 
@@ -152,6 +206,13 @@ impl Link {
         };
         if error.is_remote() && is_unprocessed { Failure::Unsent } else { Failure::Broken }
     }
+}
+
+/// The bandwidth-delay product, but only a small part of the memory for all responses.
+fn window_for(round_trip: Duration, responses_bytes_max: usize) -> u32 {
+    let in_flight = (round_trip.as_secs_f64() * STREAM_BYTES_PER_SECOND) as usize;
+    let bytes = in_flight.next_power_of_two().min(responses_bytes_max / 32);
+    bytes.clamp(STREAM_WINDOW_BYTES_MIN as usize, STREAM_WINDOW_BYTES_MAX as usize) as u32
 }
 
 /// Counts a call of a link.
@@ -210,6 +271,9 @@ pub struct Download {
     /// The beginning of a message that came in several chunks, with its prefix.
     partial: Vec<u8>,
     share: Option<Share>,
+    account: Option<Arc<Account>>,
+    /// What `partial` has reserved in `account`.
+    reservation: Option<Reservation>,
     is_ended: bool,
     _call: Counted,
 }
@@ -220,7 +284,29 @@ fn framed_length(bytes: &[u8]) -> Option<usize> {
     Some(PREFIX_BYTES + u32::from_be_bytes(length) as usize)
 }
 
+/// A message that counts for its tenant until the last slice of it is dropped.
+struct ChargedMessage {
+    bytes: Vec<u8>,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for ChargedMessage {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl Download {
+    /// Counts long messages in a tenant's `account`, too.
+    pub fn charge_to(&mut self, account: Arc<Account>) {
+        self.account = Some(account);
+    }
+
+    /// The bytes that have arrived, and wait in the connection.
+    pub fn unread_bytes(&mut self) -> usize {
+        self.body.flow_control().used_capacity()
+    }
+
     /// The next message; `None` once the member has ended the call without an error. A long one counts in `answers`
     /// until the next call of this method.
     pub async fn next(&mut self, answers: &Arc<Budget>) -> Result<Option<Bytes>, Failure> {
@@ -256,12 +342,19 @@ impl Download {
             let wanted = framed_length(&self.partial).unwrap_or(PREFIX_BYTES);
             if wanted > UNCOUNTED_BYTES_MAX && self.share.is_none() {
                 self.share.insert(answers.share()).grow(wanted)?;
+                if let Some(account) = &self.account {
+                    self.reservation = Some(account.reserve(wanted).ok_or(Error::AnswersTooLarge(account.limit()))?);
+                }
             }
             let missing = wanted - self.partial.len();
             self.partial.reserve_exact(missing);
             self.partial.extend_from_slice(&self.chunk.split_to(missing.min(self.chunk.len())));
             if framed_length(&self.partial) == Some(self.partial.len()) {
-                return Ok(Some(std::mem::take(&mut self.partial).into()));
+                let bytes = std::mem::take(&mut self.partial);
+                return Ok(Some(match self.reservation.take() {
+                    Some(reservation) => Bytes::from_owner(ChargedMessage { bytes, _reservation: reservation }),
+                    None => bytes.into(),
+                }));
             }
         }
         // An empty chunk would still keep the connection's buffer.
@@ -291,24 +384,39 @@ fn status_of(trailers: &HeaderMap) -> Result<(), Failure> {
 
 /// A socket without vectored writes. With them, `h2` makes a system call for each message of more than 256 bytes.
 /// Without them, it copies messages of up to 1 KiB into its buffer, and writes all that are ready at once.
-struct OneBuffer(Stream);
+struct Socket {
+    stream: Stream,
+    has_received: Rc<Cell<bool>>,
+}
 
-impl AsyncRead for OneBuffer {
+impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        Pin::new(&mut self.stream).poll_read(cx, buffer).map_ok(|()| self.has_received.set(true))
     }
 }
 
-impl AsyncWrite for OneBuffer {
+impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn windows_grow_with_the_round_trip_within_the_memory() {
+        let window = |millis, memory| window_for(Duration::from_millis(millis), memory);
+        assert_eq!([1, 40, 500].map(|millis| window(millis, 4 << 30)), [256 << 10, 4 << 20, 16 << 20]);
+        assert_eq!(window(500, 64 << 20), 2 << 20);
     }
 }

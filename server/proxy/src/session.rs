@@ -49,6 +49,10 @@ fn is_of(seat: Option<&(dyn Any + Send)>, entry: &Entry) -> bool {
 /// The connection is closed after the responses that are under way.
 fn refuse(route: &Route, entry: &Entry) -> Error {
     route.hang_up.order(Duration::ZERO);
-    let whose = format!("tenant={} limit=max_connections", entry.name);
-    Error::Limited(Box::new(Limited { error: Error::TooManyConnections, whose }))
+    limited(Error::TooManyConnections, entry, "max_connections")
+}
+
+/// A refusal by the `limit` of the tenant of `entry`.
+pub fn limited(error: Error, entry: &Entry, limit: &str) -> Error {
+    Error::Limited(Box::new(Limited { error, whose: format!("tenant={} limit={limit}", entry.name) }))
 }

@@ -74,6 +74,7 @@ pub async fn serve(
     requests: RequestStream<pb::WatchRequest>,
     sink: &Sink,
 ) -> Result<(), Error> {
+    let _admitted = forwarder.admit_stream(context).await?;
     sink.join_backlog(&entry.usage.backlog);
     let (branches, ids, client_ids, next_id, last_member_id, creating, canceling, turn, is_in_fragments) =
         Default::default();
@@ -93,7 +94,7 @@ pub async fn serve(
         is_in_fragments,
     };
     let mut requests = Some(requests);
-    while has_reader(sink).await {
+    while has_reader(sink, entry, || watch.branches.iter_mut().map(|it| it.download.unread_bytes()).sum()).await? {
         let failure = match poll_fn(|cx| watch.poll_step(cx, requests.as_mut())).await {
             // As in etcd, the watchers go on after the last request.
             Step::Request(None) => {

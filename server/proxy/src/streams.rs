@@ -22,6 +22,9 @@ use crate::targets::Reach;
 /// A client whose stream has ended for a move comes back at once. If the route has not changed, it first waits this long.
 const OUTDATED_PAUSE: Duration = Duration::from_millis(100);
 
+/// The pause between two counts of a stalled stream's memory doubles from the first of these to the second.
+const STALL_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+
 /// Opens a stream in both directions at the store that has `reach`.
 pub async fn open(
     forwarder: &Forwarder,
@@ -55,6 +58,7 @@ pub async fn relay<M: Message>(
     mut requests: RequestStream<M>,
     sink: &Sink,
 ) -> Result<(), Error> {
+    let _admitted = forwarder.admit_stream(context).await?;
     let ((mut upload, mut download), entry) = open(forwarder, context, rpc, Reach::Stream(rpc)).await?;
     sink.join_backlog(&entry.usage.backlog);
     let uploading = async {
@@ -79,6 +83,7 @@ pub async fn download(
     request: &StreamRequest,
     sink: &Sink,
 ) -> Result<(), Error> {
+    let _admitted = forwarder.admit_stream(context).await?;
     let (rpc, message, reach) = match request {
         StreamRequest::RangeStream(it) => (Rpc::RangeStream, frame_of(it), Reach::Range((&it.key, &it.range_end))),
         StreamRequest::Observe(it) => (Rpc::Observe, frame_of(it), Reach::Stream(Rpc::Observe)),
@@ -106,7 +111,7 @@ async fn pass_on(
 ) -> Result<(), Error> {
     let mut is_first = true;
     loop {
-        if !has_reader(sink).await {
+        if !has_reader(sink, entry, || download.unread_bytes()).await? {
             return Ok(());
         }
         match download.next(&forwarder.answers).await {
@@ -122,13 +127,24 @@ async fn pass_on(
     }
 }
 
-/// Waits until the client has made room. Returns false if it has gone, or has not read for minutes. Such a stream holds
-/// a window of a connection that all tenants share.
-pub async fn has_reader(sink: &Sink) -> bool {
+/// Waits until the client has made room. Returns false if it has gone, or has not read for minutes.
+///
+/// The member fills the stream's window meanwhile. These `unread_bytes` count for the tenant of `entry`, and the stream
+/// fails if that has had its share of the memory.
+pub async fn has_reader(sink: &Sink, entry: &Entry, mut unread_bytes: impl FnMut() -> usize) -> Result<bool, Error> {
     if sink.credit() == 0 {
-        Box::pin(sink.wait_for_reader()).await;
+        let mut reader = Box::pin(sink.wait_for_reader());
+        let [mut pause, pause_max] = STALL_PAUSES;
+        let mut reservation = None;
+        while Box::pin(tokio::time::timeout(pause, &mut reader)).await.is_err() {
+            drop(reservation.take());
+            if let bytes @ 1.. = unread_bytes() {
+                reservation = Some(entry.usage.responses.reserve(bytes).ok_or(Error::AnswerUnread)?);
+            }
+            pause = pause_max.min(2 * pause);
+        }
     }
-    !sink.is_closed()
+    Ok(!sink.is_closed())
 }
 
 /// Queues a response for the client. It counts for its tenant until it is sent.
@@ -138,7 +154,11 @@ pub fn push(entry: &Entry, message: Vec<u8>, sink: &Sink) {
 
 /// The error for a client whose stream has ended with `failure`. After a move, the route is read again first.
 pub async fn end_with(forwarder: &Forwarder, entry: &Entry, failure: Failure) -> Error {
-    let error = error_of(failure);
+    let error = match error_of(failure) {
+        // Other tenants may have caused it, and clients resume a watch only after `Unavailable`.
+        Error::AnswersTooLarge(_) => Error::AnswerUnread,
+        error => error,
+    };
     if !matches!(cause(&error), Error::Moved | Error::Arriving) {
         return error;
     }

@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::directory::{Contents, Directory, DirectoryError, Stored};
+use crate::fair_share::{Account, Resource};
 use crate::records::{CLIENTS, Cell, Tenant};
 
 /// How long a call waits for the directory.
@@ -44,6 +45,10 @@ pub(crate) struct Usage {
     /// Its connections to this proxy.
     pub connections: AtomicI64,
     pub backlog: Arc<Backlog>,
+    /// The bytes of its requests that wait for a cell.
+    pub requests: Arc<Account>,
+    /// The bytes of its large responses, and of those that its stalled streams have not read.
+    pub responses: Arc<Account>,
     /// Held while its record is read again. Has the time at which the last such read began.
     refreshed: Mutex<Option<Instant>>,
     /// Likewise, while its cells are asked whether a move or a split has switched.
@@ -72,11 +77,18 @@ struct Entries {
     history: (u64, i64),
 }
 
+/// The memory that all tenants share; see [`Usage`].
+struct Memory {
+    backlog: Arc<Backlog>,
+    requests: Arc<Resource>,
+    responses: Arc<Resource>,
+}
+
 /// The routes of a proxy.
 pub struct Table {
     pub(crate) directory: Directory,
     entries: RwLock<Entries>,
-    backlog: Arc<Backlog>,
+    memory: Memory,
     lookups: Semaphore,
     pub(crate) is_following: AtomicBool,
 }
@@ -92,7 +104,7 @@ impl Entries {
         Some(old)
     }
 
-    fn put(&mut self, name: &str, Stored { mut record, revision }: Stored<Tenant>, backlog: &Arc<Backlog>) {
+    fn put(&mut self, name: &str, Stored { mut record, revision }: Stored<Tenant>, memory: &Memory) {
         if self.tenants.get(name).is_some_and(|known| known.revision.load(Ordering::Relaxed) >= revision) {
             return;
         }
@@ -101,7 +113,9 @@ impl Entries {
         }
         let new = || Usage {
             connections: AtomicI64::new(0),
-            backlog: backlog.quarter(),
+            backlog: memory.backlog.quarter(),
+            requests: memory.requests.account(),
+            responses: memory.responses.account(),
             refreshed: Mutex::new(None),
             looked_for_switch: Mutex::new(None),
         };
@@ -132,7 +146,11 @@ impl Table {
     pub(crate) fn new(directory: Directory) -> Arc<Self> {
         let backlog = Backlog::new(limits::queue_bytes(BACKLOG_BYTES_MAX, machine::memory_bytes()));
         let (entries, is_following) = Default::default();
-        Arc::new(Self { directory, entries, backlog, lookups: Semaphore::new(LOOKUPS_MAX), is_following })
+        // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
+        let requests = Resource::new((machine::memory_bytes() / 8) as usize);
+        let responses = Resource::new(limits::answer_budget(machine::memory_bytes()).0);
+        let memory = Memory { backlog, requests, responses };
+        Arc::new(Self { directory, entries, memory, lookups: Semaphore::new(LOOKUPS_MAX), is_following })
     }
 
     /// The numbers of cells and of tenants.
@@ -155,7 +173,7 @@ impl Table {
             entries.tenants.values().for_each(|entry| entry.revision.store(0, Ordering::Relaxed));
         }
         contents.cells.into_iter().for_each(|(name, cell)| entries.put_cell(&name, cell));
-        contents.tenants.into_iter().for_each(|(name, tenant)| entries.put(&name, tenant, &self.backlog));
+        contents.tenants.into_iter().for_each(|(name, tenant)| entries.put(&name, tenant, &self.memory));
     }
 
     /// Takes over one change, which the directory has made at `revision`. `None` stands for a delete.
@@ -163,7 +181,7 @@ impl Table {
         let mut entries = self.entries.write();
         entries.history.1 = entries.history.1.max(revision);
         match tenant {
-            Some(record) => entries.put(name, Stored { record, revision }, &self.backlog),
+            Some(record) => entries.put(name, Stored { record, revision }, &self.memory),
             None if entries.tenants.get(name).is_some_and(|it| it.revision.load(Ordering::Relaxed) > revision) => {}
             None => drop(entries.remove(name)),
         }
@@ -260,7 +278,7 @@ impl Table {
         for cell in Vec::from_iter(cells.filter(|cell| self.cell(cell).is_none())) {
             self.set_cell(cell, self.directory.cell(cell).await?.map(|found| found.record));
         }
-        self.entries.write().put(name, Stored { record, revision }, &self.backlog);
+        self.entries.write().put(name, Stored { record, revision }, &self.memory);
         Ok(())
     }
 
@@ -271,7 +289,7 @@ impl Table {
         out.gauge("daymark_proxy_tenants", "tenants that this proxy has routes for", entries.tenants.len());
         let unsettled = entries.tenants.values().filter(|entry| entry.has_switched).count();
         out.gauge("daymark_proxy_unsettled_switches", "moves and splits that the fleet directory lacks", unsettled);
-        out.gauge("daymark_proxy_backlog_bytes", "responses that wait for slow clients", self.backlog.bytes());
+        out.gauge("daymark_proxy_backlog_bytes", "responses that wait for slow clients", self.memory.backlog.bytes());
         let mut cells: Vec<_> = entries.cells.values().collect();
         cells.sort_by_key(|cell| &cell.name);
         let mut calls = out.counters("daymark_proxy_calls_total", "calls and streams that were sent to a cell");

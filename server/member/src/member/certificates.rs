@@ -1,11 +1,12 @@
-//! Keeps track of when this member's own TLS certificates expire. A background task logs the certificates that expire
+//! Keeps track of when a member's or a proxy's own TLS certificates expire. A background task logs those that expire
 //! soon or have expired. The metrics and the web console list all certificates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use daymark_net::listen::tls::Tls;
+use daymark_core::metrics::exposition::Exposition;
 use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
+use daymark_net::listen::tls::{ProxyCertificate, Tls};
 
 use crate::peers::tls::PeerTls;
 
@@ -15,23 +16,46 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The TLS configurations that hold this member's certificates.
 #[derive(Clone, Default)]
-pub(super) struct OwnCertificates {
+pub struct OwnCertificates {
     /// TLS towards clients; `None` if it is not used.
-    pub clients: Option<Arc<Tls>>,
+    pub(super) clients: Option<Arc<Tls>>,
     /// TLS between members; `None` if it is not used.
-    pub peers: Option<Arc<PeerTls>>,
+    pub(super) peers: Option<Arc<PeerTls>>,
+    /// TLS from a proxy to its cells.
+    cells: Option<Arc<ProxyCertificate>>,
 }
 
 impl OwnCertificates {
+    pub(super) fn of_member(clients: Option<Arc<Tls>>, peers: Option<Arc<PeerTls>>) -> Self {
+        Self { clients, peers, cells: None }
+    }
+
+    pub fn of_proxy(clients: Option<Arc<Tls>>, cells: Option<Arc<ProxyCertificate>>) -> Self {
+        Self { clients, peers: None, cells }
+    }
+
+    /// Writes the metric that the alerts about expiry use.
+    pub fn expose(&self, out: &mut Exposition) {
+        let mut expiry = out.gauges(
+            "daymark_certificate_expiry_timestamp_seconds",
+            "end of this member's certificates in seconds since 1970",
+        );
+        self.list().iter().for_each(|own| expiry.row(&[("use", &own.usage)], own.expires));
+    }
+
     /// The certificates in use.
     pub fn list(&self) -> Vec<OwnCertificate> {
         let of_clients = self.clients.iter().map(|tls| tls.own_certificate());
-        of_clients.chain(self.peers.iter().flat_map(|tls| tls.own_certificates())).collect()
+        let of_cells = self.cells.iter().map(|tls| tls.own_certificate());
+        of_clients.chain(of_cells).chain(self.peers.iter().flat_map(|tls| tls.own_certificates())).collect()
     }
 
     async fn reload(&self) {
         if let Some(tls) = &self.clients {
             tls.fresh().await;
+        }
+        if let Some(certificate) = &self.cells {
+            certificate.reload().await;
         }
         if let Some(tls) = &self.peers {
             tls.fresh().await;

@@ -57,11 +57,7 @@ pub(super) fn source(
         out.gauge("etcd_server_quota_backend_bytes", "size limit of the data", shared.settings.quota_bytes);
         out.counter("etcd_debugging_server_lease_expired_total", "expired leases", shared.lessor.expired());
         out.counter("etcd_debugging_lease_renewed_total", "renewed leases", shared.lessor.renewed());
-        let mut expiry = out.gauges(
-            "daymark_certificate_expiry_timestamp_seconds",
-            "end of this member's certificates in seconds since 1970",
-        );
-        certificates.list().iter().for_each(|own| expiry.row(&[("use", &own.usage)], own.expires));
+        certificates.expose(out);
         out.counter("daymark_log_lines_dropped_total", "dropped log lines", crate::logging::dropped_lines());
     })
 }

@@ -13,7 +13,7 @@
 //! Apply is the thread that executes committed entries against the backend. Timers are threads for periodic work, and
 //! net threads serve the connections of clients.
 
-mod certificates;
+pub mod certificates;
 mod console;
 mod listeners;
 mod metrics;
@@ -245,7 +245,7 @@ impl Member {
             on_left_behind: on_fatal.clone(),
         };
         let peer_http = HttpHandover::default();
-        let certificates = OwnCertificates { clients: tls, peers: peer_tls };
+        let certificates = OwnCertificates::of_member(tls, peer_tls);
         // From here on, other members can connect.
         PeerAcceptor::new(raft.clone(), &dialer, identity.member_id, peer_http.clone()).listen(for_peers);
         let repeat = |name, interval, step: Box<dyn FnMut() -> daymark_storage::Result<()> + Send>| {

@@ -325,10 +325,15 @@ impl<D: Handler> Call<D> {
         let request = self.request(message)?;
         // A large request keeps its memory reservation until it is answered, unless it may wait for days, as a request
         // for a lock does.
-        let _memory = memory.filter(|_| !self.waits_for_others);
+        let mut memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
-        let mut reply =
-            if self.waits_for_others { until_stopped(&self.thread, Box::pin(call)).await? } else { call.await? };
+        let mut reply = if self.waits_for_others {
+            until_stopped(&self.thread, Box::pin(call)).await?
+        } else if D::REQUEST_MEMORY_HOLD_MAX.is_some() && memory.is_some() {
+            Box::pin(release_if_slow::<D>(memory.take(), call)).await?
+        } else {
+            call.await?
+        };
         match &reply {
             Reply::Txn(txn) if self.is_read_only_txn => self.thread.counters.read_only_txn(txn.responses.len()),
             Reply::Range(range) => self.response_count = range.count as u32,
@@ -483,6 +488,19 @@ async fn until_stopped<D>(
         answer = call => answer,
         _ = stopping.wait_for(|stop| *stop) => Err(Error::Stopped),
     }
+}
+
+/// Awaits `call`, and drops `memory` after [`Handler::REQUEST_MEMORY_HOLD_MAX`].
+async fn release_if_slow<D: Handler>(
+    memory: impl Sized,
+    call: impl Future<Output = Result<Reply, Error>>,
+) -> Result<Reply, Error> {
+    let mut call = pin!(call);
+    if let Ok(reply) = tokio::time::timeout(D::REQUEST_MEMORY_HOLD_MAX.unwrap_or(Duration::MAX), &mut call).await {
+        return reply;
+    }
+    drop(memory);
+    call.await
 }
 
 /// Refuses a message that is too large for its receiver, which would close the whole connection.

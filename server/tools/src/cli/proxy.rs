@@ -11,9 +11,10 @@ use daymark_core::{limits, machine};
 use daymark_member::config::Config;
 use daymark_member::config::flags::{self, ParseError, Parsed};
 use daymark_member::logging;
+use daymark_member::member::certificates::OwnCertificates;
 use daymark_net::NetOptions;
 use daymark_net::listen::listener::{Role, bind};
-use daymark_net::listen::tls::Tls;
+use daymark_net::listen::tls::{ProxyCertificate, Tls};
 use daymark_proxy::directory::Directory;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -104,6 +105,9 @@ impl ProxyArgs {
         let (directory, caller) = flags.settings()?;
         let advertised = config.advertise_client.iter().map(ToString::to_string).collect();
         let options = daymark_proxy::Options { tls: directory.tls.clone(), advertised };
+        let files = directory.tls.clone().and_then(|tls| tls.cert.zip(tls.key));
+        let for_cells = files.map(|(certificate, key)| ProxyCertificate::open(certificate, key)).transpose()?;
+        let certificates = OwnCertificates::of_proxy(net_options.tls.clone(), for_cells);
         let signals = runtime.wait(async { [SignalKind::terminate(), SignalKind::interrupt()].map(signal) });
         let [mut terminate, mut interrupt] = match signals {
             [Ok(terminate), Ok(interrupt)] => [terminate, interrupt],
@@ -117,6 +121,7 @@ impl ProxyArgs {
         };
         // The ports open only then, so a load balancer sends nobody to a proxy without routes.
         let table = runtime.wait(async {
+            tokio::spawn(certificates.clone().watch_expiry());
             let directory = Directory { client: new_client(directory, caller)? };
             tokio::select! {
                 table = daymark_proxy::follow(directory) => anyhow::Ok(Some(table)),
@@ -130,7 +135,7 @@ impl ProxyArgs {
             let mut listeners = listen(&config.listen_client, Role::Client)?;
             let addresses: Vec<_> = listeners.iter().map(|listener| listener.address().to_owned()).collect();
             listeners.extend(listen(&config.listen_metrics, Role::Metrics)?);
-            let net = daymark_proxy::start(table, options, net_options)?;
+            let net = daymark_proxy::start(table, options, net_options, move |out| certificates.expose(out))?;
             net.listen(listeners);
             tracing::info!(?addresses, cells, tenants, "ready to serve client requests");
             runtime.wait(signaled());

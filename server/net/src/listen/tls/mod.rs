@@ -73,6 +73,30 @@ impl Tls {
     }
 }
 
+/// Follows the files of the certificate that a proxy presents to its cells, in order to report its expiry.
+#[derive(Debug)]
+pub struct ProxyCertificate(Reloaded<OwnCertificate>);
+
+impl ProxyCertificate {
+    pub fn open(certificate: PathBuf, key: PathBuf) -> Result<Arc<Self>, TlsError> {
+        let paths = vec![certificate.clone(), key.clone()];
+        let read = move || {
+            let identity = identity(("cert", &certificate), ("key", &key))?;
+            Ok(OwnCertificate::check(("proxy-client", "cert"), &certificate, &identity, &[Role::Client], None))
+        };
+        Ok(Arc::new(Self(Reloaded::start("TLS client certificates", paths, read)?)))
+    }
+
+    /// Reads the files again if they have changed.
+    pub async fn reload(&self) {
+        self.0.fresh().await;
+    }
+
+    pub fn own_certificate(&self) -> OwnCertificate {
+        OwnCertificate::clone(&self.0.current())
+    }
+}
+
 /// The paths of a member's own certificate and of its private key.
 #[derive(Clone, Debug)]
 pub(crate) struct Files {
