@@ -31,6 +31,15 @@ CONTROLLERS = ["cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blki
 TOKEN = "abcdef.0123456789abcdef"
 CERTIFICATE_KEY = "ab" * 32
 VOLUMES_PER_NODE = 24
+# There is no systemd. boot.sh runs the kubelet whenever its configuration exists.
+SYSTEMCTL = """systemctl() {
+    case $* in
+    'stop kubelet') mv /var/lib/kubelet/config.{yaml,stopped}; kill "$(pidof kubelet)"; while pidof -q kubelet; do sleep 0.2; done ;;
+    'start kubelet') mv /var/lib/kubelet/config.{stopped,yaml} ;;
+    *) return 1 ;;
+    esac
+}
+"""
 
 
 def say(text: str) -> None:
@@ -144,7 +153,7 @@ class Node:
     def attempt(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a script as the node's root, in the directory that has the chart."""
         command = ["nsenter", f"--target={self.pid()}", "--mount", "--net", "--uts", "--ipc", "--pid",
-                   "env", f"--chdir={self.files / 'release'}", "bash", "-euo", "pipefail", "-c", script]
+                   "env", f"--chdir={self.files / 'release'}", "bash", "-euo", "pipefail", "-c", SYSTEMCTL + script]
         return subprocess.run(command, env=self.variables, input=stdin, capture_output=True, text=True, check=False,
                               timeout=2 * DEADLINE_SECONDS)
 
