@@ -70,7 +70,10 @@ groups:
           severity: warning
         annotations:
           summary: The member {{ $labels.instance }} has seen more than four changes of leader in 15 minutes.
-          remedy: Look for slow disks, a lack of CPU and lost packets. For distant members, raise --election-timeout.
+          finding: frequent-elections
+          remedy: >-
+            Look for members that crash, slow disks, a lack of CPU and lost packets. For distant members, raise
+            --election-timeout.
 
       # The member has not applied what a member that knows it had committed two minutes ago. A comparison of present
       # values would measure the time between two scrapes instead.
@@ -105,6 +108,53 @@ groups:
           remedy: >-
             `daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, check CPU, disk
             and network of the members.
+
+      - alert: DaymarkHandshakesRejected
+        expr: daymark_ongoing_rejections{stage="handshake", locked_out="true"} > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The server {{ $labels.instance }} keeps rejecting the certificate of a client. `daymark status` names it.
+          finding: handshakes-rejected
+          remedy: >-
+            Renew the certificates of these clients, or correct their TLS settings. The member's log has the reason
+            for each rejection.
+
+      - alert: DaymarkLoginsRejected
+        expr: daymark_ongoing_rejections{stage="login", locked_out="true"} > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The server {{ $labels.instance }} keeps rejecting the credentials of a client. `daymark status` names it.
+          finding: logins-rejected
+          remedy: >-
+            Give these clients valid credentials, or create their users with `daymark user add` and grant them a role.
+
+      - alert: DaymarkConnectionLimitNear
+        expr: 1 - daymark_net_connections_available / daymark_net_connections_limit >= 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The server {{ $labels.instance }} is close to its connection limit.
+          finding: connection-limit-near
+          remedy: >-
+            Restart a client that leaks connections; `daymark status` as root names the host with the most. If all are
+            needed, raise the member's limit of open files or its memory.
+
+      - alert: DaymarkConnectionLimitReached
+        expr: daymark_ongoing_rejections{stage="connection"} > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The server {{ $labels.instance }} has reached its connection limit, and rejects new clients.
+          finding: connection-limit
+          remedy: >-
+            Restart a client that leaks connections; `daymark status` as root names the host with the most. If all are
+            needed, raise the member's limit of open files or its memory.
 
       - alert: DaymarkCallsSlow
         expr: |

@@ -38,11 +38,12 @@ pub struct ClientBuilder {
     token: Option<String>,
     replicas: Vec<String>,
     tenant: Option<String>,
+    is_operator: bool,
 }
 
 impl ClientBuilder {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, pem: Pem::default(), token: None, replicas: Vec::new(), tenant: None }
+        Self { config, pem: Pem::default(), token: None, replicas: Vec::new(), tenant: None, is_operator: false }
     }
 
     /// Verifies the servers with these CA certificates.
@@ -108,6 +109,20 @@ impl ClientBuilder {
         self
     }
 
+    /// Lets the client connect to a Daymark server that has reached its connection limit. The server keeps only a few
+    /// connections in reserve, so this is for diagnostic tools and not for applications. It grants no permissions.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Config, Result};
+    /// # fn example() -> Result<()> {
+    /// let client = Client::builder(Config::new(["10.0.0.1:2379"])).operator().build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn operator(mut self) -> Self {
+        self.is_operator = true;
+        self
+    }
+
     /// Creates the client, which connects when it is first used.
     ///
     /// # Errors
@@ -121,7 +136,8 @@ impl ClientBuilder {
             Some(token) => Some(Login::with_token(token)?),
             None => self.config.credentials.clone().map(|credentials| Login::new(credentials, tenant.clone())),
         };
-        Pool::new(self.config, &self.replicas, &self.pem, login).map(|pool| Client::of(pool.selecting(tenant)))
+        Pool::new(self.config, &self.replicas, &self.pem, login, self.is_operator)
+            .map(|pool| Client::of(pool.selecting(tenant)))
     }
 }
 

@@ -189,6 +189,31 @@ tests:
         eval_time: 4m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: clients are locked out, while another member sees only a scanner
+    interval: 1m
+    input_series:
+      - { series: 'daymark_ongoing_rejections{job="j", instance="m:1", stage="connection", locked_out="true"}', values: 50x9 }
+      - { series: 'daymark_ongoing_rejections{job="j", instance="m:1", stage="handshake", locked_out="true"}', values: 50x9 }
+      - { series: 'daymark_ongoing_rejections{job="j", instance="m:1", stage="login", locked_out="true"}', values: 50x9 }
+      - { series: 'daymark_ongoing_rejections{job="j", instance="m:2", stage="handshake", locked_out="false"}', values: 50x9 }
+      - { series: 'daymark_net_connections_limit{job="j", instance="m:1"}', values: 1000x9 }
+      - { series: 'daymark_net_connections_limit{job="j", instance="m:2"}', values: 1000x9 }
+      - { series: 'daymark_net_connections_available{job="j", instance="m:1"}', values: 0x9 }
+      - { series: 'daymark_net_connections_available{job="j", instance="m:2"}', values: 300x9 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkHandshakesRejected", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkLoginsRejected", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkConnectionLimitNear", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+      - expr: count by (instance) (ALERTS{alertname="DaymarkConnectionLimitReached", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
   - name: slow syncs
     interval: 1m
     input_series:

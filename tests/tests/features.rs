@@ -15,6 +15,7 @@ mod manual;
 mod migration;
 mod operation;
 mod security;
+mod status;
 mod tenants;
 
 use daymark_api::mvccpb::KeyValue;

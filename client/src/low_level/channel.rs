@@ -68,7 +68,13 @@ impl Drop for Shared {
 impl Pool {
     /// Creates the pool without connecting. Fails if there is no endpoint, or if an endpoint or its TLS settings are
     /// invalid. Must be called inside a tokio runtime. `replicas` are further endpoints, or some of those in `config`.
-    pub(crate) fn new(mut config: Config, replicas: &[String], pem: &Pem, login: Option<Login>) -> Result<Self> {
+    pub(crate) fn new(
+        mut config: Config,
+        replicas: &[String],
+        pem: &Pem,
+        login: Option<Login>,
+        is_operator: bool,
+    ) -> Result<Self> {
         for replica in replicas {
             if !config.endpoints.contains(replica) {
                 config.endpoints.push(replica.clone());
@@ -83,7 +89,7 @@ impl Pool {
         let member = |endpoint: &String| {
             let dialer = Dialer::with_pem(endpoint, config.tls.as_ref(), pem)?;
             // The last slot is for the spare connection.
-            Member::new(dialer, config.clone(), config.connections_per_endpoint + 1).map(Arc::new)
+            Member::new(dialer, config.clone(), config.connections_per_endpoint + 1, is_operator).map(Arc::new)
         };
         let members = config.endpoints.iter().map(member).collect::<Result<_>>()?;
         let (next, login) = (AtomicUsize::new(0), login.map(Arc::new));
@@ -287,7 +293,7 @@ mod tests {
     use super::*;
 
     fn pool_of(config: Config) -> Result<Pool> {
-        Pool::new(config, &[], &Pem::default(), None)
+        Pool::new(config, &[], &Pem::default(), None, false)
     }
 
     #[tokio::test]

@@ -35,6 +35,8 @@ use super::{config::Config, dial::Stream, refusal::Refusal};
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The maximum, because streams that nobody reads must not block the other calls on the connection.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+/// The value of `SETTINGS_MAX_HEADER_LIST_SIZE` by which a Daymark server recognizes an operator's connection.
+const OPERATOR_MARK: u32 = 19_787;
 /// A connection that leads to the wrong cluster is kept for this long, so that a busy client does not dial for each call.
 const LIFETIME_MIN: Duration = Duration::from_millis(100);
 
@@ -56,11 +58,15 @@ struct Health {
 
 impl Connection {
     /// Starts HTTP/2 on `stream`, and waits for the server's preface.
-    pub(crate) async fn establish(stream: Stream, config: &Config) -> io::Result<Self> {
+    pub(crate) async fn establish(stream: Stream, config: &Config, is_operator: bool) -> io::Result<Self> {
         let health = Arc::<Health>::default();
         let (preface, received) = oneshot::channel();
         let socket = ObservedSocket { stream, preface: Some(preface), health: health.clone() };
-        let handshake = Builder::new(TokioExecutor::new())
+        let mut builder = Builder::new(TokioExecutor::new());
+        if is_operator {
+            builder.max_header_list_size(OPERATOR_MARK);
+        }
+        let handshake = builder
             .timer(TokioTimer::new())
             .keep_alive_interval(config.keepalive_interval)
             .keep_alive_timeout(config.keepalive_timeout)

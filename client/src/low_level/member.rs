@@ -53,6 +53,8 @@ pub(crate) struct Member {
     dialer: Dialer,
     origin: Uri,
     config: Arc<Config>,
+    /// See [`ClientBuilder::operator`](crate::ClientBuilder::operator).
+    is_operator: bool,
     /// The runtime of the connections and of `tasks`.
     runtime: Handle,
     rank: AtomicU8,
@@ -72,12 +74,18 @@ struct Slot {
 
 impl Member {
     /// Creates a member with room for `slots` connections, without connecting. Must be called inside a tokio runtime.
-    pub(crate) fn new(dialer: Dialer, config: Arc<Config>, slots: usize) -> Result<Self, ClientError> {
+    pub(crate) fn new(
+        dialer: Dialer,
+        config: Arc<Config>,
+        slots: usize,
+        is_operator: bool,
+    ) -> Result<Self, ClientError> {
         let origin = format!("{}://{}", dialer.scheme(), dialer.authority()).parse();
         Ok(Self {
             origin: origin.map_err(|error| ClientError::Config(format!("endpoint {dialer}: {error}")))?,
             dialer,
             config,
+            is_operator,
             runtime: Handle::current(),
             rank: AtomicU8::new(GOOD),
             slots: (0..slots).map(|_| watch::Sender::default()).collect(),
@@ -179,7 +187,7 @@ impl Member {
         let mut dialed = pin!(self.dialer.connect());
         let Ok(stream) = timeout(limit, &mut dialed).await else {
             self.record(slot, Err(io::Error::other(format!("no connection within {limit:?}"))));
-            let late = async { Connection::establish(dialed.await?, &self.config).await };
+            let late = async { Connection::establish(dialed.await?, &self.config, self.is_operator).await };
             if let Ok(Ok(connection)) = timeout(limit.saturating_mul(LATE_DIAL_TIMEOUTS), late).await {
                 self.record(slot, Ok(connection));
             }
@@ -187,7 +195,8 @@ impl Member {
         };
         // A starting member sends its preface late. It may stay silent as long as an established connection may.
         let silence_max = self.config.keepalive_interval.saturating_add(self.config.keepalive_timeout).max(limit);
-        let established = timeout(silence_max, async { Connection::establish(stream?, &self.config).await });
+        let established =
+            timeout(silence_max, async { Connection::establish(stream?, &self.config, self.is_operator).await });
         let established = when_overdue(limit, || self.suspect(), established).await;
         let silent = |_| Err(io::Error::other(format!("no answer within {silence_max:?}")));
         self.record(slot, established.unwrap_or_else(silent));

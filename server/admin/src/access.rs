@@ -1,6 +1,6 @@
 //! [`Access`]: the endpoints and credentials from which an operation creates its clients.
 
-use daymark_client::{Client, ClientError, Config};
+use daymark_client::{Client, ClientBuilder, ClientError, Config};
 
 /// How to reach a cluster, or a tenant in it.
 #[derive(Clone)]
@@ -65,6 +65,10 @@ pub struct Caller<'a> {
 
 /// Creates a client. Must be called within a tokio runtime.
 pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
+    client_builder(config, caller).build()
+}
+
+pub(crate) fn client_builder(config: Config, caller: Caller<'_>) -> ClientBuilder {
     let mut builder = Client::builder(config);
     if let Some(token) = caller.token {
         builder = builder.token(token);
@@ -72,5 +76,5 @@ pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientEr
     if let Some(tenant) = caller.tenant {
         builder = builder.tenant(tenant);
     }
-    builder.build()
+    builder
 }

@@ -12,6 +12,7 @@
 mod error;
 
 mod access;
+pub mod cluster;
 mod progress;
 pub mod snapshot;
 pub mod source;

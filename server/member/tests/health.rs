@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use daymark_api::daymark::v1::{Bookmark, Lag, ListedTenant, Tenant, bookmark::State};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::go_duration::parse_nanos;
+use daymark_core::metrics::admission::CONNECTIONS_PERCENT_MAX;
 use daymark_core::text::is_hidden;
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
-use daymark_diagnostics::health::{self, Evidence, certificates, consumers, remedies, space, tenants};
+use daymark_diagnostics::health::{self, Evidence, certificates, consumers, peers, remedies, space, tenants};
 use daymark_member::services::bookmark::LAG_BYTES_DEFAULT;
 use saphyr_parser::{Event, Parser};
 
 /// Alerts about a course of time, which one look at a cluster cannot show.
-const WITHOUT_FINDING: [&str; 3] = ["DaymarkFrequentElections", "DaymarkSlowSyncs", "DaymarkLogLinesDropped"];
+const WITHOUT_FINDING: [&str; 2] = ["DaymarkSlowSyncs", "DaymarkLogLinesDropped"];
 
 /// The fields `expr`, `finding` and `remedy` of each alert, by its name.
 fn alerts() -> BTreeMap<String, BTreeMap<String, String>> {
@@ -45,7 +46,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
     let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
     let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
-    let expected: [(&str, &str, String); 24] = [
+    let expected: [(&str, &str, String); _] = [
         ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
         ("MemberLost", "member-down", remedies::MEMBER_DISCONNECTED.into()),
         ("NoLeader", "quorum-lost", quorum),
@@ -53,6 +54,11 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("ReplicaBehind", "replica-behind", remedies::replica_behind(member)),
         ("CallsFail", "calls-fail", remedies::CALLS_FAIL.into()),
         ("CallsSlow", "calls-slow", remedies::CALLS_FAIL.into()),
+        ("HandshakesRejected", "handshakes-rejected", remedies::HANDSHAKES_REJECTED.into()),
+        ("LoginsRejected", "logins-rejected", remedies::LOGINS_REJECTED.into()),
+        ("ConnectionLimitNear", "connection-limit-near", remedies::CONNECTION_LIMIT.into()),
+        ("ConnectionLimitReached", "connection-limit", remedies::CONNECTION_LIMIT.into()),
+        ("FrequentElections", "frequent-elections", remedies::FREQUENT_ELECTIONS.into()),
         ("LogHangs", "log-hangs", remedies::log_hangs(member)),
         ("DataCorrupt", "corrupt", remedies::corrupt("")),
         ("DiskNearlyFull", "disk-low", remedies::disk_low(member)),
@@ -76,6 +82,8 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("DiskNearlyFull", format!("< {reserves} * {assumed_mib} * 2^20 ")),
         ("ReplicaBehind", format!("> {} ", health::survey::REPLICA_LAG_SECS_MAX)),
         ("CallsSlow", format!(">= {} ", health::calls::SLOW_PERCENT_MIN as f64 / 100.0)),
+        ("ConnectionLimitNear", format!(">= {} ", CONNECTIONS_PERCENT_MAX as f64 / 100.0)),
+        ("FrequentElections", format!("[{}m]) > {} ", peers::ELECTIONS_SECS / 60, peers::ELECTIONS_MAX)),
         ("LogHangs", format!(">= {} ", health::report::LOG_STALL_SECS_MAX)),
         ("QuotaNearlyReached", format!(">= {} ", space::QUOTA_PERCENT_MAX as f64 / 100.0)),
         ("CertificateExpiresSoon", format!("< {} * 86400 ", certificates::NOTICE_SECS / 86_400)),

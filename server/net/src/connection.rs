@@ -17,9 +17,11 @@ use tokio::time::timeout;
 
 use super::handler::Handler;
 use super::http2::{Answer, Body, Head, PREFACE, PingPolicy, Service};
-use super::listen::accept::Accepted;
+use super::listen::accept::{self, Accepted, Ticket};
 use super::listen::caller::Caller;
+use super::listen::eviction::EvictionQueue;
 use super::listen::listener::{Role, Security, TLS_HANDSHAKE};
+use super::listen::reserve::{self, ReservedPlace};
 use super::listen::socket::Socket;
 use super::listen::{FIRST_REQUEST_TIMEOUT, handshake};
 use super::thread::NetThread;
@@ -29,10 +31,16 @@ use crate::listen::routes::Routes;
 
 /// Serves one connection until it closes or the member stops. Some ports serve only gRPC, and some only other HTTP. The
 /// connection is closed at once if its port does not serve the protocol that the client speaks.
-pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
+pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted, ticket: &Ticket) {
     let mut stopping = thread.stopping.clone();
+    let identifying = async {
+        match ticket {
+            Ticket::Limit { .. } => identify(&thread, accepted, &thread.pending).await,
+            Ticket::Reserve(place) => Box::pin(identify_operator(&thread, accepted, place)).await,
+        }
+    };
     let identified = tokio::select! {
-        identified = identify(&thread, accepted) => identified,
+        identified = identifying => identified,
         _ = stopping.wait_for(|stop| *stop) => return,
     };
     // Silent and closed connections are not logged: load balancers probe the port like that.
@@ -56,25 +64,49 @@ struct Identified {
 }
 
 /// Performs the TLS handshake, if there is one, and waits for the first bytes. Returns `None` if either fails, or if
-/// the connection is closed meanwhile to make room for others.
-async fn identify<D: Handler>(thread: &Rc<NetThread<D>>, accepted: Accepted) -> Option<Identified> {
+/// the connection is evicted from `pending` meanwhile, to make room for others.
+async fn identify<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    accepted: Accepted,
+    pending: &Arc<EvictionQueue>,
+) -> Option<Identified> {
     let Accepted { socket, peer, role, security } = accepted;
     let is_either = security == Security::Either;
-    let (socket, first) =
-        match thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, socket.adopt(is_either))).await?.ok()? {
-            Ok(adopted) => adopted,
-            Err(error) => {
-                thread.rejections.add(peer, &error);
-                return None;
-            }
-        };
+    let (socket, first) = match pending.run(timeout(FIRST_REQUEST_TIMEOUT, socket.adopt(is_either))).await?.ok()? {
+        Ok(adopted) => adopted,
+        Err(error) => {
+            thread.rejections.add(peer, &error);
+            return None;
+        }
+    };
     let is_secure = security == Security::Tls || is_either && first == TLS_HANDSHAKE;
     let (mut socket, certificate_name) =
-        if is_secure { handshake::accept(thread, socket, peer).await? } else { (socket as Socket, None) };
-    let received = thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
+        if is_secure { handshake::accept(thread, socket, peer, pending).await? } else { (socket as Socket, None) };
+    let received = pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
     let routes = Routes::new(thread.options.tenant_domains.clone());
     let routes = routes.trusting(&thread.options.proxy_names, certificate_name.as_deref());
     Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name, routes } })
+}
+
+/// As [`identify`], for a connection beyond the limit. Also returns `None` if it is not an operator's.
+async fn identify_operator<D: Handler>(
+    thread: &Rc<NetThread<D>>,
+    accepted: Accepted,
+    place: &ReservedPlace,
+) -> Option<Identified> {
+    let peer = accepted.peer;
+    let identifying = async {
+        // Not the thread's queue: closing this connection would make no room within the limit.
+        let mut found = identify(thread, accepted, &EvictionQueue::new(usize::MAX)).await?;
+        found.caller.role = reserve::admit(&mut found.socket, &mut found.received, found.caller.role).await?;
+        Some(found)
+    };
+    let outcome = place.unidentified.run(timeout(handshake::HANDSHAKE_TIMEOUT, identifying)).await;
+    let identified = outcome.and_then(Result::ok).flatten();
+    if identified.is_none() {
+        accept::reject(&thread.metrics.admission, peer);
+    }
+    identified
 }
 
 /// Reads until it has the preface of HTTP/2, or bytes that differ from it. Returns `None` if the connection is closed

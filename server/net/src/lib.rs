@@ -45,7 +45,7 @@ pub use self::http::console::{ConsoleOptions, ConsoleSource, Scan, UserView};
 pub use grpc::call_bytes;
 pub use grpc::txn_size::check_size as check_txn_size;
 use handler::Handler;
-use listen::accept::{self, Accepted, Distributor, NetThreadMessage};
+use listen::accept::{self, Accepted, Distributor, NetThreadMessage, Ticket};
 use listen::eviction::EvictionQueue;
 use listen::listener::BoundListener;
 pub use thread::NetOptions;
@@ -184,9 +184,9 @@ async fn run<D: Handler>(
             _ = stopping.wait_for(|stop| *stop) => None,
         };
         match job {
-            Some(NetThreadMessage::Connection(accepted)) => {
+            Some(NetThreadMessage::Connection(accepted, ticket)) => {
                 // Boxed, because tokio copies a task's future a dozen times, and this one has many kilobytes.
-                connections.spawn_local(Box::pin(serve(thread.clone(), accepted)));
+                connections.spawn_local(Box::pin(serve(thread.clone(), accepted, ticket)));
             }
             Some(NetThreadMessage::Listen(bound, serving)) => {
                 tokio::task::spawn_local(accept::run(bound, serving, distributor.clone(), thread.stopping.clone()));
@@ -202,8 +202,8 @@ async fn run<D: Handler>(
     }
 }
 
-async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted) {
-    connection::serve(thread.clone(), accepted).await;
+async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accepted, ticket: Ticket) {
+    connection::serve(thread.clone(), accepted, &ticket).await;
     // The distributor incremented this count when it chose the thread.
     thread.counters.connections.fetch_sub(1, Ordering::Relaxed);
 }

@@ -74,7 +74,8 @@ pub fn start(
     let metrics = Metrics::new(
         net.threads,
         false,
-        Arc::new(move |_, out| {
+        Arc::new(move |metrics, out| {
+            metrics.admission.expose(std::time::Instant::now(), out);
             exposed.expose(out);
             expose(out);
         }),

@@ -8,6 +8,7 @@
 //! Some of etcd's metrics have no meaning in Daymark. They are omitted, because a value of zero would be misleading.
 //! `docs/reference/compatibility.md` lists them.
 
+pub mod admission;
 pub mod applied;
 pub mod exposition;
 pub mod histogram;
@@ -18,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use admission::Admission;
 pub use applied::{AppliedCounters, FailureCounters, PromotionCounters};
 use exposition::Exposition;
 pub use histogram::{HistogramSample, MemberDurations};
@@ -59,6 +61,8 @@ pub type MemberMetrics = Arc<dyn Fn(&Metrics, &mut Exposition) + Send + Sync>;
 /// The metrics of one member. All net threads (the threads that serve client connections) share this value, and each
 /// increments only its own [`NetCounters`].
 pub struct Metrics {
+    /// Rejected clients and open connections. The [`MemberMetrics`] have to expose them.
+    pub admission: Arc<Admission>,
     net: Vec<Arc<NetCounters>>,
     member: MemberMetrics,
     /// `livez` and `readyz`, by the order of [`CHECKS`].
@@ -70,8 +74,18 @@ impl Metrics {
     /// Creates the metrics of a member with `net_threads` net threads. With `is_extensive` (`--metrics=extensive`),
     /// each gRPC method also gets a histogram of its call durations.
     pub fn new(net_threads: usize, is_extensive: bool, member: MemberMetrics) -> Arc<Self> {
+        Self::with_admission(net_threads, is_extensive, member, Arc::default())
+    }
+
+    /// As [`Metrics::new`], for a server that also rejects clients outside the network layer.
+    pub fn with_admission(
+        net_threads: usize,
+        is_extensive: bool,
+        member: MemberMetrics,
+        admission: Arc<Admission>,
+    ) -> Arc<Self> {
         let net = (0..net_threads).map(|_| NetCounters::new(is_extensive)).collect();
-        Arc::new(Self { net, member, checks: Default::default(), start: SystemTime::now() })
+        Arc::new(Self { admission, net, member, checks: Default::default(), start: SystemTime::now() })
     }
 
     /// Returns the counters of the net thread with this number, counted from 0.

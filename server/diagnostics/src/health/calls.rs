@@ -14,7 +14,7 @@ use daymark_core::text;
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, count, listing, millis};
 use super::survey::Survey;
-use super::{remedies, space};
+use super::{admission, remedies, space};
 use crate::load::troubles::{OUTCOMES, RECENT, STORES, WINDOW};
 
 /// Fewer failed calls are no finding. A client may give up for reasons of its own.
@@ -41,7 +41,7 @@ pub(super) const STOPS: [&str; 9] = [
     "tenant-quota-reached",
 ];
 
-/// Whether the metrics show calls that have gone wrong. Only then does the answer of `Top` add to the findings.
+/// Whether the metrics show calls that have gone wrong.
 pub fn any_go_wrong(survey: &Survey) -> bool {
     survey.answers().any(|(_, report)| report.metrics.series(RECENT).any(|series| series.value > 0.0))
 }
@@ -49,7 +49,7 @@ pub fn any_go_wrong(survey: &Survey) -> bool {
 /// The recent calls that have gone wrong, of `tenant` or of all stores. Without `top` they name no client.
 pub fn troubles(survey: &Survey, top: Option<&TopResponse>, tenant: Option<&str>) -> Vec<Trouble> {
     let mut troubles = match top.filter(|top| !top.restricted) {
-        Some(top) => top.troubles.clone(),
+        Some(top) => top.troubles.iter().filter(|trouble| !admission::is_its_row(trouble)).cloned().collect(),
         None => of_metrics(survey),
     };
     troubles.retain(|trouble| match tenant {
@@ -81,7 +81,7 @@ fn of_metrics(survey: &Survey) -> Vec<Trouble> {
 }
 
 /// The name is empty if it is not known.
-fn tenant_of(trouble: &Trouble) -> Option<&str> {
+pub(super) fn tenant_of(trouble: &Trouble) -> Option<&str> {
     trouble.origin.as_ref()?.user.strip_prefix(TENANT_PREFIX)
 }
 
@@ -189,7 +189,7 @@ fn symptom(troubles: &[&Trouble]) -> String {
     format!(" Most are calls of {} by {who}{others}, which {result}.", text::name(method))
 }
 
-fn caller(client: &str, user: &str) -> String {
+pub(super) fn caller(client: &str, user: &str) -> String {
     let client = if client.is_empty() { "many clients".to_owned() } else { text::name(client) };
     if user.is_empty() { client } else { format!("{client} ({})", text::name(user)) }
 }

@@ -5,6 +5,7 @@
 //!
 //! Nothing here makes a call or reads a clock. Names in a finding are escaped, and quoted within a command.
 
+pub mod admission;
 pub mod calls;
 pub mod certificates;
 pub mod consumers;
@@ -34,7 +35,7 @@ pub struct Evidence<'a> {
     pub survey: &'a Survey,
     /// A survey from a moment before. Without it, slow watchers are not reported.
     pub earlier: Option<&'a Survey>,
-    /// The load of the whole cluster, ordered by time. It is needed only if [`calls::any_go_wrong`].
+    /// The load of the whole cluster, ordered by time. It is needed only if [`needs_top`].
     pub top: Option<&'a TopResponse>,
     /// The tenant that the caller looks into. Other stores then have no findings, and `bookmarks` are this one's.
     pub tenant: Option<&'a str>,
@@ -50,6 +51,11 @@ pub struct Evidence<'a> {
     pub now_secs: i64,
 }
 
+/// Whether the answer of `Top` would add to the findings, by naming clients.
+pub fn needs_top(survey: &Survey) -> bool {
+    calls::any_go_wrong(survey) || !admission::findings(survey, None, None).is_empty()
+}
+
 /// Returns all findings: first what stops the store, then the other problems, then warnings. `of_files` are the findings
 /// about the caller's own certificates.
 pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
@@ -61,9 +67,10 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     let has_expired = findings.iter().any(|finding| finding.severity == Severity::Problem);
     findings.extend(space::findings(survey));
     findings.extend(repairs::findings(survey, now_secs));
-    findings.extend(peers::findings(survey, has_expired));
+    findings.extend(peers::findings(survey, has_expired, now_secs));
     findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));
     findings.extend(calls::findings(survey, top, tenant, &findings));
+    findings.extend(admission::findings(survey, top, tenant));
     if let Some(name) = tenant {
         findings.extend(consumers::findings_of_tenants(&[(name.to_owned(), bookmarks.to_vec())], 0, lag_time));
     } else {

@@ -2,6 +2,10 @@
 //! clusters, a missing leader or quorum, and members that are down, cut off from the leader or far behind the leader.
 //! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status and metrics.
 
+use std::net::IpAddr;
+
+use daymark_core::values::parse_url;
+
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, argument, listing, size, span};
 use super::metrics::Series;
@@ -17,6 +21,16 @@ pub const LAG_ENTRIES_MAX: u64 = 5000;
 const ASKING_SECS_MAX: f64 = 8.0;
 /// The metric in which a member reports the peers that it cannot reach, with cause and remedy as labels.
 const UNREACHABLE: &str = "daymark_peer_unreachable";
+/// The metric with the elections that a member has seen within [`ELECTIONS_SECS`].
+pub const RECENT_ELECTIONS: &str = "daymark_recent_elections";
+pub const ELECTIONS_SECS: u64 = 15 * 60;
+/// More elections than this are reported.
+pub const ELECTIONS_MAX: u64 = 4;
+/// The metric in which a lone member reports that it does not listen at its peer URLs.
+pub const PEER_URL_UNSERVED: &str = "daymark_peer_url_unserved";
+/// For this long after a member's start, DNS caches may still have its old address. Kubernetes has up to two in a row,
+/// with 30 s each.
+const DNS_CACHE_SECS: f64 = 120.0;
 const CERTIFICATES_FIRST: &str = "Replace the expired certificates first. ";
 const NO_LEADER: &str = "An election takes a few seconds. If this lasts, let the members reach each other's peer URLs: \
                          check network, firewall and peer certificates.";
@@ -25,7 +39,7 @@ const SAME_FLAGS: &str = "the same --initial-cluster and --initial-cluster-token
 /// Returns the findings about the members in `survey`. Set `after_certificates` if an expired certificate has already
 /// been found. That certificate may be why a member has no leader, so the remedies for a missing leader then tell the
 /// operator to replace the certificate first.
-pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
+pub fn findings(survey: &Survey, after_certificates: bool, now_secs: i64) -> Vec<Finding> {
     let mut findings = other_clusters(survey);
     // The absent members and the missing leader follow from the wrong flags, and their remedies would mislead.
     let is_misconfigured = !findings.is_empty();
@@ -48,7 +62,9 @@ pub fn findings(survey: &Survey, after_certificates: bool) -> Vec<Finding> {
         }
     }
     findings.extend(too_far(survey));
-    findings.extend(survey.members.iter().filter_map(|member| one_way(survey, member)));
+    findings.extend(survey.members.iter().filter_map(|member| one_way(survey, member, now_secs)));
+    findings.extend(unserved_peer_url(survey));
+    findings.extend(frequent_elections(survey));
     for stray in &survey.strays {
         // Without a member list, a missing member cannot be matched with its endpoint. Its finding exists already.
         let is_told =
@@ -154,7 +170,7 @@ fn too_far(survey: &Survey) -> Option<Finding> {
 }
 
 /// Reports a member that works with others only because it connects to them.
-fn one_way(survey: &Survey, member: &Member) -> Option<Finding> {
+fn one_way(survey: &Survey, member: &Member, now_secs: i64) -> Option<Finding> {
     let is_it = |series: &&Series| series.label("kind") == "one-way" && series.id("id") == Some(member.listed.id);
     let (reporter, series) = survey
         .answers()
@@ -162,15 +178,57 @@ fn one_way(survey: &Survey, member: &Member) -> Option<Finding> {
     let (name, other) = (member.label(), reporter.label());
     let why =
         Some(series.label("cause")).filter(|why| !why.is_empty()).map(|why| format!(" ({why})")).unwrap_or_default();
-    let finding = Warning.of(
-        "one-way",
-        format!("{other} cannot connect to {name}."),
-        format!(
-            "They work together over connections that {name} opens{why}. Two such members cannot reach each other."
+    let is_name = |host: &str| host.parse::<IpAddr>().is_err();
+    let has_name = |url: &String| parse_url(url).is_ok_and(|url| url.host_and_port().is_some_and(|it| is_name(it.0)));
+    // Without a login, the peer URLs are unknown.
+    let may_use_dns = member.listed.peer_ur_ls.is_empty() || member.listed.peer_ur_ls.iter().any(has_name);
+    let started = member.answer().and_then(|report| report.metrics.value("process_start_time_seconds"));
+    let has_just_started = started.is_some_and(|started| now_secs as f64 - started < DNS_CACHE_SECS);
+    let remedy = match (may_use_dns, has_just_started) {
+        (true, true) => format!(
+            "{name} has just started, and DNS may still give its old address. That ends when the cached record \
+             expires: check again in two minutes."
         ),
-        format!("Let the peer URLs of {name} lead to it from the other members: check firewall, NAT and names."),
+        (true, false) => format!(
+            "On {other}, check that DNS gives the current address for the peer URLs of {name}. If it does, check \
+             firewall and NAT."
+        ),
+        (false, _) => format!("Let the peer URLs of {name} lead to it from the other members: check firewall and NAT."),
+    };
+    let cause = format!(
+        "They work together over connections that {name} opens{why}. Two such members cannot reach each other."
+    );
+    Some(Warning.of("one-way", format!("{other} cannot connect to {name}."), cause, remedy).about(member.listed.id))
+}
+
+/// Reports a lone member that a new member could not reach.
+fn unserved_peer_url(survey: &Survey) -> Option<Finding> {
+    let (member, _) = survey.answers().find(|(_, report)| report.metrics.value(PEER_URL_UNSERVED) == Some(1.0))?;
+    let urls: String = member.listed.peer_ur_ls.iter().map(|url| format!(" {url}")).collect();
+    let finding = Warning.of(
+        "wrong-peer-url",
+        format!("{} does not listen at its peer URL{urls}.", member.label()),
+        "The member list keeps the URL of the first start or of a restore. A new member would try to connect there.",
+        format!(
+            "Before you add a member, run `daymark member update --peer-urls URL {}` with a URL that leads to its \
+             --listen-peer-urls.",
+            argument(&member.name())
+        ),
     );
     Some(finding.about(member.listed.id))
+}
+
+/// Reports many changes of leader. Members that have restarted know only of the latest ones.
+fn frequent_elections(survey: &Survey) -> Option<Finding> {
+    let seen =
+        survey.answers().filter_map(|(member, report)| Some((report.metrics.value(RECENT_ELECTIONS)? as u64, member)));
+    let (elections, member) = seen.max_by_key(|(elections, _)| *elections).filter(|(most, _)| *most > ELECTIONS_MAX)?;
+    let cause = format!(
+        "{} has seen {elections} elections in the last {}. Writes wait during each.",
+        member.label(),
+        span(ELECTIONS_SECS)
+    );
+    Some(Warning.of("frequent-elections", "The leader changes often.".into(), cause, remedies::FREQUENT_ELECTIONS))
 }
 
 /// Reports that too few voters can store the log, if the disk of one that runs is among the causes.
@@ -220,7 +278,9 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
             format!("{first}{}", NO_LEADER),
         );
     }
-    let unasked: Vec<_> = missing.iter().copied().filter(|member| member.report.is_none()).collect();
+    let is_unasked =
+        |member: &&Member| member.report.as_ref().is_none_or(|report| report.failure == Some(Failure::OtherMember));
+    let unasked: Vec<_> = missing.iter().copied().filter(is_unasked).collect();
     let cause = format!(
         "It needs {needed} of its {voters} voters, and has {running}. Running: {here}. Missing: {away}.{}",
         reasons(&unasked)
@@ -267,6 +327,13 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         let (summary, cause) = (format!("{name} is down."), format!("The leader has no connection to it.{why}"));
         return is_lost.then(|| Problem.of("member-down", summary, cause, remedies::MEMBER_DISCONNECTED));
     };
+    if report.failure == Some(Failure::OtherMember) && survey.runs(member) {
+        let cause =
+            format!("Another member answers at its client URL {}. Its peers have a connection to it.", report.endpoint);
+        let remedy =
+            "Give its address in --endpoints, or run this command on its machine. See its --advertise-client-urls.";
+        return Some(Warning.of("wrong-client-url", format!("{name} could not be asked."), cause, remedy));
+    }
     if report.id().is_none() {
         let is_connected = survey.runs(member) && survey.has_leader();
         let connected = " Other members have a connection to it, so perhaps only this machine cannot reach it.";
@@ -311,7 +378,7 @@ fn wrong_port(report: &Report) -> Option<Finding> {
         format!("{} is not the client port of a running member.", report.endpoint),
         format!("It accepts connections, but a call fails: {why}."),
         "Give a URL of --listen-client-urls, not that of the peers or the console. If this is a proxy, check what is \
-         behind it.",
+         behind it. If the URL is right, look in the member's log for rejected connections.",
     ))
 }
 
@@ -351,6 +418,12 @@ fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
             "member-down",
             format!("{name} is down."),
             format!("The connection to {endpoint} fails: {why}.{more}"),
+            remedies::MEMBER_DOWN,
+        ),
+        Failure::OtherMember => Problem.of(
+            "member-down",
+            format!("{name} is down."),
+            format!("Another member answers at its client URL {endpoint}, and none has a connection to it.{more}"),
             remedies::MEMBER_DOWN,
         ),
         Failure::Silent | Failure::Waiting => Problem.of(

@@ -13,6 +13,15 @@ pub const TENANT_FILL_STUCK: &str = "Repeat the command that has stopped, or del
                                      tenant list` shows it.";
 pub const CALLS_FAIL: &str = "`daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, \
                               check CPU, disk and network of the members.";
+pub const CONNECTION_LIMIT: &str = "Restart a client that leaks connections; `daymark status` as root names the host \
+                                    with the most. If all are needed, raise the member's limit of open files or its \
+                                    memory.";
+pub const HANDSHAKES_REJECTED: &str = "Renew the certificates of these clients, or correct their TLS settings. The \
+                                       member's log has the reason for each rejection.";
+pub const LOGINS_REJECTED: &str = "Give these clients valid credentials, or create their users with `daymark user \
+                                   add` and grant them a role.";
+pub const FREQUENT_ELECTIONS: &str = "Look for members that crash, slow disks, a lack of CPU and lost packets. For \
+                                      distant members, raise --election-timeout.";
 /// Follows [`bring_back`] where it is safe.
 pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup, or restart one surviving member with \
                                --force-new-cluster. Both may lose the newest writes.";

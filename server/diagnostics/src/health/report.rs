@@ -50,6 +50,8 @@ const LOG_FREE_BYTES_MIN: u64 = 1 << 20;
 pub enum Failure {
     /// The connection fails: nothing listens at the address, or the network is broken.
     Down(String),
+    /// A different member answers at this member's client URL, as when all advertise a local address.
+    OtherMember,
     /// The endpoint does not answer in time.
     Silent,
     /// The member runs, but still waits for its cluster and does not serve clients yet.

@@ -114,7 +114,8 @@ impl Survey {
             };
         };
         match report.failure {
-            Some(Failure::Down(_)) => "down",
+            Some(Failure::OtherMember) if self.runs(member) => "not asked",
+            Some(Failure::Down(_) | Failure::OtherMember) => "down",
             Some(Failure::Silent) => "no answer",
             Some(Failure::Waiting) => "waiting",
             Some(Failure::ExpiredCertificate) => "certificate expired",

@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Code;
 use daymark_core::metrics::CODE_NAMES;
+use daymark_core::metrics::admission::Stage;
 use daymark_core::request::{Context, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
 use daymark_core::subject::{Client, Subject};
@@ -47,6 +48,11 @@ impl Frontend {
         if call.is_slow || call.trouble.is_some() {
             count_trouble(&self.shared, call, &client);
         }
+        if (call.code == Code::InvalidArgument as u8 || call.code == Code::PermissionDenied as u8)
+            && troubles::counts(call.rpc)
+        {
+            self.count_if_unknown(call.context, client());
+        }
         if call.is_slow {
             self.recorder.note_slow(call.took, || {
                 let (request_bytes, response_bytes) = (call.request_bytes as u64, call.response_bytes as u64);
@@ -54,6 +60,26 @@ impl Frontend {
                 (source(), v1::SlowRequest { request_bytes, response_bytes, code, ..Default::default() })
             });
         }
+    }
+
+    /// Counts a refused call as a rejected login if authentication is enabled and the caller is no user. A caller with a
+    /// token has been one, and logs in again. Calls in tenants are not counted.
+    #[cold]
+    pub(super) fn count_if_unknown(&self, context: &Context, client: Client) {
+        let table = self.shared.published.auth.load();
+        if !table.is_enabled() || client.is_tenant || context.token.is_some() || table.user(&client.user).is_some() {
+            return;
+        }
+        let reason = match client.user.is_empty() {
+            true => "authentication is enabled, and the client has no credentials",
+            false => "no user has the common name of the client's certificate",
+        };
+        self.count_rejected_login(context, &String::from_utf8_lossy(&client.user), reason);
+    }
+
+    /// Counts a caller who has failed to authenticate as `user`.
+    pub fn count_rejected_login(&self, context: &Context, user: &str, reason: &str) {
+        self.shared.work.top.admission.reject(Stage::Login, context.peer, user, reason, Instant::now().into_std());
     }
 
     /// Notes in `sink` who reads it. That is looked up now, because a stream may outlive its token.

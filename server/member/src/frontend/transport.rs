@@ -53,7 +53,8 @@ impl Handler for Frontend {
         let permission: Rc<Permission> = Rc::new(move |context, create| {
             let (this, stream, of_host) = (this.clone(), stream.clone(), of_host.clone());
             Box::pin(async move {
-                this.access.admit_watch(context, create).await?;
+                let admitted = this.access.admit_watch(context, create).await;
+                admitted.inspect_err(|_| this.count_if_unknown(context, this.access.client(context)))?;
                 this.check_not_split_off(context, (&create.key, &create.range_end))?;
                 if let Some(tenant) = &this.shared.published.tenant {
                     let stats = this.engine.borrow().stats();

@@ -13,6 +13,7 @@ use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::{Exposition, Labels};
 use daymark_core::metrics::{HistogramSample, MemberMetrics};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
+use daymark_diagnostics::health::peers;
 use daymark_state::apply::state::bookmarks::rows::Listing;
 use daymark_state::published::members::Role;
 use daymark_state::published::{DiskSpace, Published};
@@ -20,19 +21,20 @@ use daymark_state::watch::gauges::WatchGauges;
 use daymark_storage::wal::{Wal, WalStats};
 
 use super::certificates::OwnCertificates;
-use super::{tenant_metrics, traffic};
+use super::own_address::OwnAddress;
+use super::{sampling, tenant_metrics, traffic};
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
 use crate::tenants::Tenants;
 
 /// Returns the function that writes all of these metrics at each scrape. `watched` has the watch statistics of each
-/// thread that serves clients, `name` is the member's name, and `gates` are the settings of `--feature-gates`.
+/// thread that serves clients, and `gates` are the settings of `--feature-gates`.
 pub(super) fn source(
     shared: Arc<Shared>,
     tenants: Arc<Tenants>,
     wal: Wal,
     watched: Arc<[Arc<WatchGauges>]>,
-    name: String,
+    address: OwnAddress,
     gates: FeatureGates,
     certificates: OwnCertificates,
 ) -> MemberMetrics {
@@ -41,7 +43,7 @@ pub(super) fn source(
         raft(&shared, out);
         cluster(&shared, out);
         // If there are users, only they may know the addresses of members. Causes and remedies contain addresses, too.
-        diagnosis(&shared, &name, !published.auth.load().is_enabled(), out);
+        diagnosis(&shared, &address, !published.auth.load().is_enabled(), out);
         features(&gates, out);
         data(published, out);
         disk(&shared, &wal, out);
@@ -136,11 +138,11 @@ fn replicas(shared: &Shared, out: &mut Exposition) {
 
 /// `daymark status` reads these metrics when gRPC fails: before the member serves, or if a login finds no quorum.
 /// `is_open` says whether the reader may know the addresses of members.
-pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Exposition) {
+pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, out: &mut Exposition) {
     let published = &shared.published;
     let cluster_id = format!("{:x}", published.cluster_id);
     out.gauges("daymark_member_info", "this member")
-        .row(&[("name", &name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
+        .row(&[("name", &address.name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
     replicas(shared, out);
     super::repair::expose(out);
     let log = published.diagnosis.log_health(Instant::now());
@@ -155,6 +157,17 @@ pub(super) fn diagnosis(shared: &Shared, name: &str, is_open: bool, out: &mut Ex
         sync_secs,
     );
     shared.work.top.troubles.expose(tokio::time::Instant::now(), out);
+    shared.work.top.admission.expose(Instant::now(), out);
+    out.gauge(
+        peers::RECENT_ELECTIONS,
+        "new leaders seen in the last 15 minutes",
+        sampling::recent_elections(published),
+    );
+    // With more members, the others report that they cannot connect.
+    if let [only] = &published.known_members()[..] {
+        let is_unserved = u8::from(!only.peer_ur_ls.iter().any(|url| address.may_serve(url)));
+        out.gauge(peers::PEER_URL_UNSERVED, "1: this lone member does not listen at its listed peer URLs", is_unserved);
+    }
     let serving = u8::from(published.diagnosis.is_serving());
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();

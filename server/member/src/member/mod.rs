@@ -18,6 +18,7 @@ mod console;
 mod listeners;
 mod metrics;
 mod net;
+mod own_address;
 pub mod repair;
 mod report;
 mod sampling;

@@ -33,6 +33,7 @@ use tokio::sync::mpsc;
 
 use super::certificates::OwnCertificates;
 use super::console::Console;
+use super::own_address::OwnAddress;
 use super::report::Reporter;
 use super::sampling;
 use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
@@ -136,12 +137,14 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         tenants.clone(),
         parts.wal.clone(),
         watched.clone(),
-        config.name.clone(),
+        OwnAddress::of(config),
         config.gates,
         certificates.clone(),
     );
-    let metrics = Metrics::new(net_threads, config.metrics_extensive, source);
+    let metrics =
+        Metrics::with_admission(net_threads, config.metrics_extensive, source, shared.work.top.admission.clone());
     let reporter = Reporter {
+        address: OwnAddress::of(config),
         shared: shared.clone(),
         tenants: tenants.clone(),
         watched: watched.clone(),

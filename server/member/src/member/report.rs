@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Value, json};
 
 use super::certificates::OwnCertificates;
+use super::own_address::OwnAddress;
 use super::{metrics, tenant_metrics};
 use crate::frontend::Shared;
 use crate::tenants::Tenants;
@@ -26,6 +27,7 @@ pub(super) struct Reporter {
     /// The statistics of watches, one for each thread that serves clients.
     pub watched: Arc<[Arc<WatchGauges>]>,
     pub certificates: OwnCertificates,
+    pub address: OwnAddress,
 }
 
 impl Reporter {
@@ -37,8 +39,7 @@ impl Reporter {
         let certificates = self.certificates.list();
         let certificates = certificates.iter().map(|own| json!({ "use": own.usage, "expires": own.expires }));
         let mut diagnosis = Exposition::default();
-        let name = published.member_name(published.member_id).unwrap_or_default();
-        metrics::diagnosis(&self.shared, &name, true, &mut diagnosis);
+        metrics::diagnosis(&self.shared, &self.address, true, &mut diagnosis);
         let connected = self.shared.raft.peer_traffic().into_iter().filter(|peer| peer.open > 0);
         let [in_tenants, behind_in_tenants] = tenant_metrics::watchers(&tenant_metrics::list(&self.tenants));
         json!({

@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use daymark_core::machine::unix_secs;
 use daymark_core::metrics::process::Process;
 use daymark_core::metrics::{HistogramSample, Metrics, NetCounters};
+use daymark_diagnostics::health::peers::ELECTIONS_SECS;
 use daymark_diagnostics::load::samples::{INTERVAL, Sample};
+use daymark_state::published::Published;
 use daymark_storage::wal::Wal;
 use serde_json::json;
 
@@ -64,25 +67,50 @@ fn take(reporter: &Reporter, metrics: &Metrics, wal: &Wal, calls: &HistogramSamp
 
 /// Adds this member's start, its last repair, and each change of its leader to its timeline. Never returns.
 pub(super) async fn note_leaders(shared: Arc<Shared>, name: String) {
-    let (published, mut changed, mut known) = (&shared.published, shared.raft.status_changed(), None);
+    let (published, mut changed, mut known) = (&shared.published, shared.raft.status_changed(), None::<u64>);
     if let Some(time) = super::repair::last_secs() {
         let text = format!("{name} has replaced its damaged database by that of another member.");
         published.happenings.note("repair", json!({ "time": time, "text": text }));
     }
     published.happenings.tell("start", format!("{name} has started."));
+    let mut noted_term = 0;
     loop {
         let raft = shared.raft.status();
-        let now = raft.leader.map(|leader| (leader, raft.term));
-        match (std::mem::replace(&mut known, now), now) {
-            (Some(_), None) => published.happenings.tell("election", format!("{name} knows no leader.")),
-            (before, Some((_, term))) if before != now && raft.leader == Some(raft.member_id) => {
-                published.happenings.tell("election", format!("{name} leads, in term {term}."));
-            }
-            _ => {}
+        if known.is_some() && raft.leader.is_none() {
+            published.happenings.tell("election", format!("{name} knows no leader."));
         }
+        if let Some(id) = raft.leader {
+            let other = || published.member_name(id).filter(|name| !name.is_empty());
+            let leader = if id == raft.member_id { Some(name.clone()) } else { other() };
+            let is_unnamed = leader.is_none();
+            let leader = leader.unwrap_or_else(|| format!("{id:x}"));
+            // Every member notes an election, because a leader that crashes forgets its own.
+            if raft.term > noted_term {
+                noted_term = raft.term;
+                let text = format!("{leader} leads, in term {noted_term}.");
+                published
+                    .happenings
+                    .note("election", json!({ "text": text, "term": noted_term, "isUnnamed": is_unnamed }));
+            } else if known.is_none() {
+                published.happenings.tell("election", format!("{name} knows {leader} as leader again."));
+            }
+        }
+        known = raft.leader;
         // This cannot fail, because the sender lives as long as this member.
         let _ = changed.changed().await;
     }
+}
+
+/// How many elections the timeline has within the last [`ELECTIONS_SECS`].
+pub(super) fn recent_elections(published: &Published) -> usize {
+    let since = unix_secs().saturating_sub(ELECTIONS_SECS);
+    let happenings = published.happenings.to_json();
+    happenings
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|it| it["term"].is_u64() && it["time"].as_u64() > Some(since))
+        .count()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use daymark_api::daymark::v1::top_member::State;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
+use daymark_core::metrics::admission::Admission;
 use daymark_core::subject::KEY_BYTES_MAX;
 use daymark_core::subject::TENANT_PREFIX;
 use daymark_diagnostics::load::report::{self, Report, ThreadLoad};
@@ -46,12 +47,14 @@ pub struct SharedTop {
     work: LongWork,
     /// The calls that went wrong, on any net thread.
     pub troubles: Troubles,
+    /// The clients that were turned away before a call.
+    pub admission: Arc<Admission>,
 }
 
 impl Default for SharedTop {
     fn default() -> Self {
-        let (threads, work, troubles) = Default::default();
-        Self { threads, calls: Semaphore::new(CALLS_MAX), work, troubles }
+        let (threads, work, troubles, admission) = Default::default();
+        Self { threads, calls: Semaphore::new(CALLS_MAX), work, troubles, admission }
     }
 }
 
@@ -128,7 +131,9 @@ impl Top {
             threads.push(answered.await.map_err(|_| Error::Stopped)?);
         }
         let member_id = self.published.member_id;
-        let mut troubles = self.shared.troubles.list(member_id, tokio::time::Instant::now());
+        let now = tokio::time::Instant::now();
+        let mut troubles = self.shared.troubles.list(member_id, now);
+        troubles.extend(self.shared.admission.troubles(member_id, now.into_std()));
         troubles.retain(|trouble| trouble.origin.as_ref().is_some_and(|origin| report::selects(&request, origin)));
         self.shared.work.run(move || Ok(Report { troubles, ..Report::of(threads, member_id, &request) })).await
     }

@@ -12,7 +12,7 @@ use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::{Rpc, Scope};
-use daymark_core::subject::Client;
+use daymark_core::subject::{Client, TENANT_PREFIX};
 use daymark_net::handler::{Condition, Handler, Served};
 use daymark_net::listen::forwarding::PROBE;
 use daymark_state::apply::registry::Slot;
@@ -145,9 +145,27 @@ impl Router {
         context.route.as_ref().is_none_or(|route| route.name.is_none() && !registry.is_used() && !options.kamaji)
     }
 
+    /// Answers a login, and counts it if its credentials are refused. A login for a tenant counts under that tenant.
+    async fn counted_login(&self, context: &Context, login: pb::AuthenticateRequest) -> Result<Reply, Error> {
+        let user = login.name.clone();
+        let answer = match self.is_plain(context) {
+            true => Frontend::call(&self.zero, context, Request::Authenticate(login)).await,
+            false => self.log_in(context, login).await,
+        };
+        if let Err(error @ (Error::AuthenticationFailed | Error::NoPasswordUser)) = &answer {
+            let tenant = context.route.as_ref().and_then(|route| {
+                let is_bound = route.client_name.as_ref().is_some_and(|name| self.is_bound(name));
+                route.name.as_deref().or(is_bound.then_some(""))
+            });
+            let user = tenant.map_or(user, |name| format!("{TENANT_PREFIX}{name}"));
+            self.zero.count_rejected_login(context, &user, &error.text());
+        }
+        answer
+    }
+
     async fn route(self: &Rc<Self>, context: &Context, request: Request) -> Result<Reply, Error> {
         if let Request::Authenticate(login) = request {
-            return Box::pin(self.log_in(context, login)).await;
+            return Box::pin(self.counted_login(context, login)).await;
         }
         if context.route.as_ref().is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE)) {
             return Box::pin(self.answer_proxy(context, request)).await;
@@ -291,7 +309,8 @@ impl Handler for Router {
         context: &'a Context,
         request: Request,
     ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
-        match self.is_plain(context) && request.rpc().scope() != Scope::Tenants {
+        let rpc = request.rpc();
+        match self.is_plain(context) && rpc.scope() != Scope::Tenants && rpc != Rpc::Authenticate {
             true => Either::Left(Frontend::call(&self.zero, context, request)),
             false => Either::Right(Box::pin(self.route(context, request))),
         }

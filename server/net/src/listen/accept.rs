@@ -4,16 +4,17 @@
 //!
 //! A connection is *pending* until its client begins a request. When the number of open connections is at its limit,
 //! the oldest pending connection is closed ("evicted") to make room for a new one. If no connection is pending, the new
-//! connection is rejected.
+//! connection is rejected, unless it is an operator's: see the module `reserve`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::metrics::Metrics;
+use daymark_core::metrics::admission::{Admission, OpenConnection, Stage};
 use daymark_core::threads::yield_turn;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -21,6 +22,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use super::early;
 use super::eviction::EvictionQueue;
 use super::listener::{AcceptedSocket, BoundListener, Role, Security};
+use super::reserve::{Reserve, ReservedPlace};
 
 /// How long a connection may be idle before the system sends TCP keepalive probes, as in etcd, and the interval between
 /// the probes, as in Go.
@@ -38,10 +40,23 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(20);
 /// A job that a net thread receives through its queue.
 pub(crate) enum NetThreadMessage {
     /// Serve this connection.
-    Connection(Accepted),
+    Connection(Accepted, Ticket),
     /// Accept connections on this listener. The value in the channel becomes `true` when the member (this server) is
     /// ready to serve clients.
     Listen(BoundListener, watch::Receiver<bool>),
+}
+
+/// What a connection counts against while it is open.
+pub(crate) enum Ticket {
+    Limit { _counted: OpenConnection },
+    Reserve(ReservedPlace),
+}
+
+/// Logs and counts a connection that is closed because too many are open.
+pub(crate) fn reject(admission: &Admission, peer: Option<SocketAddr>) {
+    admission.reject(Stage::Connection, peer, "", "too many connections are open", Instant::now());
+    let remote = peer.map(|peer| peer.to_string()).unwrap_or_default();
+    tracing::warn!(remote, limit = admission.limit(), "rejected connection: too many are open");
 }
 
 /// An accepted connection on its way to its net thread.
@@ -101,6 +116,7 @@ pub(crate) struct Distributor {
     metrics: Arc<Metrics>,
     /// Pending connections, which are evicted when there are too many.
     pending: Arc<EvictionQueue>,
+    reserve: Reserve,
     /// The memory of the machine, on which the limit of connections depends.
     machine_bytes: u64,
     /// Whether thread 0 also runs Raft.
@@ -116,18 +132,21 @@ impl Distributor {
         pending: Arc<EvictionQueue>,
         shares_first: bool,
     ) -> Self {
-        Self { jobs, metrics, pending, machine_bytes: machine::memory_bytes(), shares_first }
+        Self { jobs, metrics, pending, reserve: Reserve::new(), machine_bytes: machine::memory_bytes(), shares_first }
     }
 
     /// Gives a connection to the thread with the fewest, and waits while its queue is full.
     async fn assign(&self, accepted: Accepted) {
-        if !self.evict_pending().await {
-            let remote = accepted.peer.map(|peer| peer.to_string()).unwrap_or_default();
-            return tracing::warn!(remote, limit = self.limit(), "rejected connection: too many are open");
-        }
+        let ticket = if self.evict_pending().await {
+            Ticket::Limit { _counted: self.metrics.admission.open(accepted.peer) }
+        } else if let Some(place) = self.reserve.take() {
+            Ticket::Reserve(place)
+        } else {
+            return reject(&self.metrics.admission, accepted.peer);
+        };
         let thread = self.count_connection();
         // Sending fails only when the member stops.
-        let _ = self.jobs[thread].send(NetThreadMessage::Connection(accepted)).await;
+        let _ = self.jobs[thread].send(NetThreadMessage::Connection(accepted, ticket)).await;
     }
 
     /// Gives a connection to the net thread with the fewest connections, without waiting and without checking the limit
@@ -136,7 +155,8 @@ impl Distributor {
     /// must not wait for a net thread.
     pub fn try_assign(&self, accepted: Accepted) {
         let thread = self.count_connection();
-        if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted)).is_err() {
+        let ticket = Ticket::Limit { _counted: self.metrics.admission.open(accepted.peer) };
+        if self.jobs[thread].try_send(NetThreadMessage::Connection(accepted, ticket)).is_err() {
             self.metrics.net(thread).connections.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -145,7 +165,7 @@ impl Distributor {
     /// left to evict.
     async fn evict_pending(&self) -> bool {
         let limit = self.limit();
-        while self.counts().sum::<u64>() >= limit {
+        while self.metrics.admission.open_count() >= limit {
             if !self.pending.evict_oldest() {
                 return false;
             }
@@ -153,7 +173,7 @@ impl Distributor {
             // The net thread soon closes the evicted connection. If another one was accepted meanwhile, the loop evicts
             // one more.
             let closed = async {
-                while self.counts().sum::<u64>() >= limit {
+                while self.metrics.admission.open_count() >= limit {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
@@ -162,9 +182,12 @@ impl Distributor {
         true
     }
 
+    /// Computes the limit anew, because an operator may raise the limit of open files of a running process.
     fn limit(&self) -> u64 {
         let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        limits::connections_max(files_max, self.machine_bytes)
+        let limit = limits::connections_max(files_max, self.machine_bytes);
+        self.metrics.admission.set_limit(limit);
+        limit
     }
 
     fn counts(&self) -> impl Iterator<Item = u64> {

@@ -10,6 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
+use daymark_core::metrics::admission::STATUS_MARK;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::{Interest, Ready};
 use tokio::net::{TcpStream, UnixStream};
@@ -18,10 +19,6 @@ use tokio::sync::watch;
 use super::accept::Accepted;
 use super::listener::{AcceptedSocket, Role};
 
-/// The text by which `daymark status` is recognized in the first bytes of its connection. The command sends the text as
-/// its user agent, or as an ALPN protocol in its TLS handshake. The text is no secret: it gives access only to metrics
-/// and health checks, which the port also serves after the start.
-pub const STATUS_MARK: &str = "daymark-status";
 /// The maximum number of connections that one listener holds back. Further ones wait in the kernel's listen backlog.
 pub(super) const HELD_MAX: usize = 4096;
 /// The interval at which a waiting connection is checked for [`STATUS_MARK`].

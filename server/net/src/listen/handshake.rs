@@ -8,10 +8,11 @@
 use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use daymark_core::allowance::Allowance;
+use daymark_core::metrics::admission::Stage;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
@@ -21,8 +22,10 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::FIRST_REQUEST_TIMEOUT;
+use super::eviction::EvictionQueue;
+use super::rejections::is_hang_up;
 use super::socket::{PlainSocket, Socket, close_refused};
-use super::tls::client_certs::common_name;
+use super::tls::client_certs::{REFUSED_NAME, common_name};
 use super::tls::errors::explain_client;
 use crate::thread::NetThread;
 
@@ -46,6 +49,7 @@ pub(crate) async fn accept<D>(
     thread: &NetThread<D>,
     socket: PlainSocket,
     peer: Option<SocketAddr>,
+    pending: &Arc<EvictionQueue>,
 ) -> Option<(Socket, Option<Arc<str>>)> {
     let Some(tls) = thread.options.tls.clone() else {
         // Encrypted listeners are not opened without a TLS configuration.
@@ -54,13 +58,15 @@ pub(crate) async fn accept<D>(
     };
     // A handshake joins the queue only after the client's first message. So slow clients do not block it.
     let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
-    let outcome = match thread.pending.run(timeout(FIRST_REQUEST_TIMEOUT, &mut acceptor)).await? {
+    let refused_name = Arc::new(OnceLock::new());
+    let outcome = match pending.run(timeout(FIRST_REQUEST_TIMEOUT, &mut acceptor)).await? {
         Ok(Ok(hello)) => {
             let tls = tls.clone();
             let handshake = async move {
                 let accepted = hello.into_stream(tls.fresh().await).into_fallible().await;
                 Ok(accepted.map_err(|(error, refused)| (error, Some(refused))))
             };
+            let handshake = REFUSED_NAME.scope(refused_name.clone(), handshake);
             thread.handshakes.run(handshake).await.unwrap_or_else(|error| Err((error, None)))
         }
         Ok(Err(error)) => Err((error, acceptor.take_io())),
@@ -75,9 +81,14 @@ pub(crate) async fn accept<D>(
         }
         Err((error, refused)) => {
             thread.counters.handshake_failures.add(1);
-            thread.rejections.add(peer, &explain_client(error, tls.own_certificate().expired()));
+            let error = explain_client(error, tls.own_certificate().expired());
+            thread.rejections.add(peer, &error);
+            if !is_hang_up(&error) {
+                let name = refused_name.get().map_or("", |name| &**name);
+                thread.metrics.admission.reject(Stage::Handshake, peer, name, &error.to_string(), Instant::now());
+            }
             if let Some(refused) = refused {
-                thread.pending.run(close_refused(refused)).await;
+                pending.run(close_refused(refused)).await;
             }
             None
         }

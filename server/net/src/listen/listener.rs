@@ -39,8 +39,8 @@ pub enum Role {
     ClientHttp,
     /// Only metrics and health checks (`--listen-metrics-urls`).
     Metrics,
-    /// Only metrics and health checks, on a client port of a member that is still starting. No listener has this role.
-    /// Only individual connections from the command `daymark status` get it.
+    /// Only metrics and health checks, on a client port of a member that is still starting or is at its connection
+    /// limit. No listener has this role, only individual connections.
     Starting,
     /// The web console (`--listen-console-urls`).
     Console,

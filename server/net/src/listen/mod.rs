@@ -14,6 +14,7 @@ pub mod forwarding;
 pub mod handshake;
 pub mod listener;
 pub mod rejections;
+pub(crate) mod reserve;
 pub(crate) mod routes;
 pub mod socket;
 pub mod tls;

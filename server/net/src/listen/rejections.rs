@@ -28,10 +28,8 @@ impl RejectionLog {
     /// only counted, and a later call logs the count. If the other end has merely closed the connection, the rejection
     /// is logged at debug level, without a rate limit.
     pub fn add(&self, remote: Option<SocketAddr>, error: &io::Error) {
-        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         let (endpoint, remote) = (self.endpoint, remote.map(|remote| remote.to_string()).unwrap_or_default());
-        // Load balancers and other members probe the port with a connection that they close at once.
-        if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
+        if is_hang_up(error) {
             return tracing::debug!("remote-addr" = remote, %error, "rejected connection on {endpoint} endpoint");
         }
         let (is_logged, unlogged) = self.count(Instant::now());
@@ -53,6 +51,12 @@ impl RejectionLog {
         let unlogged = before.and_then(|(_, before)| before.checked_sub(LOGGED_PER_SECOND));
         (count <= LOGGED_PER_SECOND, unlogged.filter(|unlogged| *unlogged > 0))
     }
+}
+
+/// Whether the other end has merely closed the connection. Load balancers and other members probe a port like that.
+pub(crate) fn is_hang_up(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ impl ConnectionArgs {
     /// exit code. If the command fails with a `ClientError`, this function adds a remedy for the operator where one is
     /// known.
     pub fn run(&self, command: impl AsyncFnOnce(&Connection) -> anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-        let connection = Connection::new(&self.flags)?;
+        let connection = crate::connection::open(&self.flags)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let outcome = runtime.block_on(command(&connection));
         // A lookup of a host name may still block. Dropping the runtime would wait for it.
@@ -42,4 +42,9 @@ impl ConnectionArgs {
             Err(error) => error,
         })
     }
+}
+
+/// Returns the failed call behind `error`, if there is one, so that [`ConnectionArgs::run`] can add its remedy.
+pub fn failed_call(error: daymark_admin::Error) -> anyhow::Error {
+    error.client_error().cloned().map_or_else(|| error.into(), Into::into)
 }

@@ -282,7 +282,7 @@ impl EnsureArgs {
 
     /// Makes this member one that the cluster of `contact` lists as never started, and gives it that identity.
     async fn join(&self, connection: &Connection, contact: Contact) -> anyhow::Result<Identity> {
-        let Contact { client, members, cluster_id, endpoint } = contact;
+        let Contact { client, members, cluster_id, endpoint, .. } = contact;
         let (cluster, cluster_id) = (client.cluster(), cluster_id.context("the answer names no cluster")?);
         // A host name may still lead to the address of an earlier pod, which another cluster's pod has now.
         ensure!(
@@ -334,8 +334,7 @@ pub async fn describe_unhealthy(connection: &Connection, members: Vec<&pb::Membe
 }
 
 pub async fn check_health(connection: &Connection, member: &pb::Member) -> anyhow::Result<()> {
-    let endpoint = member.client_ur_ls.first().context("it has never started")?;
-    connection.in_time(async { Ok(health::check(connection, endpoint).await) }).await?
+    health::check_member(connection, member).await.map(drop)
 }
 
 /// Whether only other flags or credentials help. The command then ends, so that its next run gets them.

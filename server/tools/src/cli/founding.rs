@@ -113,7 +113,10 @@ impl Founding {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let read = async {
             let dialer = connection.dialer(&format!("http://{host}:{}", self.port))?;
-            super::http::get(&dialer, dialer.connect().await?, "/metrics", "daymark-ensure").await
+            anyhow::Ok(
+                daymark_admin::cluster::http::get(&dialer, dialer.connect().await?, "/metrics", "daymark-ensure")
+                    .await?,
+            )
         };
         match tokio::time::timeout(connection.timeout, read).await {
             Ok(Ok((_, page))) => self.evidence(&page, peer_url),

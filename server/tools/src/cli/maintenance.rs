@@ -7,14 +7,15 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use daymark_admin::cluster::health::locate;
 use daymark_api::etcdserverpb as pb;
-use daymark_client::{Client, ClientError};
+use daymark_client::Client;
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
-use super::connection::{Connection, ConnectionArgs, Contact};
+use super::connection::{Connection, ConnectionArgs, Contact, failed_call};
 use super::output::{self, Form};
 use crate::client_flags::server_error;
 use crate::times;
@@ -159,17 +160,19 @@ impl DefragArgs {
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         self.connection.run(async |connection| {
             let members = connection.members(false).await?.members;
-            let endpoints: Vec<_> = match self.cluster {
-                true => members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect(),
-                false => connection.endpoints().to_vec(),
+            let targets: Vec<_> = match self.cluster {
+                true => {
+                    members.iter().filter_map(|member| Some((member.client_ur_ls.first()?, Some(member)))).collect()
+                }
+                false => connection.endpoints().iter().map(|endpoint| (endpoint, None)).collect(),
             };
             let (mut list, mut is_done) = (Vec::new(), true);
-            for endpoint in endpoints {
-                let outcome = defragment(connection, &endpoint).await;
-                let id = outcome.as_ref().ok().map(|(id, ..)| *id);
+            for (endpoint, listed) in targets {
+                let outcome = defragment(connection, endpoint, listed).await;
+                let id = listed.map(|member| member.id).or(outcome.as_ref().ok().map(|(id, ..)| *id));
                 let member = members
                     .iter()
-                    .find(|member| id.map_or(member.client_ur_ls.contains(&endpoint), |id| id == member.id));
+                    .find(|member| id.map_or(member.client_ur_ls.contains(endpoint), |id| id == member.id));
                 let member = member.map_or(endpoint.clone(), member_name);
                 let line = match outcome {
                     Ok((_, before, after)) => {
@@ -177,7 +180,9 @@ impl DefragArgs {
                         format!("Defragmented {member}: {} before, {} now.\n", BinaryBytes(before), BinaryBytes(after))
                     }
                     // Every other member would refuse this user, too.
-                    Err(error) if server_error(&error) == Some(Error::PermissionDenied) => return Err(error.into()),
+                    Err(error) if error.server_error() == Some(Error::PermissionDenied) => {
+                        return Err(failed_call(error));
+                    }
                     Err(error) => {
                         is_done = false;
                         list.push(json!({ "member": member, "error": error.to_string() }));
@@ -196,7 +201,16 @@ impl DefragArgs {
 
 /// Defragments one member. Returns its id, and its database size in bytes before and after. The work has no timeout; if
 /// the member freezes meanwhile, the next keepalive ping ends the connection.
-async fn defragment(connection: &Connection, endpoint: &str) -> Result<(u64, u64, u64), ClientError> {
+/// With `listed`, it has to be that member.
+async fn defragment(
+    connection: &Connection,
+    endpoint: &str,
+    listed: Option<&pb::Member>,
+) -> daymark_admin::Result<(u64, u64, u64)> {
+    let endpoint = &match listed {
+        Some(member) => locate(connection, member).await?,
+        None => endpoint.to_owned(),
+    };
     let maintenance = connection.client(endpoint)?.maintenance();
     let before = connection.in_time(maintenance.status(endpoint)).await?;
     maintenance.defragment(endpoint).await?;

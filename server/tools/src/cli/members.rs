@@ -4,17 +4,17 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
+use daymark_admin::Progress;
+use daymark_admin::cluster::membership::{Membership, Role};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::messages::member_name;
 use daymark_core::text;
-use daymark_state::published::members::Role;
 use serde_json::{Value, json};
 
-use super::connection::{Connection, ConnectionArgs, Contact};
+use super::connection::{Connection, ConnectionArgs};
 use super::ensure::EnsureArgs;
-use super::member_changes::{self, settled, url};
+use super::member_changes::{explain, url};
 use super::output::{self, Form};
 use super::prune_voters::PruneVotersArgs;
 use super::replicas::{EnsureReplicaArgs, PruneArgs};
@@ -106,13 +106,12 @@ impl Command {
             return arguments.keep(owner, connection, form).await;
         }
         // `member list` must work without a quorum, so only the changes read the list linearizably.
-        let Contact { client, members, .. } = connection.members(!matches!(self, Self::List)).await?;
-        let cluster = client.cluster();
-        let mut replicas = match connection.tenant() {
-            // Only the cluster's own clients may ask for replicas. Those of a tenant see them as learners.
-            Some(_) => Vec::new(),
-            None => connection.in_time(member_changes::replicas(&cluster, &members)).await?,
+        let list = match self {
+            Self::List => Membership::read_any(connection).await,
+            _ => Membership::read(connection, Progress::default()).await,
         };
+        let mut list = list.map_err(explain)?;
+        let (cluster, members, replicas) = (list.cluster.clone(), list.members.clone(), list.replicas.clone());
         let (done, member) = match self {
             Self::EnsureReplica(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
             Self::PruneReplicas(arguments) => return arguments.run(&cluster, &members, &replicas, form).await,
@@ -123,38 +122,22 @@ impl Command {
                 );
             }
             Self::Add { name, peer_urls, learner, replica } => {
-                ensure!(!name.is_empty() && !name.contains([',', '=']), "a name must not be empty, nor contain , or =");
-                ensure!(members.iter().all(|member| member.name != *name), "the cluster has a member {name} already");
-                if *replica {
-                    let added = settled(async || cluster.replica_add(peer_urls).await).await?;
-                    return print_added(name, added.member, &added.members, &added.replicas, form);
-                }
-                let added = settled(async || cluster.member_add(peer_urls, *learner).await).await?;
-                return print_added(name, added.member, &added.members, &replicas, form);
+                let role = match (replica, learner) {
+                    (true, _) => Role::Replica,
+                    (_, true) => Role::Learner,
+                    _ => Role::Voter,
+                };
+                let added = list.add(name, peer_urls, role).await.map_err(explain)?;
+                return print_added(&added, &list.members, &list.replicas, form);
             }
-            Self::Remove { member } => {
-                let member = find(&members, member)?;
-                settled(async || cluster.member_remove(member.id).await).await?;
-                ("Removed", member.clone())
-            }
-            Self::Promote { member } => {
-                let member = find(&members, member)?;
-                ensure!(member.is_learner, "{} is a voter already", member_name(member));
-                settled(async || cluster.member_promote(member.id).await).await?;
-                ("Promoted", pb::Member { is_learner: false, ..member.clone() })
-            }
-            Self::Demote { member } => {
-                let member = find(&members, member)?;
-                ensure!(!replicas.contains(&member.id), "{} is a replica already", member_name(member));
-                replicas = settled(async || cluster.member_demote(member.id).await).await?.replicas;
-                ("Demoted", pb::Member { is_learner: true, ..member.clone() })
-            }
-            Self::Update { member, peer_urls } => {
-                let member = find(&members, member)?;
-                cluster.member_update(member.id, peer_urls).await?;
-                ("Updated", pb::Member { peer_ur_ls: peer_urls.clone(), ..member.clone() })
-            }
+            Self::Remove { member } => ("Removed", list.remove(member).await),
+            Self::Promote { member } => ("Promoted", list.promote(member).await),
+            Self::Demote { member } => ("Demoted", list.demote(member).await),
+            Self::Update { member, peer_urls } => ("Updated", list.update(member, peer_urls).await),
         };
+        let member = member.map_err(explain)?;
+        // A removed member is shown in its last role.
+        let replicas = if matches!(self, Self::Remove { .. }) { replicas } else { list.replicas };
         form.print(
             &format!("{done} {} ({:x}).\n", member_name(&member), member.id),
             &json!({ "member": member_json(&member, &replicas) }),
@@ -162,48 +145,26 @@ impl Command {
     }
 }
 
-/// The member with this name or id.
-fn find<'a>(members: &'a [pb::Member], wanted: &str) -> anyhow::Result<&'a pb::Member> {
-    let id = u64::from_str_radix(wanted, 16).ok();
-    let found: Vec<_> =
-        members.iter().filter(|member| member_name(member) == wanted || Some(member.id) == id).collect();
-    match found[..] {
-        [member] => Ok(member),
-        [] => bail!(
-            "there is no member {wanted:?}; the members are {}",
-            members.iter().map(member_name).collect::<Vec<_>>().join(", ")
-        ),
-        _ => bail!("several members are named {wanted:?}: give the id that `daymark member list` shows"),
-    }
-}
-
-fn print_added(
-    new_name: &str,
-    added: Option<pb::Member>,
-    members: &[pb::Member],
-    replicas: &[u64],
-    form: Form,
-) -> anyhow::Result<()> {
-    let added = pb::Member { name: new_name.to_owned(), ..added.context("the answer names no member")? };
+fn print_added(added: &pb::Member, members: &[pb::Member], replicas: &[u64], form: Form) -> anyhow::Result<()> {
     // Without the replicas, the settings stay right while these come and go.
     let others = members.iter().filter(|member| member.id != added.id && !replicas.contains(&member.id));
     let urls = others
-        .chain([&added])
+        .chain([added])
         .flat_map(|member| member.peer_ur_ls.iter().map(move |url| format!("{}={url}", member_name(member))));
     let settings = [
-        ("ETCD_NAME", new_name.to_owned()),
+        ("ETCD_NAME", added.name.clone()),
         ("ETCD_INITIAL_CLUSTER", urls.collect::<Vec<_>>().join(",")),
         ("ETCD_INITIAL_ADVERTISE_PEER_URLS", added.peer_ur_ls.join(",")),
         ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
     ];
     let mut text = format!(
         "# Added {} ({:x}). Start it with an empty data directory and these settings:\n",
-        text::name(new_name),
+        text::name(&added.name),
         added.id
     );
     text.extend(settings.iter().map(|(variable, value)| format!("{variable}={}\n", double_quoted(value))));
     let environment: Value = settings.into_iter().collect();
-    form.print(&text, &json!({ "member": member_json(&added, replicas), "environment": environment }))
+    form.print(&text, &json!({ "member": member_json(added, replicas), "environment": environment }))
 }
 
 /// Quotes a value in the one way that a shell and systemd read alike.

@@ -18,7 +18,6 @@ mod etcdutl;
 mod fleet;
 mod founding;
 mod health;
-mod http;
 mod maintenance;
 mod manual;
 mod member_changes;

@@ -34,7 +34,7 @@ use crate::pool::Pool;
 use daymark_diagnostics::health::finding::Finding;
 use daymark_diagnostics::health::report::Failure;
 use daymark_diagnostics::health::survey::Survey;
-use daymark_diagnostics::health::{self, Evidence, calls, consumers};
+use daymark_diagnostics::health::{self, Evidence, consumers};
 use survey::Answer;
 
 /// How long the page waits for the report of another member.
@@ -153,7 +153,7 @@ impl ConsoleSource for Console {
             consumers::sort(&mut bookmarks);
             let earlier = self.earlier_than(&survey);
             let tenants = is_root.then(|| tenant_metrics::list(&self.reporter.tenants));
-            let top = if self.is_ready() && calls::any_go_wrong(&survey) { top.await } else { None };
+            let top = if self.is_ready() && health::needs_top(&survey) { top.await } else { None };
             let evidence = Evidence {
                 top: top.as_ref(),
                 tenant: None,

@@ -4,12 +4,14 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use daymark_tls::{Certificate, FileError, Verifier, revoked_serials};
-use rustls::CertificateError;
+use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::files::{TlsError, authorities};
 use super::own_certs;
@@ -29,6 +31,56 @@ pub(super) fn verifier(options: &TlsOptions) -> Result<Option<Verifier>, TlsErro
         }
         allowed.check(last)
     })))
+}
+
+tokio::task_local! {
+    /// Receives the common name of the certificate that the current handshake refuses. The name is unverified.
+    pub(crate) static REFUSED_NAME: Arc<OnceLock<Arc<str>>>;
+}
+
+/// A verifier that sets [`REFUSED_NAME`], because the errors of rustls do not say whose certificate was refused.
+#[derive(Debug)]
+pub(super) struct NamingVerifier(pub Verifier);
+
+impl ClientCertVerifier for NamingVerifier {
+    fn verify_client_cert(
+        &self,
+        last: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.0.verify_client_cert(last, shown, now).inspect_err(|_| {
+            // Handshakes between members do not ask for the name.
+            let _ =
+                REFUSED_NAME.try_with(|name| name.set(common_name(last).unwrap_or_else(|| "no common name".into())));
+        })
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
 }
 
 /// The names that flags such as `--peer-cert-allowed-cn` and `--client-cert-allowed-hostname` allow. A certificate must

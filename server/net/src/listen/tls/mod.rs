@@ -137,7 +137,7 @@ pub(crate) fn server_config(identity: &Identity, options: &TlsOptions) -> Result
     let builder = builder.with_protocol_versions(&versions(options.versions)).map_err(refused)?;
     let builder = match client_certs::verifier(options)? {
         None => builder.with_no_client_auth(),
-        Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
+        Some(verifier) => builder.with_client_cert_verifier(Arc::new(client_certs::NamingVerifier(verifier))),
     };
     let mut config = builder.with_cert_resolver(identity.resolver());
     // Sessions are not resumed, so that expired and revoked certificates are refused on each connection. Official

@@ -13,11 +13,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use daymark_admin::cluster::http;
 use daymark_client::dial::Dialer;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
-
-use crate::cli::http;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// A demo has three ports for clients, then three for consoles, then three for peers.
@@ -211,7 +210,7 @@ impl Member {
         }
         let read = async {
             let dialer = Dialer::new(&self.endpoint(), None)?;
-            http::get(&dialer, dialer.connect().await?, "/metrics", "daymark-demo").await
+            anyhow::Ok(http::get(&dialer, dialer.connect().await?, "/metrics", "daymark-demo").await?)
         };
         let Ok(Ok((_, page))) = tokio::time::timeout(METRICS_TIMEOUT, read).await else { return Role::Waiting };
         let has = |sample: &str| page.lines().any(|line| line == sample);

@@ -1,18 +1,13 @@
 //! `daymark status`: prints a table of the members, followed by findings. A finding is a problem or a warning, with its
 //! cause and remedy. The command works with clusters of Daymark and of etcd.
 //!
-//! The module `probe` queries one endpoint and returns a `Report`. The module `survey` collects the reports of all
-//! members. The rules in `daymark_diagnostics::health` examine the reports and return `Finding`s. The module
-//! `trial` tries a commit and a read, and `certificates`, `consumers`, `tenants` and `backups` fetch what the reports lack.
-//! This file runs these steps and
-//! prints the result.
+//! `daymark_admin::cluster::survey` collects the reports of all members. The rules in `daymark_diagnostics::health`
+//! examine the reports and return `Finding`s. The module `trial` tries a commit and a read, and `certificates`,
+//! `consumers`, `tenants` and `backups` fetch what the reports lack. This file runs these steps and prints the result.
 
 mod backups;
 mod certificates;
 mod consumers;
-mod handshake;
-mod probe;
-pub mod survey;
 mod tenants;
 mod trial;
 
@@ -20,6 +15,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use daymark_admin::cluster::{probe, survey};
 use daymark_api::daymark::v1::Trouble;
 use daymark_client::bookmark::Bookmark;
 use daymark_core::machine::unix_secs;

@@ -10,7 +10,7 @@ use daymark_api::daymark::v1::top_request::Order;
 use daymark_api::daymark::v1::{TopRequest, TopResponse};
 use daymark_client::ClientError;
 use daymark_core::error::Error;
-use daymark_diagnostics::health::calls;
+use daymark_diagnostics::health;
 use daymark_diagnostics::health::report::{Report, Trial};
 use daymark_diagnostics::health::survey::Survey;
 use futures_util::future::{join, join_all};
@@ -87,7 +87,7 @@ pub async fn watch_logs(connection: &Connection, survey: &mut Survey) {
 /// The load of the whole cluster, if calls go wrong and a member tells it to the caller.
 pub async fn top(connection: &Connection, survey: &Survey) -> Option<TopResponse> {
     let reports = survey.leader().into_iter().chain(survey.answers()).map(|(_, report)| report);
-    let report = reports.into_iter().find(|report| report.takes_calls()).filter(|_| calls::any_go_wrong(survey))?;
+    let report = reports.into_iter().find(|report| report.takes_calls()).filter(|_| health::needs_top(survey))?;
     let request = TopRequest { order: Order::Time.into(), ..TopRequest::default() };
     connection.in_time(async { connection.outside(&report.endpoint)?.maintenance().top(request).await }).await.ok()
 }

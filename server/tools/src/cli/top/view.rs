@@ -89,7 +89,7 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
         let call = format!("{} {range}", text::name(&trouble.method));
         [trouble.calls.to_string(), outcome(trouble), member, client, call.trim().into(), text::name(&trouble.reason)]
     };
-    let failed = top.troubles.iter().filter(|trouble| trouble.outcome() != Outcome::Slow);
+    let failed = top.troubles.iter().filter(|trouble| trouble.outcome() != Outcome::Slow && trouble.calls > 0);
     page +=
         &table(["IN 5 S", "RESULT", "MEMBER", "CLIENT", "FAILED REQUEST", "ERROR"], failed.take(rows_max).map(trouble));
     let slow_request = |slow: &SlowRequest| {

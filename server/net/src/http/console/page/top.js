@@ -119,7 +119,8 @@ function sections(answer, address) {
     `${duration((it.age_millis ?? 0) / 1000)} ago`,
   ];
   const trouble = (it) => [...origin(it), it.method, count(it.calls), it.reason];
-  const failed = (answer.troubles ?? []).filter(({ outcome }) => outcome !== 'SLOW').slice(0, FAILED_MAX);
+  const hasFailed = ({ outcome, calls }) => outcome !== 'SLOW' && Number(calls) > 0;
+  const failed = (answer.troubles ?? []).filter(hasFailed).slice(0, FAILED_MAX);
   const slowWatcher = (it) => [
     ...origin(it),
     badge(it.blocked ? 'warning' : 'neutral', it.blocked ? 'its client' : 'history'),

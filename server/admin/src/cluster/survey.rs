@@ -11,8 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::probe;
-use crate::cli::connection::Connection;
+use super::{Connection, probe};
 
 /// Queries `endpoints`, and then all other members of their cluster. Failures are recorded in the reports.
 pub async fn take(connection: &Connection, endpoints: &[String]) -> Survey {
@@ -33,7 +32,10 @@ pub async fn take(connection: &Connection, endpoints: &[String]) -> Survey {
         members.push(Member { listed, has_served, report, peer_certificate_expiry: None });
     }
     let unasked = members.iter_mut().filter(|member| member.report.is_none());
-    join_all(unasked.map(async |member| member.report = ask(connection, &member.listed, cluster_id).await)).await;
+    let questions: Vec<_> = unasked
+        .map(|member| async move { member.report = ask(connection, &member.listed, cluster_id).await })
+        .collect();
+    join_all(questions).await;
     members.sort_by_key(Member::name);
     // Two endpoints may lead to one member.
     reports.retain(|report| !is_ours(report) || members.iter().all(|member| Some(member.listed.id) != report.id()));
@@ -48,10 +50,7 @@ async fn ask(connection: &Connection, member: &pb::Member, cluster_id: Option<u6
         let is_of_other_cluster = report.cluster_id().zip(cluster_id).is_some_and(|(one, other)| one != other);
         failed = Some(match report.id() {
             Some(id) if id == member.id && !is_of_other_cluster => return Some(report),
-            Some(_) => {
-                let failure = Failure::Down("another member answers there; see its --advertise-client-urls".into());
-                Report { endpoint: report.endpoint, failure: Some(failure), ..Report::default() }
-            }
+            Some(_) => Report { endpoint: report.endpoint, failure: Some(Failure::OtherMember), ..Report::default() },
             None => report,
         });
     }

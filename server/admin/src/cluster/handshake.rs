@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use daymark_client::config::Tls;
 use daymark_client::dial::{Dialer, Stream};
-use daymark_net::listen::early::STATUS_MARK;
+use daymark_core::metrics::admission::STATUS_MARK;
 use daymark_tls::{Authorities, Certificate, Identity, Time, Verifier, why_refused};
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig};
@@ -61,7 +61,7 @@ fn config(tls: &Tls) -> io::Result<Arc<ClientConfig>> {
     let verifier = match &tls.cacert {
         _ if tls.insecure_skip_verify => Verifier::accepting_any(),
         Some(path) => Verifier::new(Authorities::read(path).map_err(|error| refused(&error))?),
-        None => return Err(refused(&"TLS needs --cacert")),
+        None => return Err(refused(&"TLS needs a CA certificate")),
     };
     let builder = ClientConfig::builder_with_provider(Arc::new(daymark_tls::provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| refused(&error))?;

@@ -8,16 +8,14 @@ use std::io::ErrorKind;
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Error;
+use daymark_core::metrics::admission::STATUS_MARK;
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::{Failure, Report};
-use daymark_net::listen::early::STATUS_MARK;
 use daymark_tls::Time;
 use tokio::time::timeout;
 
-use super::handshake;
-use crate::cli::connection::Connection;
-use crate::cli::http;
-use crate::client_flags::server_error;
+use super::{Connection, handshake, http};
+use crate::server_error;
 
 /// Queries `endpoint`. This takes at most three times `connection.timeout`. An error is recorded in `failure`.
 pub async fn report(connection: &Connection, endpoint: &str) -> Report {
@@ -116,8 +114,7 @@ fn failure(error: ClientError) -> Failure {
         ClientError::Unreachable(text) | ClientError::Unavailable(text) => text,
         other => other.to_string(),
     };
-    // "transport error" only names a layer of the client, and tells the operator nothing.
-    down(text.trim_start_matches("transport error: ").trim_end_matches(": transport error"))
+    down(&text)
 }
 
 fn refusal(error: &std::io::Error) -> Option<&handshake::Refused> {

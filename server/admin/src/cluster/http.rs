@@ -1,9 +1,11 @@
 //! A minimal HTTP client with which `daymark health` and `daymark status` read a member's `/health` and `/metrics`
 //! pages. Unlike gRPC calls, these pages need no login, so they can be read even if the cluster has no quorum.
 
-use anyhow::anyhow;
+use std::io;
+
 use bytes::Bytes;
 use daymark_client::dial::{Dialer, Stream};
+use daymark_core::metrics::admission::{OPERATOR_MARK, STATUS_MARK};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::{http1, http2};
@@ -16,11 +18,24 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// and the body. The caller has to apply a timeout. `agent` is the value of the `User-Agent` header. A member that is
 /// still starting recognizes `daymark status` by this header. The header is sent only without TLS. With TLS,
 /// `daymark status` identifies itself in the handshake, by an ALPN protocol name.
-pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> anyhow::Result<(StatusCode, String)> {
+pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> io::Result<(StatusCode, String)> {
+    exchange(dialer, stream, path, agent).await.map_err(io::Error::other)
+}
+
+async fn exchange(
+    dialer: &Dialer,
+    stream: Stream,
+    path: &str,
+    agent: &str,
+) -> Result<(StatusCode, String), Box<dyn std::error::Error + Send + Sync>> {
     let stream = TokioIo::new(stream);
     // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.
     let response = if dialer.scheme() == "https" {
-        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        let mut builder = http2::Builder::new(TokioExecutor::new());
+        if agent == STATUS_MARK {
+            builder.max_header_list_size(OPERATOR_MARK);
+        }
+        let (mut sender, connection) = builder.handshake(stream).await?;
         tokio::spawn(connection);
         let request = Request::get(format!("https://{}{path}", dialer.authority()));
         sender.send_request(request.body(Empty::<Bytes>::new())?).await?
@@ -31,6 +46,6 @@ pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> an
         sender.send_request(request.body(Empty::<Bytes>::new())?).await?
     };
     let status = response.status();
-    let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
+    let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await?;
     Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
 }
