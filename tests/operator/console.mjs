@@ -404,7 +404,7 @@ group('one member', () => {
     await m.put('outside', '');
     await m.call('kv/put', { key: base64('inside') }, inAmber);
     await showsRows(page, 'Events', [3], [['inside']]);
-    await eventually(async () => assert.match((await rows(page, 'Events'))[0][0], /^\d\d:\d\d:\d\d$/));
+    await eventually(async () => assert.match((await rows(page, 'Events'))[0][0], /^\d\d:\d\d:\d\d(Z|[+-]\d\d:\d\d)$/));
     await page.locator('#tenant').click();
     await shows(page, /Sum of quotas/);
     assert.equal(await page.locator('#tenant').count(), 0);

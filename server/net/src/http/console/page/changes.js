@@ -3,7 +3,7 @@
 import { tenant, watch } from './api.js';
 import { escaped, prefixRange, shellWord, unescaped } from './bytes.js';
 import { badge, fill, form, go, h, href, select, table } from './dom.js';
-import { count, moment, plural } from './format.js';
+import { count, moment, plural, revisionText } from './format.js';
 import { keyLink, prefixField, prefixHeading } from './keys.js';
 import { bounds, firstAfter, timesOf } from './times.js';
 
@@ -60,11 +60,13 @@ export async function showChanges(root, { parameters, signal }) {
       h(
         'p.faint',
         {},
-        only && `This is only revision ${count(only)}. `,
+        only && `This is only revision ${revisionText(only)}. `,
         total > ROWS_MAX && `These are the latest ${ROWS_MAX} of ${plural(total, 'revision')}. `,
-        !since.isExact && first === oldest && oldest > 1n && `The history before ${count(oldest)} is compacted. `,
-        isTimed && !since.isExact && first > oldest && `Revisions before ${count(first)} have no time: show all history. `,
-        'A command only shows what it would do, until you add ',
+        !since.isExact && first === oldest && oldest > 1n && `The history before ${revisionText(oldest)} is compacted. `,
+        isTimed && !since.isExact && first > oldest && `Revisions before ${revisionText(first)} have no time: show all history. `,
+        'Add the connection flags of this cluster, such as ',
+        h('code', {}, '--endpoints'),
+        '. A command only shows what it would do, until you add ',
         h('code', {}, '--apply'),
         '.',
       ),
@@ -105,7 +107,7 @@ function undoCommand(prefix, revision) {
 function row(prefix, { revision, keys, counts }, time, isInHistory) {
   const more = Object.values(counts).reduce((sum, keysOfKind) => sum + keysOfKind) - keys.length;
   return [
-    count(revision),
+    revisionText(revision),
     moment(time),
     Object.entries(counts).map(([change, many]) => badge(LEVELS[change], many > 1 ? `${count(many)} ${change}` : change)),
     [

@@ -3,6 +3,9 @@
 /** An integer with separators. A text or a BigInt keeps all of its digits. */
 export const count = (value) => BigInt(value ?? 0).toLocaleString('en-US');
 
+/** A revision without separators, so that it can be copied into a command. */
+export const revisionText = (value) => String(value ?? 0);
+
 export const plural = (value, one, many = `${one}s`) => `${count(value)} ${String(value) === '1' ? one : many}`;
 
 /** A number with three significant digits. */
@@ -27,11 +30,13 @@ export function duration(seconds) {
 
 export const clock = (date) => date.toLocaleTimeString('en-GB');
 
-/** A time, with its day unless that is today. `null` stands for a time that is not known. */
+/** A time with its zone, as commands read it, and its day unless that is today. `null` stands for a time that is not known. */
 export function moment(date) {
   if (!date) return 'time not known';
   const isToday = date.toDateString() === new Date().toDateString();
-  return isToday ? clock(date) : `${date.toLocaleDateString('sv-SE')} ${clock(date)}`;
+  const [offset] = /[+-]\d{4}/.exec(date.toTimeString());
+  const time = clock(date) + (offset === '+0000' ? 'Z' : `${offset.slice(0, 3)}:${offset.slice(3)}`);
+  return isToday ? time : `${date.toLocaleDateString('sv-SE')} ${time}`;
 }
 
 /** A short time, given in microseconds. */

@@ -4,7 +4,7 @@ import { call, leaseTime, session } from './api.js';
 import { escaped, linesOf, toArray, unescaped } from './bytes.js';
 import { badge, fill, h, href, notice, select, table, tiles } from './dom.js';
 import { deleteKey, editKey } from './editor.js';
-import { count, duration, moment, size } from './format.js';
+import { count, duration, moment, revisionText, size } from './format.js';
 import { History } from './history.js';
 import { crumbs, leaseLink } from './keys.js';
 import { changesBox, linesOfObject, mayBeObject, objectHeading, secretTable } from './object.js';
@@ -55,7 +55,7 @@ export async function showKey(root, { parameters, signal }) {
       const attributes = { id: `revision-${it.revision}`, 'aria-pressed': String(index === choice.shown), onclick };
       const what = it.pair ? (it.pair.version === '1' ? badge('good', 'created') : 'changed') : badge('bad', 'deleted');
       const time = it.time && h('small', {}, moment(it.time));
-      return [[h('button', attributes, count(it.revision)), time], what, it.pair && size(valueOf(it).length)];
+      return [[h('button', attributes, revisionText(it.revision)), time], what, it.pair && size(valueOf(it).length)];
     });
     const more = history.end === 'absent' ? 'Search for an earlier key of this name' : 'Older changes';
     fill(
@@ -88,7 +88,7 @@ export async function showKey(root, { parameters, signal }) {
       h(
         'p',
         {},
-        `This is the key up to revision ${count(upTo)}. `,
+        `This is the key up to revision ${revisionText(upTo)}. `,
         h('a', { href: href('key', { key: escaped(key) }) }, 'Show it as it is now.'),
       ),
     );
@@ -115,8 +115,8 @@ function summary(pair, signal) {
   return tiles([
     ['Size', size(valueOf({ pair }).length)],
     ['Version', count(pair.version)],
-    ['Changed at revision', count(pair.mod_revision)],
-    ['Created at revision', count(pair.create_revision)],
+    ['Changed at revision', revisionText(pair.mod_revision)],
+    ['Created at revision', revisionText(pair.create_revision)],
     ['Lease', pair.lease ? leaseLink(pair.lease) : 'none', pair.lease && left],
   ]);
 }
@@ -176,13 +176,13 @@ async function details(key, changes, choice, choose, signal) {
       isSecret && toggle('secrets', 'Show the secret data'),
     );
   const others = changes
-    .map((it, index) => [String(index), `revision ${count(it.revision)}`])
+    .map((it, index) => [String(index), `revision ${revisionText(it.revision)}`])
     .toSpliced(choice.shown, 1);
   const bases = select('base', [['', 'nothing'], ...others], choice.base, (index) => choose({ base: index }));
   const bar = h(
     'div.bar',
     {},
-    h('h2', {}, `Revision ${count(shown.revision)}`),
+    h('h2', {}, `Revision ${revisionText(shown.revision)}`),
     h('label.end', {}, 'Compare with', bases),
     h(
       'label',

@@ -4,7 +4,7 @@ import { call, countKeys, readableRanges, session } from './api.js';
 import { escaped, prefixEnd, prefixOf, rangeText, unescaped } from './bytes.js';
 import { form, go, h, href, table, textInput } from './dom.js';
 import { editKey } from './editor.js';
-import { count, leaseId, plural, shortened, size } from './format.js';
+import { count, leaseId, plural, revisionText, shortened, size } from './format.js';
 
 const PAGE_ROWS = 50;
 
@@ -84,7 +84,7 @@ export async function showKeys(root, { parameters, signal }) {
       const text = escaped(name.slice(prefix.lastIndexOf('/') + 1) || name);
       const lease = pair.lease && leaseLink(pair.lease);
       if (pair)
-        return [keyLink(name, text), '', size(pair.valueBytes), count(pair.version), count(pair.modRevision), lease];
+        return [keyLink(name, text), '', size(pair.valueBytes), count(pair.version), revisionText(pair.modRevision), lease];
       const link = h('a.key.folder', { href: href('keys', { prefix: escaped(name) }) }, shortened(text));
       return [link, count(await countKeys(name, signal)), '', '', '', ''];
     }),

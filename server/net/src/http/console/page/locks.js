@@ -4,7 +4,7 @@
 import { call, leaseTime, range } from './api.js';
 import { escaped, unescaped } from './bytes.js';
 import { fill, form, go, h, href, table } from './dom.js';
-import { count, duration, plural } from './format.js';
+import { count, duration, plural, revisionText } from './format.js';
 import { keyLink, leaseLink, prefixField, prefixHeading } from './keys.js';
 import { preview } from './value.js';
 
@@ -60,7 +60,7 @@ async function row(name, queue, signal) {
     leaseLink(holder.lease),
     kvs[0]?.value && h('code', {}, preview(atob(kvs[0].value))),
     lease && (lease.left < 0 ? 'has ended' : duration(lease.left)),
-    count(holder.createRevision),
+    revisionText(holder.createRevision),
     count(waiters.length),
     waiters.slice(0, WAITERS_NAMED).map((waiter) => h('div', {}, leaseLink(waiter.lease))),
   ];

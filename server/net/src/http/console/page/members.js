@@ -2,7 +2,7 @@
 
 import { byName, isComplete, levelOf, selfOf } from './cluster.js';
 import { badge, h, notice, refresh, table, tiles } from './dom.js';
-import { count, duration, size } from './format.js';
+import { count, duration, revisionText, size } from './format.js';
 
 const HEADINGS = [
   'Member',
@@ -65,10 +65,10 @@ function summary(cluster) {
   const leader = cluster.members.find(({ id }) => id === report.leader);
   const watchers = cluster.members.reduce((sum, member) => sum + (member.report?.watchers ?? 0), 0);
   const history =
-    BigInt(report.compactRevision) > 0n ? `history from ${count(report.compactRevision)}` : 'never compacted';
+    BigInt(report.compactRevision) > 0n ? `history from ${revisionText(report.compactRevision)}` : 'never compacted';
   return tiles([
     ['Leader', leader ? leader.name : 'none', `term ${count(report.term)}`],
-    ['Revision', count(report.revision), history],
+    ['Revision', revisionText(report.revision), history],
     ['Keys', report.keys === null ? 'counting' : count(report.keys)],
     ['Data', size(report.dataBytes), report.quotaBytes > 0 ? `of a quota of ${size(report.quotaBytes)}` : 'no quota'],
     ['Watchers', count(watchers), 'on all members'],
@@ -90,7 +90,7 @@ function row(cluster, member) {
   const left = Math.min(...report.certificates.map(({ expires }) => expires - report.time));
   const certificate = left === Infinity ? 'no TLS' : left < 0 ? 'expired' : `${duration(left)} left`;
   const free = report.freeBytes === null ? 'unknown' : size(report.freeBytes);
-  return [...known, count(report.revision), size(report.dataBytes), free, certificate, report.version];
+  return [...known, revisionText(report.revision), size(report.dataBytes), free, certificate, report.version];
 }
 
 function stateBadge({ state }, finding) {

@@ -3,7 +3,7 @@
 import { Refusal, call, watch } from './api.js';
 import { escaped, prefixRange, unescaped } from './bytes.js';
 import { badge, fill, form, go, h, href, refresh, repeat, table, textInput } from './dom.js';
-import { count, moment, plural, size } from './format.js';
+import { moment, plural, revisionText, size } from './format.js';
 import { keyLink, prefixField, prefixHeading } from './keys.js';
 import { mayBeObject } from './object.js';
 import { timesOf } from './times.js';
@@ -122,7 +122,7 @@ function row({ time, revision, change, key, text, object, bytes }) {
   const level = { created: 'good', changed: 'neutral', deleted: 'bad' }[change];
   return [
     time === undefined ? '…' : moment(time),
-    count(revision),
+    revisionText(revision),
     badge(level, change),
     link,
     valueCell(text, object),
