@@ -73,9 +73,9 @@ export async function startApiServer(member) {
       'current-context': 'it',
     };
     const program = join(TOOLS, 'kube-apiserver-1.34.3/bin/kube-controller-manager');
-    const flags = ['--controllers=namespace,garbagecollector', '--leader-elect=false', '--secure-port=0'];
+    const flags = ['--controllers=namespace,garbagecollector', '--secure-port=0'];
     const kubeconfig = `--kubeconfig=${file('kubeconfig', JSON.stringify(configuration))}`;
-    run([existsSync(program) ? program : 'kube-controller-manager', kubeconfig, ...flags], log);
+    return run([existsSync(program) ? program : 'kube-controller-manager', kubeconfig, ...flags], log);
   };
   return api;
 }

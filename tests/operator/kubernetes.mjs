@@ -2,15 +2,16 @@
 // `tests/system/tests/console.rs` runs this file. With DAYMARK_PICTURES=DIRECTORY it leaves a picture of each page there.
 
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
+import { execFile } from 'node:child_process';
 import { readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { before, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { promisify } from 'node:util';
 
 import { PASSWORD, createShop, rollOut, startApiServer } from './api-server.mjs';
 import { fitsBothWidths, group, open, post, shows, showsRows } from './browser.mjs';
-import { TOOLS, base64, eventually, prepare } from './members.mjs';
+import { TOOLS, base64, eventually, kill, prepare } from './members.mjs';
 
 /** The decoder leaves out what the API server writes as null. */
 const withoutNulls = (text) => JSON.parse(text, (_, value) => value ?? undefined);
@@ -168,20 +169,30 @@ group('a store of Kubernetes', () => {
     };
     const before = await objects();
     assert.equal(before.length, 5);
-    api.startControllers();
-    await sleep(2000);
-    const deleted = Date.now();
+    const { uid } = before.find(({ name }) => name === 'web');
+    const ownerReferences = [{ apiVersion: 'v1', kind: 'ConfigMap', name: 'web', uid }];
+    await api('/api/v1/namespaces/shop/serviceaccounts', 'POST', { metadata: { name: 'owned', ownerReferences } });
+    const controllers = api.startControllers();
     await api('/api/v1/namespaces/shop', 'DELETE');
     await api('/api/v1/namespaces/default/configmaps', 'POST', { metadata: { name: 'later' } });
     await eventually(() => assert.rejects(api('/api/v1/namespaces/shop'), /NotFound/));
     await eventually(async () => assert.deepEqual(await objects(), []));
     const manual = readFileSync(new URL('../../docs/guides/undo.md', import.meta.url), 'utf8');
-    const [, words] = /^daymark (undo \/registry\/.* --apply)$/m.exec(manual);
-    const since = words.replace('10m', new Date(deleted).toISOString());
-    execFileSync(process.env.DAYMARK_BIN, [...since.split(' '), '--endpoints', m.client]);
+    const undo = (action) => {
+      const [, words] = new RegExp(`^daymark (undo /registry/.* ${action})$`, 'm').exec(manual);
+      return promisify(execFile)(process.env.DAYMARK_BIN, [...words.split(' '), '--endpoints', m.client]);
+    };
+    await assert.rejects(undo('--apply'), /kube-controller-manager is running, so nothing was written/);
+    await kill(controllers);
+    await undo('--apply');
     await eventually(async () => assert.deepEqual(await objects(), before));
+    const lease = '/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager';
+    await api(lease, 'DELETE');
+    api.startControllers();
+    await eventually(() => api(lease));
     // The controllers have nothing to delete again.
     await sleep(7000);
+    await undo('--check');
     assert.deepEqual(await objects(), before);
     assert.equal((await api('/api/v1/namespaces/shop')).status.phase, 'Active');
     await api('/api/v1/namespaces/default/configmaps/later');

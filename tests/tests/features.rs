@@ -17,6 +17,7 @@ mod operation;
 mod security;
 mod status;
 mod tenants;
+mod undo;
 
 use daymark_api::mvccpb::KeyValue;
 use daymark_tests::{

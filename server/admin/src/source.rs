@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use daymark_api::daymark::v1::ListedTenant;
+use daymark_api::daymark::v1::{ListTenantsResponse, ListedTenant};
 use daymark_api::etcdserverpb::ResponseHeader;
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::kv::GetOptions;
@@ -61,7 +61,12 @@ pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
 /// Lists the tenants of the source. Returns `None` if it can have none: etcd and earlier versions lack the call, and a
 /// tenant refuses it even to its root. Fails for any other user, who cannot know whether there are tenants.
 pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, ClientError> {
-    match client.tenants().list().await {
+    Ok(tenant_list(client).await?.map(|list| list.tenants))
+}
+
+/// Like [`tenants`], with the rest of the response.
+pub async fn tenant_list(client: &Client) -> Result<Option<ListTenantsResponse>, ClientError> {
+    match client.tenants().list_with(Default::default()).await {
         Err(ClientError::Refused { code, .. }) if code as u8 == Code::Unimplemented as u8 => Ok(None),
         Err(ClientError::Refused { code, .. }) if code as u8 == Code::PermissionDenied as u8 => {
             client.auth().role_list().await.map(|_| None)

@@ -201,10 +201,7 @@ impl ClientFlags {
             (None, Some(name)) => {
                 let (whole, record) =
                     directory.whole_of(name).await?.with_context(|| format!("the fleet has no tenant {name:?}"))?;
-                for part in record.parts.iter().filter(|_| whole == name) {
-                    errln!("note: this leaves out {}, which is the tenant {}", part.prefix, part.name);
-                    parts.push(part.clone());
-                }
+                parts.extend(record.parts.iter().filter(|_| whole == name).cloned());
                 record.place(name).cell.clone()
             }
             (None, None) => {
@@ -225,6 +222,30 @@ impl ClientFlags {
     #[must_use]
     pub fn with_tenant(&self, tenant: Option<&str>) -> Self {
         Self { tenant: tenant.map(str::to_owned), ..self.clone() }
+    }
+
+    /// The flags that lead an advised command to the same store, each after a space. Passwords and tokens are left out.
+    pub fn words(&self) -> String {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+        // The flag would hide the password in the variable.
+        let user = self.user.as_ref().filter(|user| std::env::var("ETCDCTL_USER").as_ref() != Ok(user));
+        let values = [
+            ("tenant", self.tenant.clone()),
+            ("cell", self.cell.clone()),
+            ("endpoints", Some(named(&self.endpoints).join(","))),
+            ("cacert", path(&self.cacert)),
+            ("cert", path(&self.cert)),
+            ("key", path(&self.key)),
+            ("user", user.and_then(|user| user.split(':').next()).map(str::to_owned)),
+        ];
+        let switches = [
+            ("fleet", self.fleet),
+            ("insecure-skip-tls-verify", self.insecure_skip_tls_verify),
+            ("insecure-transport", self.insecure_transport),
+        ];
+        let values = values.map(|(name, value)| Some(format!(" --{name} {}", daymark_core::text::shell_word(value?))));
+        let switches = switches.map(|(name, is_on)| Some(format!(" --{name}{}", if is_on? { "" } else { "=false" })));
+        values.into_iter().chain(switches).flatten().collect()
     }
 
     /// Whether `--hex` is given. Only the commands for keys and leases obey it.

@@ -92,7 +92,7 @@ fn seeds() -> Vec<Vec<u8>> {
     changes.events.push(Event { kv: Some(kv), ..Default::default() });
     let tenant = Tenant { id: 1, name: "one".into(), ..Default::default() };
     let records = vec![TenantRecord { tenant, since_millis: 1, series: Some(8), ..Default::default() }];
-    changes.set_roster(Some(Roster { first_millis: 1, last_millis: 2, records }));
+    changes.set_roster(Some(Roster { first_millis: 1, last_millis: 2, records, ..Default::default() }));
 
     let full = |millis, revision| Entry { time: Time(millis), content: Content::Full { revision }, ..ENTRY }.name();
     let names = [

@@ -403,7 +403,10 @@ fn a_restore_names_each_tenant_that_lacks_something() {
         let refused = host.restored(host.backup(&["restore"])).await.err().expect("damaged");
         assert!(refused.contains("--without-tenant damaged restores all others"), "{refused}");
 
-        let restore = host.backup(&["restore", "--keep-revision", "--without-tenant", "damaged"]);
+        let refused = host.restored(host.backup(&["restore", "--without-tenant", "damaged"])).await.err().expect("old");
+        assert!(refused.contains("tenant lost: files are missing"), "{refused}");
+
+        let restore = host.backup(&["restore", "--keep-revision", "--without-tenant", "damaged", "--allow-incomplete"]);
         let (server, said) = host.restored(restore).await.expect("restored");
         for warning in [
             "the tenant damaged is left out",

@@ -1,8 +1,12 @@
 //! Snapshots, and continuous backups with point-in-time recovery and encryption.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
-use daymark_tests::command::{Run, daymark};
+use daymark_api::daymark::v1::TenantSettings;
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Run, daymark},
+};
 
 use super::{connect, members, ok};
 
@@ -72,4 +76,91 @@ fn an_encrypted_backup_needs_its_private_key() {
     cluster.restore(0, &["backup", "restore", "--from", &backups, "--identity", &identity]);
     cluster.start(0);
     assert_eq!(ok(&cluster, "get in- --prefix --print-value-only"), "secret\nsecret\n");
+}
+
+/// A member with enough tenants for bundles, and the place of its backups.
+async fn with_bundles() -> (Cluster, String) {
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    for number in 0..9 {
+        caller.create_tenant(&format!("t{number}"), TenantSettings { open: true, ..Default::default() }).await;
+    }
+    let backups = cluster.home().join("backups").display().to_string();
+    (cluster, backups)
+}
+
+/// Changes the tenant `t0`, backs the cluster up, and returns the newest bundle.
+async fn next_bundle(cluster: &Cluster, backups: &str, flags: &str) -> PathBuf {
+    connect(cluster, 0).await.tenant("t0").put("key", "value").await;
+    ok(cluster, &format!("backup run --once --to {backups}{flags}"));
+    let bundles = fs::read_dir(format!("{backups}/bundles")).expect("bundles");
+    bundles.map(|file| file.expect("an entry").path()).max().expect("a bundle")
+}
+
+#[tokio::test]
+async fn a_bad_bundle_fails_only_the_restores_that_need_it() {
+    let (cluster, backups) = with_bundles().await;
+    let name = |path: &PathBuf| path.file_name().expect("a name").display().to_string();
+    let restore = |flags: &str| {
+        let dir = tempfile::tempdir_in(cluster.home()).expect("a directory");
+        daymark(&["backup", "restore", "--from", &backups]).args(flags.split(' ')).arg(dir.path().join("new")).run()
+    };
+    let old = next_bundle(&cluster, &backups, "").await;
+    next_bundle(&cluster, &backups, " --full-every 1ms").await;
+    fs::remove_file(&old).and_then(|()| fs::create_dir(&old)).expect("it cannot be read");
+    let needed = next_bundle(&cluster, &backups, "").await;
+    restore("--data-dir").expect(0, &[&name(&old), "9 of 9 tenants complete"]);
+    let one = restore("--tenant t0 --data-dir").expect(0, &["found revision 4"]);
+    assert!(!one.says(&name(&old)), "it has opened a bundle from before the last full backup");
+
+    fs::write(&needed, "damaged").expect("written");
+    for flags in ["--data-dir", "--tenant t0 --to-snapshot"] {
+        restore(flags).expect(1, &[&format!("tenant t0: files are missing ({}", name(&needed))]);
+    }
+    restore("--tenant t1 --to-snapshot").expect(0, &[]);
+    restore("--allow-incomplete --data-dir").expect(0, &["8 of 9 tenants complete"]);
+    next_bundle(&cluster, &backups, "").await;
+    restore("--tenant t0 --to-snapshot").expect(0, &["found revision 5"]);
+}
+
+#[tokio::test]
+async fn status_misses_the_files_of_encrypted_tenants() {
+    let (cluster, backups) = with_bundles().await;
+    let flags = format!(" --encrypt-to {PUBLIC_KEY}");
+    next_bundle(&cluster, &backups, &flags).await;
+    let last = next_bundle(&cluster, &backups, &flags).await;
+    let status = format!("status --backups {backups}");
+    assert!(cluster.ask(0, &status).says("The backups reach"));
+    fs::remove_file(last).expect("removed");
+    cluster.ask(0, &status).expect(1, &["files are missing"]);
+}
+
+#[test]
+fn a_restore_has_the_latest_defaults_and_client_names() {
+    let mut cluster = members(1).start();
+    let backups = cluster.home().join("backups").display().to_string();
+    let back_up = format!("backup run --once --to {backups}");
+    for line in [
+        "tenant create blue --client-name api --allow-unprotected",
+        "tenant branch blue green --client-name api",
+        &back_up,
+        "tenant defaults --requests-per-second 500",
+        "tenant update green --remove-client-name api",
+        "tenant update blue --remove-client-name api",
+        "tenant update green --client-name api",
+        "tenant update blue --client-name api",
+        &back_up,
+    ] {
+        ok(&cluster, line);
+    }
+    let facts = |cluster: &Cluster| {
+        let shared = |name| cluster.ask(0, &format!("tenant show {name} -w json")).json()["shared_names"].clone();
+        (ok(cluster, "tenant defaults"), ["blue", "green"].map(shared))
+    };
+    let before = facts(&cluster);
+    assert_ne!(before.1[0], before.1[1]);
+    cluster.kill(0);
+    cluster.restore(0, &["backup", "restore", "--from", &backups]);
+    cluster.start(0);
+    assert_eq!(facts(&cluster), before);
 }

@@ -4,9 +4,12 @@
 //! The place of a tenant shows its bundled files beside its own, so nothing else in a backup or a restore knows of them.
 //! A file that is written is first *staged* in memory. The scheduler of the tenants flushes all staged ones together, and
 //! until then reports none of them as saved.
+//!
+//! The files of a bundle whose index cannot be read count as missing. So a backup replaces them by a full backup, and only
+//! a restore that needs them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -27,6 +30,13 @@ const LISTED_TIME: Duration = Duration::from_secs(2);
 const BEGINNING_BYTES: u64 = 64 << 10;
 /// An expired bundle is given up once it has no more files in use than this. They are stored on their own.
 const SURVIVORS_MAX: usize = 16;
+/// An index that could not be fetched is tried again after this time.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// After so many failed fetches in a row, the older bundles are not tried, because each failure may take long.
+const FAILURES_IN_A_ROW_MAX: usize = 16;
+
+/// Selects bundles by the time in their names.
+pub type Period<'a> = &'a dyn Fn(Time) -> bool;
 
 /// The bundles of one cluster's backups.
 pub struct Bundles {
@@ -47,6 +57,10 @@ struct Known {
     files: BTreeMap<TenantKey, Vec<u8>>,
     staged: BTreeMap<(TenantKey, Entry), Bytes>,
     staged_bytes: u64,
+    /// The time and the size of each listed bundle that is not in `bundles` yet.
+    unread: BTreeMap<String, (Time, u64)>,
+    /// What is wrong with a bundle, and when that was found.
+    faults: BTreeMap<String, (String, Instant)>,
 }
 
 /// One file in a bundle.
@@ -91,12 +105,19 @@ impl Bundles {
         Self { storage, is_collecting: AtomicBool::new(false), changing: Mutex::default(), known: Mutex::default() }
     }
 
-    /// Name and size of each bundled or staged file of the tenant `key`.
-    pub fn list(&self, key: TenantKey) -> anyhow::Result<Vec<(String, u64)>> {
-        self.refresh()?;
+    /// Name and size of each bundled or staged file of the tenant `key`. Those outside `period` may be missing.
+    pub fn list(&self, key: TenantKey, period: Period<'_>) -> anyhow::Result<Vec<(String, u64)>> {
+        self.refresh(period)?;
         let known = self.known.lock();
         let entries = known.files_of(key).map(|file| file.entry).chain(known.staged_of(key).map(|(entry, _)| *entry));
         Ok(entries.map(|entry| (entry.name(), entry.bytes)).collect())
+    }
+
+    /// Names the first bundle of `period` that was found unreadable, with the reason.
+    pub fn fault_in(&self, period: Period<'_>) -> Option<String> {
+        let known = self.known.lock();
+        let (name, (why, _)) = known.faults.iter().find(|(name, _)| time_of(name).is_some_and(period))?;
+        Some(format!("{name} in {} cannot be read: {why}", self.storage))
     }
 
     /// At most `bytes_max` from the beginning of a file of the tenant `key`, if it is bundled or staged.
@@ -110,7 +131,8 @@ impl Bundles {
         let Some(file) = known.files_of(key).find(|file| is_wanted(&file.entry)) else { return Ok(None) };
         let bundle = known.bundles[file.bundle].0.clone().unwrap_or_default();
         drop(known);
-        self.storage.read_range(&bundle, file.offset..file.offset + file.entry.bytes.min(bytes_max)).map(Some)
+        let bytes = self.storage.read_range(&bundle, file.offset..file.offset + file.entry.bytes.min(bytes_max));
+        bytes.map(Some).with_context(|| format!("could not read {bundle} in {}", self.storage))
     }
 
     /// The entry with this name, if such a file belongs into a bundle now.
@@ -175,14 +197,16 @@ impl Bundles {
 
     /// Deletes the bundles from before `expired_at` in which next to nothing is in use any more. Only the tenants in
     /// `keys` have files in use. `store` stores a file on its own: an idle tenant may need its last one for ever, and
-    /// must not keep the expired data of all others with it.
+    /// must not keep the expired data of all others with it. A bundle that cannot be fetched may have any file, so it
+    /// stays unless it is also older than `first_full_backup`, the oldest one of any tenant.
     pub fn delete_expired(
         &self,
         keys: &[TenantKey],
         expired_at: Time,
+        first_full_backup: Time,
         store: impl Fn(TenantKey, &str, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        self.refresh()?;
+        self.refresh(&|_| true)?;
         let mut old: BTreeMap<usize, Vec<(TenantKey, Entry)>> = BTreeMap::new();
         {
             let known = self.known.lock();
@@ -203,39 +227,79 @@ impl Bundles {
             self.storage.delete(&name).with_context(|| format!("could not delete {name} in {}", self.storage))?;
             self.known.lock().bundles[bundle].0 = None;
         }
-        let is_left_over =
-            |name: &String| name.strip_suffix(".part").and_then(time_of).is_some_and(|time| time < expired_at);
-        self.storage
-            .list(true)?
-            .into_iter()
-            .filter(|(name, _)| is_left_over(name))
-            .try_for_each(|(name, _)| self.storage.delete(&name))
+        let is_left_over = |name: &String| match self.known.lock().unread.get(name) {
+            Some((time, _)) => *time < expired_at.min(first_full_backup),
+            None => name.strip_suffix(".part").and_then(time_of).is_some_and(|time| time < expired_at),
+        };
+        self.storage.list(true)?.into_iter().filter(|(name, _)| is_left_over(name)).try_for_each(|(name, _)| {
+            self.storage.delete(&name).with_context(|| format!("could not delete {name} in {}", self.storage))
+        })
     }
 
-    /// Reads the indexes of the bundles that are new, and forgets those that are gone.
-    fn refresh(&self) -> anyhow::Result<()> {
+    /// Reads the indexes of the new bundles of `period`, and forgets the bundles that are gone.
+    fn refresh(&self, period: Period<'_>) -> anyhow::Result<()> {
         let mut listed_at = self.changing.lock();
-        if listed_at.is_some_and(|at| at.elapsed() < LISTED_TIME) {
-            return Ok(());
-        }
-        let listed = self.storage.list(true).with_context(|| format!("could not list {}", self.storage))?;
-        let mut new: BTreeMap<_, _> = listed.into_iter().collect();
-        for (name, _) in &mut self.known.lock().bundles {
-            name.take_if(|name| new.remove(name).is_none());
-        }
-        let new: Vec<_> = new.into_iter().filter_map(|(name, bytes)| Some((time_of(&name)?, name, bytes))).collect();
-        in_parallel(&new, |(time, name, bytes)| {
-            let mut beginning = self.storage.read_range(name, 0..BEGINNING_BYTES)?;
-            if let Some(length) = bundle::head_len(&beginning).ok().filter(|length| *length > beginning.len()) {
-                beginning = self.storage.read_range(name, 0..length as u64)?;
+        let is_stale = listed_at.is_none_or(|at| at.elapsed() >= LISTED_TIME);
+        if is_stale {
+            let listed = self.storage.list(true).with_context(|| format!("could not list {}", self.storage))?;
+            let mut new: BTreeMap<_, _> = listed.into_iter().collect();
+            let mut known = self.known.lock();
+            known.faults.retain(|name, _| new.contains_key(name));
+            for (name, _) in &mut known.bundles {
+                name.take_if(|name| new.remove(name).is_none());
             }
-            // The restore then finds that files of tenants are missing.
-            let damaged = |error: &anyhow::Error| errln!("warning: {name} in {} is left out: {error}", self.storage);
-            let files = bundle::files(&beginning, *time, *bytes).inspect_err(damaged).unwrap_or_default();
-            self.known.lock().add(name.clone(), *time, files);
+            known.unread =
+                new.into_iter().filter_map(|(name, bytes)| time_of(&name).map(|time| (name, (time, bytes)))).collect();
+        }
+        let known = self.known.lock();
+        let is_due = |name: &String| known.faults.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY_PAUSE);
+        let due = known.unread.iter().rev().filter(|(name, (time, _))| period(*time) && is_due(name));
+        let due: Vec<_> = due.map(|(name, (time, bytes))| (name.clone(), *time, *bytes)).collect();
+        drop(known);
+        let failures = AtomicUsize::new(0);
+        in_parallel(&due, |(name, time, bytes)| {
+            if failures.load(Ordering::Relaxed) >= FAILURES_IN_A_ROW_MAX {
+                let why = "it was not tried, because many later ones could not be fetched".to_owned();
+                self.known.lock().faults.insert(name.clone(), (why, Instant::now()));
+                return Ok(());
+            }
+            let added =
+                self.fetch_index(name).inspect_err(|_| _ = failures.fetch_add(1, Ordering::Relaxed)).and_then(|head| {
+                    failures.store(0, Ordering::Relaxed);
+                    self.add(name, *time, *bytes, &head)
+                });
+            let mut known = self.known.lock();
+            let was_reported = known.faults.remove(name).is_some();
+            if let Err(error) = added {
+                known.faults.insert(name.clone(), (format!("{error:#}"), Instant::now()));
+                if !was_reported {
+                    errln!("warning: {name} in {} cannot be read: {error:#}", self.storage);
+                }
+            }
             Ok(())
         })?;
-        *listed_at = Some(Instant::now());
+        if is_stale {
+            *listed_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    fn fetch_index(&self, name: &str) -> anyhow::Result<Bytes> {
+        let beginning = self.storage.read_range(name, 0..BEGINNING_BYTES)?;
+        match bundle::head_len(&beginning) {
+            Ok(length) if length > beginning.len() => self.storage.read_range(name, 0..length as u64),
+            _ => Ok(beginning),
+        }
+    }
+
+    /// Adds the files of a bundle that has `bytes` and begins with `head`. Fails if any are lost.
+    fn add(&self, name: &str, time: Time, bytes: u64, head: &[u8]) -> anyhow::Result<()> {
+        let all = bundle::files(head, time, u64::MAX);
+        let is_whole = |(_, entry, offset): &(TenantKey, Entry, u64)| offset.saturating_add(entry.bytes) <= bytes;
+        let mut known = self.known.lock();
+        known.unread.remove(name);
+        known.add(name.to_owned(), time, all.iter().flatten().copied().filter(is_whole).collect());
+        anyhow::ensure!(all?.iter().all(is_whole), "it is cut short");
         Ok(())
     }
 }

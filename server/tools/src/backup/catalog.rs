@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
+use super::bundles::Period;
 use super::place::Place;
 
 /// How a time is written in a name, so that names sort by time.
@@ -32,27 +33,6 @@ impl Time {
     /// The current time by the clock of this machine.
     pub fn now() -> Self {
         Self(Timestamp::now().as_millisecond())
-    }
-
-    /// Reads `2026-03-01T14:05:00Z`, or `2026-03-01 14:05` in the time zone of this machine.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        const REMEDY: &str = "add Z or an offset such as +01:00";
-        if let Ok(time) = text.parse::<Timestamp>() {
-            return Ok(Self(time.as_millisecond()));
-        }
-        let local = text.parse::<DateTime>();
-        let local = local.map_err(|_| "a time is expected, as in \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z")?;
-        let zone = match (TimeZone::try_system(), std::env::var_os("TZ")) {
-            (Ok(zone), _) => zone,
-            (Err(_), Some(name)) => return Err(format!("this machine does not know the zone TZ={name:?}: {REMEDY}")),
-            (Err(_), None) => {
-                errln!("warning: this machine has no time zone, so {text} is read as UTC");
-                TimeZone::UTC
-            }
-        };
-        let time = zone.to_ambiguous_timestamp(local).unambiguous();
-        let time = time.map_err(|_| format!("the clocks of this zone skip or repeat that time: {REMEDY}"))?;
-        Ok(Self(time.as_millisecond()))
     }
 
     /// The time from `earlier` to `self`, or zero if `earlier` is later.
@@ -198,7 +178,22 @@ pub struct Catalog {
 impl Catalog {
     /// Lists the files in `place` and parses their names.
     pub fn read(place: &Place) -> anyhow::Result<Self> {
-        let files = place.list().with_context(|| format!("could not list {place}"))?;
+        Self::read_within(place, &|_| true)
+    }
+
+    /// Like [`Catalog::read`], but opens only the bundles that continue the newest full backup, and the newest one that
+    /// `fits`. The others have a week of changes that such a restore does not need, unless a clock has gone back.
+    pub fn read_near(place: &Place, fits: impl Fn(&Entry) -> bool) -> anyhow::Result<Self> {
+        let full: Vec<_> = Self::read_within(place, &|_| false)?.entries.into_iter().filter(Entry::is_full).collect();
+        let (Some(chosen), Some(newest)) = (full.iter().rposition(fits), full.last()) else { return Self::read(place) };
+        // The last changes before a full backup are written after its beginning.
+        let end = full.get(chosen + 2).unwrap_or(newest).time;
+        Self::read_within(place, &|time| (full[chosen].time..end).contains(&time) || time >= newest.time)
+    }
+
+    /// Like [`Catalog::read`], but opens only the bundles of `period`. Full backups are never bundled.
+    pub fn read_within(place: &Place, period: Period<'_>) -> anyhow::Result<Self> {
+        let files = place.list_within(period).with_context(|| format!("could not list {place}"))?;
         Ok(Self::of_files(&files))
     }
 
@@ -472,14 +467,6 @@ mod tests {
         for other in ["backup.db", "2026-03-01.db", "a-b-1.db", "20260301T140500.250Z-000000ab-7.db.part", ".", ""] {
             assert_eq!(Entry::parse(other, 0), None, "{other}");
         }
-    }
-
-    #[test]
-    fn times_may_have_a_zone_and_need_no_seconds() {
-        for text in ["2026-03-01T14:05:00Z", "2026-03-01 14:05Z", "2026-03-01T15:05+01:00"] {
-            assert_eq!(Time::parse(text), Ok(Time(1_772_373_900_000)), "{text}");
-        }
-        assert!(Time::parse("2026-03-01 14:05").is_ok() && Time::parse("yesterday").is_err());
     }
 
     #[test]

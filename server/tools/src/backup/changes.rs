@@ -14,17 +14,20 @@ use daymark_core::machine;
 use daymark_state::snapshot_writer::Lease;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use prost::Message;
+use rand::seq::SliceRandom;
 
 use super::catalog::Entry;
 use super::encryption::Unreadable;
 use super::place::Place;
-use super::roster::Roster;
+use super::roster::{Roster, SavedTenant, TenantRecord};
 use crate::source::ANY_KEY;
 
 /// The version of this format.
 const FORMAT: u32 = 1;
 /// The version of a file that names tenants. Earlier programs refuse it, because they would restore none of them.
 const FORMAT_TENANTS: u32 = 2;
+/// A note has to fit into the header of its file, so it names only this many tenants.
+pub const NOTED_TENANTS_MAX: usize = 512;
 
 /// The content of one file: the changes of consecutive revisions.
 #[derive(Clone, PartialEq, Message)]
@@ -80,6 +83,9 @@ pub struct Position {
     /// In the series of a cluster with tenants, up to when all of them can be restored, in seconds since 1970.
     #[prost(int64, optional, tag = "9")]
     pub tenants_saved_secs: Option<i64>,
+    /// The current tenants of the file's roster, or a random choice of [`NOTED_TENANTS_MAX`]. Version 0.4.0 wrote none.
+    #[prost(message, repeated, tag = "10")]
+    pub saved_tenants: Vec<SavedTenant>,
 }
 
 /// Records that the cluster had reached `revision` at the time `unix_millis`.
@@ -142,6 +148,10 @@ impl Changes {
     /// Records which tenants the cluster has.
     pub fn set_roster(&mut self, roster: Option<Roster>) {
         self.format = if roster.as_ref().is_some_and(|it| !it.records.is_empty()) { FORMAT_TENANTS } else { FORMAT };
+        let mut saved: Vec<_> = roster.iter().flat_map(|roster| roster.at(None)).map(TenantRecord::saved).collect();
+        saved.shuffle(&mut rand::rng());
+        saved.truncate(NOTED_TENANTS_MAX);
+        self.position.saved_tenants = saved;
         self.encoded_roster = roster.map(|roster| roster.encode_to_vec().into());
     }
 

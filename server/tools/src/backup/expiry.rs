@@ -23,11 +23,14 @@ pub fn delete(place: &Place, keep: Duration, existing: Option<&BTreeSet<TenantKe
             let exists = existing.map(|existing| existing.contains(key));
             delete_of_tenant(&key.place(place), keep, exists, oldest)
         };
-        in_parallel(&TenantKey::all_in(place)?, expire)?;
+        let first_full_backup =
+            in_parallel(&TenantKey::all_in(place)?, expire)?.into_iter().flatten().fold(Time::now(), Time::min);
         // The cluster's oldest file says what has expired, so that a wrong clock deletes nothing here either.
         let store =
             |key: TenantKey, name: &str, bytes: &[u8]| key.place(place).store(name, |write| Ok(write(bytes, 0)?));
-        oldest.map_or(Ok(()), |oldest| place.bundles().delete_expired(&TenantKey::all_in(place)?, oldest, store))
+        oldest.map_or(Ok(()), |oldest| {
+            place.bundles().delete_expired(&TenantKey::all_in(place)?, oldest, first_full_backup, store)
+        })
     };
     own.and(tenants())
 }
@@ -41,21 +44,28 @@ pub fn try_to_delete(place: &Place, keep: Duration, existing: Option<&BTreeSet<T
 
 /// A deleted tenant keeps its files while a restore of the cluster can name it: until the time `oldest` of the
 /// cluster's first file is after its deletion. An idle tenant writes no files, so a further one notes that time.
-fn delete_of_tenant(place: &Place, keep: Duration, exists: Option<bool>, oldest: Option<Time>) -> anyhow::Result<()> {
+/// Returns the time of the oldest full backup that is left.
+fn delete_of_tenant(
+    place: &Place,
+    keep: Duration,
+    exists: Option<bool>,
+    oldest: Option<Time>,
+) -> anyhow::Result<Option<Time>> {
     let catalog = Catalog::read(place)?;
     let (mut names, written) = (catalog.expired(keep), catalog.entries().last().map(|entry| entry.time));
     match (exists, catalog.deletions().iter().max().filter(|deleted| Some(**deleted) > written)) {
         (Some(false), Some(deleted)) if Some(*deleted) < oldest => {
             delete_all(place, &catalog.names())?;
             place.remove_if_empty();
-            return Ok(());
+            return Ok(None);
         }
         (Some(false), None) => place.write(&Catalog::deletion_name(Time::now()), |write| Ok(write(b"\n", 0)?))?,
         // A restore has brought it back.
         (Some(true), _) => names.extend(catalog.deletions().iter().map(|time| Catalog::deletion_name(*time))),
         _ => {}
     }
-    delete_all(place, &names)
+    delete_all(place, &names)?;
+    Ok(catalog.entries().iter().find(|entry| entry.is_full() && !names.contains(&entry.name())).map(|entry| entry.time))
 }
 
 /// A file that cannot be deleted is skipped, so that the place does not fill up behind it.

@@ -34,6 +34,7 @@ mod metrics;
 mod newest;
 mod parts;
 pub mod past;
+mod past_flags;
 mod place;
 mod recorder;
 mod replay;
@@ -56,6 +57,7 @@ use clap::{Args, Subcommand};
 
 use self::list::ListArgs;
 pub use self::newest::{BackupsFlags, NewestBackup};
+pub use self::past_flags::PastFlags;
 use self::place::Place;
 use self::recorder::{INCOMPLETE, Recorder, Schedule};
 use self::restore::RestoreArgs;

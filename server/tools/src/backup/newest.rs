@@ -1,14 +1,16 @@
 //! Finds the state that a restore would give now, for `daymark status --backups`. This reads the names of all files,
 //! the indexes of the bundles, and the last file of changes.
 
+use anyhow::ensure;
 use clap::Args;
 use daymark_client::history::Fingerprint;
 
 use super::catalog::{Catalog, Entry, Time};
-use super::changes::{Changes, Position};
+use super::changes::{Changes, NOTED_TENANTS_MAX, Position};
 use super::place::Place;
-use super::roster::in_parallel;
+use super::roster::{SavedTenant, TenantKey, in_parallel};
 use super::s3;
+use super::tenant_restore::missing_files;
 use crate::blocking::Background;
 
 /// The flags of a command that may look at backups.
@@ -60,16 +62,39 @@ impl BackupsFlags {
     }
 }
 
-/// Fails if a tenant lacks files that the cluster's file `last` counts on. If that file is encrypted, they are unknown.
+/// Fails if a tenant lacks files that the cluster's file `last` counts on.
 fn check_tenants(cluster: &Place, last: &Entry) -> anyhow::Result<()> {
-    let Ok(Some(roster)) = Changes::read(cluster, last).and_then(|changes| changes.roster()) else { return Ok(()) };
-    in_parallel(&Vec::from_iter(roster.at(None)), |record| {
-        let spans = Catalog::read(&record.key().place(cluster))?.spans();
-        let own = spans.iter().filter(|span| Some(span.series) == record.series);
-        let (name, saved) = (&record.tenant.name, record.saved_revision);
-        let has = own.map(|span| span.to_revision).max().unwrap_or(0);
-        anyhow::ensure!(has >= saved, "tenant {name}: files are missing; it was saved up to revision {saved}");
+    let expected: Vec<_> = if cluster.note(&last.name())?.is_some() {
+        let noted = Position::read(cluster, last)?.saved_tenants;
+        if !(1..NOTED_TENANTS_MAX).contains(&noted.len()) {
+            check_folders(cluster)?;
+        }
+        noted.into_iter().map(|saved| (format!("with the id {}", saved.id), saved)).collect()
+    } else {
+        let roster = Changes::read(cluster, last)?.roster()?.unwrap_or_default();
+        roster.at(None).map(|record| (record.tenant.name.clone(), record.saved())).collect()
+    };
+    in_parallel(&expected, |(name, saved)| {
+        let SavedTenant { id, created_unix_secs, series, revision } = *saved;
+        let place = TenantKey { id, created_unix_secs }.place(cluster);
+        let span = Catalog::read(&place)?.spans().into_iter().rfind(|span| Some(span.series) == series);
+        let has = span.map_or(0, |span| span.to_revision);
+        ensure!(has >= revision, "tenant {name}: {}", missing_files(&place, span.map(|span| span.to_time), revision));
         Ok(())
-    })
-    .map(drop)
+    })?;
+    cluster.bundles().fault_in(&|time| time > last.time).map_or(Ok(()), |fault| Err(anyhow::Error::msg(fault)))
+}
+
+/// What the names of the files show about the tenants that an encrypted file does not name in its note.
+fn check_folders(cluster: &Place) -> anyhow::Result<()> {
+    let has_backup = in_parallel(&TenantKey::all_in(cluster)?, |key| {
+        let catalog = Catalog::read(&key.place(cluster))?;
+        if !catalog.deletions().is_empty() {
+            return Ok(false);
+        }
+        let newest = catalog.newest(None).map_err(|error| error.context(format!("tenant with the id {}", key.id)))?;
+        Ok(newest.is_some_and(|span| catalog.last_changes(span.series).is_some()))
+    })?;
+    ensure!(has_backup.contains(&true), "the cluster had tenants, and their files are missing");
+    Ok(())
 }

@@ -1,164 +1,247 @@
-//! Reads the past of some keys from a continuous backup, for `daymark undo`. Unlike a restore, this builds no database: it
-//! goes through the files once, and keeps what is asked for. Everything here blocks.
+//! Reads the past of some keys from backups or from a snapshot, for `daymark history` and `daymark undo`. Unlike a
+//! restore, this builds no database: it goes through the files, and keeps what is asked for. Everything here blocks.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
-use anyhow::{anyhow, ensure};
-use bytes::Bytes;
-use clap::Args;
-use daymark_api::mvccpb::{Event, KeyValue};
+use anyhow::{Context, ensure};
+use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
 use daymark_client::history::Fingerprint;
-use daymark_core::text;
+use parking_lot::Mutex;
 
-use super::catalog::{Catalog, Content, Time};
-use super::changes::{Changes, Position};
-use super::choice::{Choice, Wanted};
+use super::catalog::{Catalog, Content, Entry, Span, Time};
+use super::changes::{Changes, Mark, Position};
+use super::choice::{MARK_AGE_MAX, Wanted, marks_around};
 use super::place::Place;
 use super::replay::{Checks, Later, replay};
 use super::roster::TenantKey;
 use super::scratch::Scratch;
 use super::tenant_restore::State;
-use super::{encryption, s3};
-use crate::blocking::Background;
 use crate::etcd_snapshot::import::LaterChanges;
-use crate::etcd_snapshot::reader::{Change, EtcdFile};
+use crate::etcd_snapshot::input::{self, TemporaryFile};
+use crate::etcd_snapshot::reader::{Change, Checksum, EtcdFile};
+use crate::etcd_snapshot::tenants::TenantImport;
 use crate::source::owned;
 
-/// The flags of a command that may read the past from a backup.
-#[derive(Args, Clone, Debug)]
-pub struct PastFlags {
-    /// Read what is compacted from the backups here: a directory, or s3://BUCKET/PREFIX.
-    #[arg(long, value_name = "PLACE")]
-    from: Option<String>,
-    /// Look only at this series, as daymark backup list names it.
-    #[arg(long, value_name = "NAME", requires = "from", value_parser = super::choice::series_id)]
-    series: Option<u32>,
-    /// Use the backup also if it cannot be compared with this store, as when it ends before the history begins.
-    #[arg(long, requires = "from")]
-    pub trust_backup: bool,
-    /// A full backup is fetched into this directory. Default: TMPDIR, or else /tmp.
-    #[arg(long, value_name = "DIR", requires = "from")]
-    scratch_dir: Option<PathBuf>,
-    #[command(flatten)]
-    store: s3::Flags,
-    #[command(flatten)]
-    keys: encryption::DecryptFlags,
-}
+/// Selects keys.
+pub type KeyFilter<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
 
-/// A state of a store.
-#[derive(Copy, Clone)]
-pub enum Point {
-    Revision(i64),
-    /// The end of this second since 1970.
-    EndOf(i64),
-}
-
-/// The backup of one store, at one revision.
-pub struct Past {
-    place: Place,
-    catalog: Catalog,
-    wanted: Wanted,
-    scratch_parent: PathBuf,
-    /// What identifies the history of the series, at its end.
+/// Consecutive revisions of one store, from a series of backups or from a snapshot.
+pub struct Recording {
+    /// Where it is, for messages.
+    pub name: String,
+    /// It has the state at each of these revisions.
+    pub revisions: RangeInclusive<i64>,
+    /// What identifies its history, at its end. A snapshot has neither.
     pub cluster_id: Option<u64>,
     pub fingerprint: Option<Fingerprint>,
+    files: Files,
 }
 
-impl PastFlags {
-    /// The flags that choose the backup, each after a space, for an advised command.
-    pub fn words(&self) -> String {
-        let from = self.from.as_ref().map(|place| format!(" --from {}", text::shell_word(place)));
-        let series = self.series.map(|series| format!(" --series {series:08x}"));
-        [from, series, self.trust_backup.then(|| " --trust-backup".into())].into_iter().flatten().collect()
-    }
+enum Files {
+    Series(Box<Series>),
+    Snapshot(Box<EtcdFile>),
+}
 
-    /// Whether there is a backup to read.
-    pub fn is_given(&self) -> bool {
-        self.from.is_some()
-    }
+struct Series {
+    place: Place,
+    catalog: Catalog,
+    span: Span,
+    /// The files of changes of `span`, by their last revision.
+    changes: Vec<Entry>,
+    /// The marks of the files that have been read, by their index in `changes`.
+    marks: Mutex<BTreeMap<usize, Vec<Mark>>>,
+    scratch_parent: PathBuf,
+}
 
-    /// Finds `point` in the backups of `tenant`, or of the store outside the tenants.
-    pub fn open(&self, tenant: Option<&str>, point: Point) -> anyhow::Result<Past> {
-        let place = Place::open(self.from.as_deref().unwrap_or_default(), &self.store, &Background::start()?)?;
-        let (place, mut choice) =
-            (place.decrypting(&self.keys)?, Choice { time: None, revision: None, series: self.series });
-        match point {
-            Point::Revision(revision) => choice.revision = Some(revision),
-            Point::EndOf(secs) => choice.time = Some(Time(secs.saturating_mul(1000) + 999)),
-        }
+impl Recording {
+    /// All that `place` has of `tenant`, or of the store outside the tenants, oldest first.
+    pub fn all_in(
+        place: Place,
+        tenant: Option<&str>,
+        series: Option<u32>,
+        scratch_parent: &Path,
+    ) -> anyhow::Result<Vec<Self>> {
         // What `backup run --tenant` has written looks like the backup of a cluster.
-        let has_tenants = !TenantKey::all_in(&place)?.is_empty();
-        let (place, catalog, wanted) = match tenant.filter(|_| has_tenants) {
-            Some(name) => State::find(&place, name, &choice).map(|state| (state.place, state.catalog, state.wanted))?,
-            None => {
-                let catalog = Catalog::read(&place)?;
-                let hint = if has_tenants { "; a client of a tenant has to give --tenant" } else { "" };
-                let wanted = choice.find(&place, &catalog).map_err(|error| anyhow!("{error:#}{hint}"))?;
-                (place, catalog, wanted)
-            }
+        let place = match tenant {
+            Some(name) if !TenantKey::all_in(&place)?.is_empty() => State::place_of(&place, name, series)?,
+            _ => place,
         };
-        let end = catalog.last_changes(wanted.series).map(|last| Position::read(&place, last)).transpose()?;
-        let (cluster_id, fingerprint) = (end.as_ref().map(|end| end.cluster_id), end.and_then(|end| end.fingerprint()));
-        let scratch_parent = self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
-        Ok(Past { place, catalog, wanted: Wanted { time: None, ..wanted }, scratch_parent, cluster_id, fingerprint })
+        let catalog = Catalog::read(&place)?;
+        let mut all = Vec::new();
+        for span in catalog.spans().into_iter().filter(|span| series.is_none_or(|series| series == span.series)) {
+            let revisions = span.from_revision..=span.to_revision;
+            let is_of_span = |file: &&Entry| !file.is_full() && revisions.contains(&file.revision());
+            let mut changes: Vec<_> = catalog.series(span.series).filter(is_of_span).copied().collect();
+            changes.sort_by_key(|file| (file.revision(), file.time));
+            let end = catalog.last_changes(span.series).map(|last| Position::read(&place, last));
+            // The recording is then used only if the user vouches for it.
+            let end = end.and_then(|end| end.inspect_err(|error| errln!("warning: {error:#}")).ok());
+            all.push(Self {
+                name: place.to_string(),
+                revisions,
+                cluster_id: end.as_ref().map(|end| end.cluster_id),
+                fingerprint: end.and_then(|end| end.fingerprint()),
+                files: Files::Series(Box::new(Series {
+                    place: place.clone(),
+                    catalog: catalog.clone(),
+                    span,
+                    changes,
+                    marks: Mutex::default(),
+                    scratch_parent: scratch_parent.to_owned(),
+                })),
+            });
+        }
+        ensure!(!all.is_empty(), "{place} has no backups{}", if series.is_some() { " of that series" } else { "" });
+        Ok(all)
     }
-}
 
-impl Past {
-    /// The revision that was found.
-    pub fn revision(&self) -> i64 {
-        self.wanted.revision
+    /// The snapshot at `path`. If that is one of a cluster with tenants, `tenant` selects one of them.
+    pub fn of_snapshot(path: &Path, tenant: Option<&str>, scratch_parent: &Path) -> anyhow::Result<Self> {
+        let (mut file, _) = input::open(path, scratch_parent, Checksum::Required)?;
+        let tenants = file.tenants()?;
+        if let Some(name) = tenant.filter(|_| !tenants.is_empty()) {
+            let found = tenants.iter().find(|tenant| tenant.name == name);
+            let id = found.with_context(|| format!("the snapshot has no tenant {name:?}"))?.id;
+            let scratch = Scratch::create(scratch_parent)?;
+            let mut import = TenantImport::new(&scratch.path().join("db"));
+            import.copy(&file, &BTreeSet::from([id]))?;
+            let copy = TemporaryFile::create(scratch_parent)?;
+            import.export(id, &mut |piece, _| copy.write(piece))?;
+            file = copy.open(Checksum::Required)?.0;
+        }
+        Ok(Self {
+            name: path.display().to_string(),
+            revisions: file.compact_revision()?.max(1)..=file.revision()?,
+            cluster_id: None,
+            fingerprint: None,
+            files: Files::Snapshot(Box::new(file)),
+        })
     }
 
-    /// Where the backup is, for messages.
-    pub fn place(&self) -> String {
-        self.place.to_string()
-    }
-
-    /// The keys that `is_wanted` accepts, as they were at this revision.
-    pub fn state(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> anyhow::Result<BTreeMap<Bytes, KeyValue>> {
-        let (scratch, mut state) = (Scratch::create(&self.scratch_parent)?, BTreeMap::new());
-        let mut build = |file: &EtcdFile, later: &Later<'_>| {
-            state.clear();
-            let mut apply = |Change { kv, is_delete, .. }| {
-                if is_wanted(&kv.key) {
-                    let kv = owned(&kv);
-                    _ = if is_delete { state.remove(&kv.key) } else { state.insert(kv.key.clone(), kv) };
+    /// Calls `visit` with changes, oldest first, that add up to the state at each of `revisions`. It may begin again from
+    /// an older full backup, with a new `T`.
+    pub fn fold<T: Default>(
+        &self,
+        revisions: RangeInclusive<i64>,
+        visit: impl Fn(&mut T, &Change),
+    ) -> anyhow::Result<T> {
+        let mut result = T::default();
+        let mut read = |file: &EtcdFile, later: Option<&Later<'_>>| {
+            result = T::default();
+            let mut apply = |change: Change| {
+                if change.at.main <= *revisions.end() {
+                    visit(&mut result, &change);
                 }
-                Ok(())
+                anyhow::Ok(())
             };
             file.changes(&mut apply)?;
-            later.visit(file.revision()?, &mut apply).map(drop)
+            later.map_or(Ok(()), |later| later.up_to(*revisions.end()).visit(file.revision()?, &mut apply).map(drop))
         };
-        replay(&self.place, &self.catalog, self.wanted, Checks::Nothing, scratch.path(), &mut build)?;
-        Ok(state)
-    }
-
-    /// Calls `visit` for each change after this revision, up to `last` or the first gap. Returns the revision that it
-    /// has reached.
-    pub fn changes(&self, last: i64, visit: &mut dyn FnMut(Event)) -> anyhow::Result<i64> {
-        let files = self.catalog.series(self.wanted.series).filter_map(|file| match file.content {
-            Content::Changes { after, .. } => Some((after, file)),
-            Content::Full { .. } => None,
-        });
-        let (mut files, mut reached) = (files.collect::<Vec<_>>(), self.wanted.revision);
-        files.sort_by_key(|(after, file)| (*after, file.revision()));
-        for (after, file) in files {
-            if after > reached || reached >= last {
-                break;
-            }
-            let (from, to) = (reached, file.revision().min(last));
-            let events = if to > from { Changes::read(&self.place, file)?.events } else { Vec::new() };
-            for event in events {
-                let revision = event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
-                if (from + 1..=to).contains(&revision) {
-                    ensure!(revision <= reached + 1, "{} lacks revision {}", file.name(), reached + 1);
-                    reached = revision;
-                    visit(event);
-                }
+        match &self.files {
+            Files::Snapshot(file) => read(file, None)?,
+            Files::Series(series) => {
+                let Series { place, catalog, span, scratch_parent, .. } = &**series;
+                let scratch = Scratch::create(scratch_parent)?;
+                // A full backup that has a few later revisions also has the history that leads to them.
+                let wanted = Wanted { series: span.series, revision: *revisions.start(), is_exact: false, time: None };
+                replay(place, catalog, wanted, Checks::Nothing, scratch.path(), &mut |file, later| {
+                    let oldest = file.compact_revision()?;
+                    ensure!(oldest <= wanted.revision, "the full backup in {place} is compacted at revision {oldest}");
+                    read(file, Some(later))
+                })?;
             }
         }
-        Ok(reached)
+        Ok(result)
+    }
+
+    /// The changes of the first few of `revisions`, and the last revision that these cover.
+    pub fn changes(&self, revisions: RangeInclusive<i64>, keys: KeyFilter<'_>) -> anyhow::Result<(Vec<Event>, i64)> {
+        let Files::Series(series) = &self.files else {
+            let events = self.fold(revisions.clone(), |events: &mut Vec<Event>, change| {
+                if revisions.contains(&change.at.main) && keys(&change.kv.key) {
+                    let kind = if change.is_delete { EventType::Delete } else { EventType::Put };
+                    let kv = Some(KeyValue { mod_revision: change.at.main, ..owned(&change.kv) });
+                    events.push(Event { r#type: kind.into(), kv, prev_kv: None });
+                }
+            })?;
+            return Ok((events, *revisions.end()));
+        };
+        let first = *revisions.start();
+        let lack = |revision| format!("the backup in {} lacks revision {revision}", self.name);
+        let mut reached = first - 1;
+        let mut events = Vec::new();
+        for event in series.read(series.file_with(first).with_context(|| lack(first))?)?.events {
+            let Some(pair) = event.kv.as_ref().filter(|pair| revisions.contains(&pair.mod_revision)) else { continue };
+            ensure!(pair.mod_revision <= reached + 1, lack(reached + 1));
+            reached = pair.mod_revision;
+            if keys(&pair.key) {
+                events.push(event);
+            }
+        }
+        ensure!(reached >= first, lack(first));
+        Ok((events, reached))
+    }
+
+    /// A revision before `revision` from which to search, unless that is the first one. Repeated calls go back in
+    /// growing steps, so that the search for a recent change does not read a week of files.
+    pub fn step_back(&self, revision: i64) -> i64 {
+        const FILES_MIN: usize = 16;
+        let Files::Series(series) = &self.files else { return *self.revisions.start() };
+        let earlier = series.changes.partition_point(|file| file.revision() < revision);
+        let step = FILES_MIN.max(3 * (series.changes.len() - earlier));
+        earlier.checked_sub(step).map_or(*self.revisions.start(), |index| series.changes[index].revision())
+    }
+
+    /// When it begins and ends. A snapshot has no times.
+    pub fn times(&self) -> Option<RangeInclusive<Time>> {
+        let Files::Series(series) = &self.files else { return None };
+        Some(series.span.from_time..=series.span.to_time)
+    }
+
+    /// The revisions that may have been current at `time`: only one, if the backup was running then.
+    pub fn revisions_at(&self, time: Time) -> anyhow::Result<RangeInclusive<i64>> {
+        let Files::Series(series) = &self.files else { return Ok(self.revisions.clone()) };
+        let (before, after) = marks_around(&series.place, &series.catalog, &series.span, time)?;
+        let first = before.revision.max(*self.revisions.start());
+        if time.since(Time(before.unix_millis)) <= MARK_AGE_MAX {
+            return Ok(first..=first);
+        }
+        Ok(first..=after.map_or(*self.revisions.end(), |after| after.revision.max(first)))
+    }
+
+    /// The times between which `revision` was written.
+    pub fn time_of(&self, revision: i64) -> anyhow::Result<Option<RangeInclusive<Time>>> {
+        let Files::Series(series) = &self.files else { return Ok(None) };
+        let Some(index) = series.file_with(revision) else { return Ok(None) };
+        let mut earliest = series.span.from_time;
+        for index in index.saturating_sub(1)..series.changes.len() {
+            if !series.marks.lock().contains_key(&index) {
+                series.read(index)?;
+            }
+            for mark in &series.marks.lock()[&index] {
+                if mark.revision >= revision {
+                    return Ok(Some(earliest..=Time(mark.unix_millis)));
+                }
+                earliest = Time(mark.unix_millis);
+            }
+        }
+        Ok(Some(earliest..=series.span.to_time))
+    }
+}
+
+impl Series {
+    /// The index of the first file that has the changes of `revision`. Files may overlap.
+    fn file_with(&self, revision: i64) -> Option<usize> {
+        let begins_before =
+            |index: &usize| matches!(self.changes[*index].content, Content::Changes { after, .. } if after < revision);
+        (self.changes.partition_point(|file| file.revision() < revision)..self.changes.len()).find(begins_before)
+    }
+
+    fn read(&self, index: usize) -> anyhow::Result<Changes> {
+        let changes = Changes::read(&self.place, &self.changes[index])?;
+        self.marks.lock().insert(index, changes.marks.clone());
+        Ok(changes)
     }
 }

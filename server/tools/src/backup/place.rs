@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 
 use super::bucket::Bucket;
-use super::bundles::Bundles;
+use super::bundles::{Bundles, Period};
 use super::decrypted::Decrypted;
 use super::encryption::{
     DecryptFlags, EncryptFlags, HEADER_BYTES_MAX, Identities, Label, MAGIC, Recipients, Unreadable, is_encrypted,
@@ -148,8 +148,13 @@ impl Place {
 
     /// Returns the name and the size in bytes of every file.
     pub fn list(&self) -> anyhow::Result<Vec<(String, u64)>> {
+        self.list_within(&|_| true)
+    }
+
+    /// Like [`Place::list`], but files in bundles from outside `period` may be missing.
+    pub fn list_within(&self, period: Period<'_>) -> anyhow::Result<Vec<(String, u64)>> {
         // A file that leaves its bundle is stored on its own first, so in this order it cannot be missed.
-        let mut files = self.tenant.map(|key| self.bundles.list(key)).transpose()?.unwrap_or_default();
+        let mut files = self.tenant.map(|key| self.bundles.list(key, period)).transpose()?.unwrap_or_default();
         files.extend(self.storage.list(self.is_inner)?);
         files.sort_unstable();
         files.dedup();

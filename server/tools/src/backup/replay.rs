@@ -109,6 +109,13 @@ pub struct Later<'a> {
     compared: OnceLock<Compared>,
 }
 
+impl Later<'_> {
+    /// The changes after the same full backup, up to another revision.
+    pub fn up_to(&self, last: i64) -> Self {
+        Self { files: self.files.clone(), last, compared: OnceLock::new(), ..*self }
+    }
+}
+
 impl LaterChanges for Later<'_> {
     fn last_revision(&self) -> i64 {
         self.last

@@ -65,6 +65,9 @@ pub struct RestoreArgs {
     /// Leave this tenant out of the restored cluster, for example because its files are damaged. May be repeated.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
     without_tenant: Vec<String>,
+    /// Restore the cluster even if some tenants are older than was asked for, or missing. Each gets a warning.
+    #[arg(long, conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
+    allow_incomplete: bool,
     /// Write a snapshot in place of a data directory, usually of one --tenant: a file, a pipe, or - for standard
     /// output.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data_dir", "into_tenant", "bump_revision", "keep_revision"])]
@@ -125,7 +128,12 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     let wanted = args.choice.find(&place, &catalog)?;
     let tenants = Tenants::find(&place, &catalog, wanted)?;
     let numbering = args.numbering().unwrap_or(raised(catalog.newest_revision()));
-    let options = Options { numbering: args.numbering(), checks: args.checks(), left_out: &args.without_tenant };
+    let options = Options {
+        numbering: args.numbering(),
+        checks: args.checks(),
+        left_out: &args.without_tenant,
+        allows_incomplete: args.allow_incomplete,
+    };
     let mut build = |file: &EtcdFile, later: &Later<'_>| {
         let report = |line, _: &_| errln!("{line}");
         directory.fill_with(file, Some(later), numbering, &|import| tenants.restore(file, import, &options, &report))
@@ -221,7 +229,7 @@ impl RestoreArgs {
             import.export(1, write)?;
             let mut newest = state.catalog.newest_revision();
             if self.numbering().is_none() && self.to_snapshot.is_none() {
-                let used = revisions_of_names(&place)?;
+                let used = revisions_of_names(&place, Some(newest))?;
                 let names = self.reach.tenant().into_iter().chain(self.into_tenant.as_deref());
                 newest = names.filter_map(|name| used.get(name).copied()).fold(newest, i64::max);
             }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Context;
-use daymark_api::daymark::v1::Tenant;
+use daymark_api::daymark::v1::{Tenant, TenantSettings};
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -68,6 +68,35 @@ pub struct Roster {
     /// A tenant whose name or settings have changed meanwhile has one for each version.
     #[prost(message, repeated, tag = "3")]
     pub records: Vec<TenantRecord>,
+    /// One for each version, the oldest first. Version 0.4.0 wrote none.
+    #[prost(message, repeated, tag = "4")]
+    pub directories: Vec<DirectoryRecord>,
+}
+
+/// One version of what the cluster's directory has beside the records of its tenants.
+#[derive(Clone, PartialEq, Message)]
+pub struct DirectoryRecord {
+    /// The time of the first list with this version.
+    #[prost(int64, tag = "1")]
+    pub since_millis: i64,
+    #[prost(message, optional, tag = "2")]
+    pub defaults: Option<TenantSettings>,
+    /// For each client name that does not reach all tenants that have it, the name of the one that it reaches, if any.
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub first_tenants: BTreeMap<String, String>,
+}
+
+/// How far one tenant is saved, for a reader that cannot decrypt the [`Roster`].
+#[derive(Copy, Clone, PartialEq, Message)]
+pub struct SavedTenant {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(int64, tag = "2")]
+    pub created_unix_secs: i64,
+    #[prost(uint32, optional, tag = "3")]
+    pub series: Option<u32>,
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
 }
 
 /// One version of a tenant in a [`Roster`].
@@ -93,6 +122,14 @@ pub struct TenantRecord {
 }
 
 impl Roster {
+    /// The rest of the directory at `time`, or in the last list.
+    pub fn directory_at(&self, time: Option<Time>) -> Option<&DirectoryRecord> {
+        self.directories
+            .iter()
+            .rfind(|it| time.is_none_or(|time| it.since_millis <= time.0))
+            .or(self.directories.first())
+    }
+
     /// The tenants that existed at `time`, or in the last list.
     pub fn at(&self, time: Option<Time>) -> impl Iterator<Item = &TenantRecord> {
         let millis = time.map_or(i64::MAX, |time| time.0.max(self.first_millis));
@@ -104,6 +141,11 @@ impl Roster {
 }
 
 impl TenantRecord {
+    pub fn saved(&self) -> SavedTenant {
+        let TenantKey { id, created_unix_secs } = self.key();
+        SavedTenant { id, created_unix_secs, series: self.series, revision: self.saved_revision }
+    }
+
     pub fn key(&self) -> TenantKey {
         TenantKey::of(&self.tenant)
     }

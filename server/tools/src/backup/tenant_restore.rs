@@ -1,16 +1,17 @@
 //! Restores tenants from a continuous backup, for `daymark backup restore` and `verify`.
 //!
 //! The [`Roster`] of the cluster says which tenants existed. Each comes from its own series. If that has no state of
-//! the time, the tenant comes from the cluster's full backup, which has all tenants of its moment. Every tenant that is
-//! older than asked for, or missing, gets a warning.
+//! the time, the tenant comes from the cluster's full backup, which has all tenants of its moment. A tenant that would be
+//! older than asked for, or missing, fails the restore, unless the user accepts that.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use daymark_api::daymark::v1::Tenant;
+use daymark_state::apply::state::directory::Listed;
 
-use super::catalog::{Catalog, Span, Time};
+use super::catalog::{Catalog, Entry, Span, Time};
 use super::changes::{Changes, Position};
 use super::choice::{Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::compare::Compared;
@@ -32,6 +33,8 @@ pub struct Tenants<'a> {
     time: Option<Time>,
     /// The time of the last list, if the backup could not list the tenants any more at that moment.
     lost_at: Option<Time>,
+    /// When the roster was written. It says nothing about the files in later bundles.
+    written_at: Time,
 }
 
 /// How the tenants are restored.
@@ -41,6 +44,8 @@ pub struct Options<'a> {
     pub checks: Checks,
     /// The names of the tenants to leave out.
     pub left_out: &'a [String],
+    /// Whether a tenant may be older than was asked for, or missing.
+    pub allows_incomplete: bool,
 }
 
 /// A state in the backups of one tenant.
@@ -66,7 +71,7 @@ impl<'a> Tenants<'a> {
         };
         let end = beyond.map_or(files.len(), |beyond| beyond + 1);
         let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
-        let mut found = Self { cluster, roster: None, time: wanted.time, lost_at: None };
+        let mut found = Self { cluster, roster: None, time: wanted.time, lost_at: None, written_at: Time(0) };
         for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
             let changes = match Changes::try_read(cluster, file) {
                 Ok(changes) => changes,
@@ -80,6 +85,7 @@ impl<'a> Tenants<'a> {
                 }
             };
             found.roster = changes.roster()?;
+            found.written_at = file.time;
             if wanted.time.is_none() && beyond.is_some() {
                 // A revision of the cluster stands for the last moment at which it is known to have been current.
                 let mark = changes.marks.iter().rfind(|mark| mark.revision <= wanted.revision);
@@ -118,6 +124,9 @@ impl<'a> Tenants<'a> {
         options: &Options<'_>,
         report: &dyn Fn(String, &Compared),
     ) -> anyhow::Result<()> {
+        if let Some(time) = self.lost_at.filter(|_| self.time.is_some() && !options.allows_incomplete) {
+            bail!("the backup could not list tenants after {time}; {ALLOW_INCOMPLETE}");
+        }
         let stored = full.tenants()?;
         let unfollowed = stored.iter().map(|tenant| TenantRecord { tenant: tenant.clone(), ..TenantRecord::default() });
         let mut records: Vec<_> =
@@ -132,7 +141,7 @@ impl<'a> Tenants<'a> {
         let stored: BTreeSet<_> = stored.iter().map(TenantKey::of).collect();
         let (mut restored, mut copied, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         let mut stored_revisions = None;
-        let used = if options.numbering.is_none() { revisions_of_names(self.cluster)? } else { BTreeMap::new() };
+        let used = if options.numbering.is_none() { revisions_of_names(self.cluster, None)? } else { BTreeMap::new() };
         for record in &records {
             let Tenant { id, name, .. } = &record.tenant;
             // Not a `Mismatch`, because an older full backup of the cluster would not help.
@@ -140,26 +149,38 @@ impl<'a> Tenants<'a> {
             let place = record.key().place(self.cluster);
             let catalog = Catalog::read(&place).map_err(failed)?;
             let newest = catalog.newest_revision().max(record.revision).max(used.get(name).copied().unwrap_or(0));
+            let saved_until =
+                catalog.entries().iter().filter(|file| Some(file.series) == record.series && !file.is_full());
+            let expected = saved_until.map(Entry::revision).fold(record.saved_revision, i64::max);
             let state = self.state_of(record, place, catalog).map_err(failed)?;
+            let shortfall = self.shortfall(record, state.as_ref(), expected);
             let saved = state.as_ref().map_or(0, |state| state.wanted.revision);
-            if options.checks == Checks::Everything && self.time.is_none() && saved < record.saved_revision {
-                bail!("tenant {name}: files are missing; it was saved up to revision {}", record.saved_revision);
+            if let Some(shortfall) = shortfall.as_ref().filter(|_| options.checks == Checks::Everything) {
+                bail!("tenant {name}: {shortfall}");
             }
             let is_stored = stored.contains(&record.key());
             if options.checks == Checks::Everything && is_stored && state.is_none() && self.roster.is_some() {
                 bail!("tenant {name}: its own backup has no state of this time, only the cluster's full backup has it");
             }
             // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
-            if is_stored && stored_revisions.is_none() && state.as_ref().is_some_and(|state| state.lack.is_some()) {
+            if is_stored && stored_revisions.is_none() && state.as_ref().is_none_or(|state| state.lack.is_some()) {
                 stored_revisions = Some(full.tenant_revisions()?);
             }
-            let is_stored_newer = is_stored && stored_revisions.as_ref().and_then(|all| all.get(id)) > Some(&saved);
+            let stored_revision = stored_revisions.as_ref().and_then(|all| all.get(id).copied()).filter(|_| is_stored);
+            let is_stored_newer = stored_revision > Some(saved);
+            let is_stored_complete =
+                is_stored_newer && record.revision > 0 && stored_revision >= Some(expected.max(record.revision));
+            if let Some(shortfall) = shortfall.as_ref().filter(|_| !is_stored_complete && !options.allows_incomplete) {
+                bail!(
+                    "tenant {name}: {shortfall}; --without-tenant {name} restores all others, and {ALLOW_INCOMPLETE}"
+                );
+            }
             match state.filter(|state| state.lack.is_none() || !is_stored_newer) {
                 Some(state) => {
                     let numbering = options.numbering.unwrap_or(raised(newest));
                     let compared = state.import(import, *id, numbering, options.checks).map_err(failed)?;
                     report(format!("tenant {name}: revision {saved} of series {:08x}", state.wanted.series), &compared);
-                    warnings.extend(state.lack.map(|lack| format!("tenant {name}: {lack}")));
+                    warnings.extend(state.lack.or(shortfall).map(|lack| format!("tenant {name}: {lack}")));
                 }
                 None if is_stored => copied.push((&record.tenant, newest)),
                 None => {
@@ -181,7 +202,9 @@ impl<'a> Tenants<'a> {
         }
         let bump = options.numbering.map_or(REVISION_GAP, |numbering| numbering.bump(0));
         let used = used.into_iter().map(|(name, newest)| (name, raised(newest).bump(0))).collect();
-        import.finish(full, &restored, &absent, bump, &used)?;
+        let directory = self.roster.as_ref().and_then(|roster| roster.directory_at(self.time));
+        let listed = directory.map(|it| Listed { defaults: it.defaults.as_ref(), first_tenants: &it.first_tenants });
+        import.finish(full, &restored, &absent, bump, &used, listed)?;
         warnings.iter().for_each(|warning| errln!("warning: {warning}"));
         if self.roster.is_none() && !stored.is_empty() {
             errln!("warning: this backup did not follow tenants, so those created after its full backup are missing");
@@ -193,6 +216,31 @@ impl<'a> Tenants<'a> {
             errln!("{complete} of {} complete, {} older or missing", plural(records.len(), "tenant"), warnings.len());
         }
         Ok(())
+    }
+
+    /// Why `state` is older than was asked for. The newest state is the last one that was saved, at the revision
+    /// `expected`: a continuous backup always lags a little behind its cluster.
+    fn shortfall(&self, record: &TenantRecord, state: Option<&State>, expected: i64) -> Option<String> {
+        self.roster.as_ref()?;
+        let bundles = self.cluster.bundles();
+        let Some(State { catalog, wanted, lack, .. }) = state else {
+            return match self.time {
+                Some(time) => Some(format!("its own backup has no state of {time}")),
+                None => (record.saved_revision > 0).then(|| missing_files(self.cluster, None, record.saved_revision)),
+            };
+        };
+        let ended =
+            catalog.series(wanted.series).rfind(|file| file.revision() <= wanted.revision).map(|file| file.time);
+        if self.time.is_some() {
+            let fault = bundles.fault_in(&|time| Some(time) >= ended).map(|fault| format!(" ({fault})"));
+            return lack.clone().map(|lack| lack + &fault.unwrap_or_default());
+        }
+        // A new series has changes before its first full backup is complete.
+        let expected = if record.series == Some(wanted.series) { expected } else { record.saved_revision };
+        match wanted.revision < expected {
+            true => Some(missing_files(self.cluster, ended, expected)),
+            false => bundles.fault_in(&|time| time > self.written_at && Some(time) >= ended),
+        }
     }
 
     /// The last state that the backups of a tenant have at this moment.
@@ -222,7 +270,11 @@ impl<'a> Tenants<'a> {
         // An idle tenant writes no files, but the roster shows that it has not changed.
         let is_idle = record.revision == revision && time.since(Time(roster.last_millis)) <= MARK_AGE_MAX;
         let is_current = time.since(at) <= MARK_AGE_MAX || after.is_some_and(|after| after.revision == revision);
-        let lack = match (before.revision > revision, is_idle || is_current) {
+        let is_cut = Some(span.series) == record.series
+            && span.to_revision < record.saved_revision
+            && span.to_time < time
+            && after.is_none_or(|after| after.revision > revision);
+        let lack = match (before.revision > revision || is_cut, is_idle || is_current) {
             (true, _) => Some(format!("a file is missing, so the CHANGES AFTER REVISION {revision} ARE MISSING")),
             (false, false) => Some(format!("its revision {revision} is of {at}; CHANGES UP TO {time} MAY BE MISSING")),
             (false, true) => None,
@@ -233,18 +285,27 @@ impl<'a> Tenants<'a> {
 }
 
 impl State {
-    /// The state that `choice` asks for of the tenant `name`. With `--time`, that is the tenant which had the name
-    /// then. Otherwise it is the one that has it now, or else the one that had it last.
-    pub fn find(cluster: &Place, name: &str, choice: &Choice) -> anyhow::Result<Self> {
-        let catalog = Catalog::read(cluster)?;
+    /// The place of the tenant that has the name `name`, or had it last. With `series`, of the one that has that series.
+    pub fn place_of(cluster: &Place, name: &str, series: Option<u32>) -> anyhow::Result<Place> {
+        let choice = Choice { time: None, revision: None, series };
+        Ok(Self::identify(cluster, &Catalog::read(cluster)?, name, &choice)?.0.place(cluster))
+    }
+
+    /// The tenant that `name` means for `choice`, and all tenants of that moment.
+    fn identify<'a>(
+        cluster: &'a Place,
+        catalog: &Catalog,
+        name: &str,
+        choice: &Choice,
+    ) -> anyhow::Result<(TenantKey, Option<Tenants<'a>>)> {
         let newest =
             |span: Span| Wanted { series: span.series, revision: span.to_revision, is_exact: false, time: None };
         let moment = match (choice.series, choice.time) {
             (Some(_), _) => None,
-            (None, Some(_)) => Some(choice.find(cluster, &catalog)?),
+            (None, Some(_)) => Some(choice.find(cluster, catalog)?),
             (None, None) => catalog.spans().pop().map(newest),
         };
-        let tenants = moment.map(|moment| Tenants::find(cluster, &catalog, moment)).transpose()?;
+        let tenants = moment.map(|moment| Tenants::find(cluster, catalog, moment)).transpose()?;
         let record = tenants.iter().flat_map(Tenants::records).find(|record| record.tenant.name == name);
         let key = match (record, choice.time.filter(|_| moment.is_some())) {
             (Some(record), _) => record.key(),
@@ -253,28 +314,65 @@ impl State {
             }
             (None, None) => last_with_name(cluster, name, choice.series)?,
         };
-        let (place, of_cluster) = (key.place(cluster), catalog);
-        let catalog = Catalog::read(&place)?;
-        let elsewhere = "a full backup of the cluster may have it: give that file to --from";
-        ensure!(!catalog.spans().is_empty(), "the tenant {name} has no backups of its own; {elsewhere}");
-        if let (Some(tenants), Some(record), Some(time)) = (&tenants, record, choice.time) {
-            let state = tenants.state_of(record, place, catalog)?;
-            let state = state.with_context(|| format!("the backups of the tenant {name} begin after {time}"))?;
-            if let Some(lack) = &state.lack {
-                let (series, revision) = (state.wanted.series, state.wanted.revision);
-                bail!("tenant {name}: {lack}; --series {series:08x} --revision {revision} restores that state");
-            }
+        Ok((key, tenants))
+    }
+
+    /// The state that `choice` asks for of the tenant `name`. With `--time`, that is the tenant which had the name
+    /// then. Otherwise it is the one that has it now, or else the one that had it last.
+    pub fn find(cluster: &Place, name: &str, choice: &Choice) -> anyhow::Result<Self> {
+        let of_cluster = Catalog::read(cluster)?;
+        let (key, tenants) = Self::identify(cluster, &of_cluster, name, choice)?;
+        let place = key.place(cluster);
+        let listed = tenants.as_ref().and_then(|all| Some((all, all.records().find(|it| it.tenant.name == name)?)));
+        if listed.is_none() {
+            let state = Self::choose(&place, Catalog::read(&place)?, name, choice, None)?;
+            return Ok(Self { tenant: last_record(cluster, &of_cluster, key, &state.catalog)?, ..state });
+        }
+        let fits = |full: &Entry| {
+            choice.time.is_none_or(|time| full.time <= time) && choice.revision.is_none_or(|at| full.revision() <= at)
+        };
+        // The roster shows whether a few bundles have been enough. Only all of them show that one series alone has a revision.
+        let near = Catalog::read_near(&place, fits)?;
+        if (choice.revision.is_none() || near.series_in_order().len() == 1)
+            && let Ok(state) = Self::choose(&place, near, name, choice, listed)
+        {
             return Ok(state);
         }
-        let wanted = choice.find(&place, &catalog)?;
-        if let Some(record) = record.filter(|record| !choice.is_given() && wanted.revision < record.revision) {
+        Self::choose(&place, Catalog::read(&place)?, name, choice, listed)
+    }
+
+    /// Finds `choice` among the files of one tenant, which may be `listed` in a roster.
+    fn choose(
+        place: &Place,
+        catalog: Catalog,
+        name: &str,
+        choice: &Choice,
+        listed: Option<(&Tenants<'_>, &TenantRecord)>,
+    ) -> anyhow::Result<Self> {
+        let elsewhere = "a full backup of the cluster may have it: give that file to --from";
+        ensure!(!catalog.spans().is_empty(), "the tenant {name} has no backups of its own; {elsewhere}");
+        let state = if let (Some((tenants, record)), Some(time)) = (listed, choice.time) {
+            let state = tenants.state_of(record, place.clone(), catalog)?;
+            state.with_context(|| format!("the backups of the tenant {name} begin after {time}"))?
+        } else {
+            let wanted = choice.find(place, &catalog)?;
+            let tenant = listed.map(|(_, record)| record.tenant.clone());
+            Self { place: place.clone(), catalog, wanted, tenant, lack: None }
+        };
+        let Wanted { series, revision, is_exact, .. } = state.wanted;
+        let shortfall = match listed {
+            _ if choice.revision.is_some() => None,
+            Some((tenants, record)) => tenants.shortfall(record, Some(&state), record.saved_revision),
+            None if is_exact => None,
+            None => later_fault(place, &state.catalog),
+        };
+        if let Some(shortfall) = shortfall {
+            bail!("tenant {name}: {shortfall}; --series {series:08x} --revision {revision} restores what is left");
+        }
+        if let Some((_, record)) = listed.filter(|(_, record)| !choice.is_given() && revision < record.revision) {
             errln!("warning: the tenant {name} had reached revision {}; its last changes are missing", record.revision);
         }
-        let tenant = match record {
-            Some(record) => Some(record.tenant.clone()),
-            None => last_record(cluster, &of_cluster, key, &catalog)?,
-        };
-        Ok(Self { place, catalog, wanted, tenant, lack: None })
+        Ok(state)
     }
 
     /// The state that `choice` asks for of the cluster itself. Fails if the cluster had tenants.
@@ -298,7 +396,16 @@ impl State {
             ensure!(file.tenants()?.is_empty(), "{CHOOSE_ONE}");
             import.import(id, file, Some(later), numbering)
         };
-        match replay(&self.place, &self.catalog, self.wanted, checks, &dir, &mut build) {
+        let replayed = replay(&self.place, &self.catalog, self.wanted, checks, &dir, &mut build).or_else(|error| {
+            // An older full backup needs bundles that `Catalog::read_near` has left out.
+            match Catalog::read(&self.place) {
+                Ok(all) if all.entries() != self.catalog.entries() => {
+                    replay(&self.place, &all, self.wanted, checks, &dir, &mut build)
+                }
+                _ => Err(error),
+            }
+        });
+        match replayed {
             // The first full backup of a tenant began by that time, but has a few later revisions.
             Err(error) if error.is::<TooNew>() && self.wanted.time.is_some() && self.place.is_inner() => {
                 errln!("warning: {error:#}; that state, from a moment later, is restored");
@@ -307,6 +414,22 @@ impl State {
             replayed => replayed,
         }
     }
+}
+
+const ALLOW_INCOMPLETE: &str = "--allow-incomplete restores what is left";
+
+/// Says that a tenant's files stop at the time `ended`, before `revision`. Names a bundle that may have the others.
+pub fn missing_files(place: &Place, ended: Option<Time>, revision: i64) -> String {
+    let fault =
+        ended.and_then(|ended| place.bundles().fault_in(&|time| time >= ended)).map(|fault| format!(" ({fault})"));
+    format!("files are missing{}; it was saved up to revision {revision}", fault.unwrap_or_default())
+}
+
+/// An unreadable bundle that may have later files of a tenant than its `catalog`.
+fn later_fault(place: &Place, catalog: &Catalog) -> Option<String> {
+    let written = catalog.entries().last()?.time;
+    let deleted = catalog.deletions().iter().filter(|deleted| **deleted > written).min();
+    place.bundles().fault_in(&|time| time >= written && deleted.is_none_or(|deleted| time <= *deleted))
 }
 
 /// The refusal to take a whole cluster for one tenant.
@@ -332,12 +455,28 @@ pub fn name_in(place: &Place, catalog: &Catalog) -> anyhow::Result<Option<String
 
 /// The newest revision in the backups of each name. Several tenants may have had it, one after the other, and its
 /// clients may have seen the revisions of all of them.
-pub fn revisions_of_names(cluster: &Place) -> anyhow::Result<BTreeMap<String, i64>> {
+///
+/// A caller that already `knows` of some revision gets only the names that would raise a restore further.
+pub fn revisions_of_names(cluster: &Place, knows: Option<i64>) -> anyhow::Result<BTreeMap<String, i64>> {
+    const UNKNOWN: &str = "the revisions that tenants have used are unknown: try again, or give --bump-revision";
+    // Long before this many changes, their size has caused a full backup.
+    const REVISIONS_BETWEEN_FULL_MAX: i64 = REVISION_GAP / 2;
+    let matters = |catalog: &Catalog| {
+        (catalog.newest_revision() + REVISIONS_BETWEEN_FULL_MAX) / REVISION_GAP > knows.unwrap_or(0) / REVISION_GAP
+    };
     let look = |key: &TenantKey| {
         let place = key.place(cluster);
-        let catalog = Catalog::read(&place)?;
-        let name = name_in(&place, &catalog)
-            .context("the revisions that tenants have used are unknown: try again, or give --bump-revision")?;
+        if knows.is_some() && !matters(&Catalog::read_within(&place, &|_| false)?) {
+            return Ok(None);
+        }
+        let mut catalog = Catalog::read_near(&place, |_| true)?;
+        if catalog.entries().iter().all(Entry::is_full) {
+            catalog = Catalog::read(&place)?;
+        }
+        let name = name_in(&place, &catalog).context(UNKNOWN)?;
+        if let Some(fault) = later_fault(&place, &catalog).filter(|_| name.is_none() && matters(&catalog)) {
+            bail!("{UNKNOWN}: {fault}");
+        }
         Ok(name.map(|name| (name, catalog.newest_revision())))
     };
     let mut newest = BTreeMap::new();

@@ -47,7 +47,9 @@ pub fn verify(args: &VerifyArgs, runtime: &Background) -> anyhow::Result<()> {
     let place = Place::open(&args.from, &args.store, runtime)?.decrypting(&args.keys)?;
     let (place, catalog, wanted) = match &args.tenant {
         Some(name) => {
-            State::find(&place, name, &args.choice).map(|state| (state.place, state.catalog, state.wanted))?
+            let State { place, wanted, .. } = State::find(&place, name, &args.choice)?;
+            let catalog = Catalog::read(&place)?;
+            (place, catalog, wanted)
         }
         None => {
             let catalog = Catalog::read(&place)?;
@@ -57,7 +59,8 @@ pub fn verify(args: &VerifyArgs, runtime: &Background) -> anyhow::Result<()> {
     };
     let tenants = args.tenant.is_none().then(|| Tenants::find(&place, &catalog, wanted)).transpose()?;
     let (numbering, checks) = (Numbering::RaiseBy(1), Checks::Everything);
-    let options = Options { numbering: Some(numbering), checks, left_out: &args.without_tenant };
+    let options =
+        Options { numbering: Some(numbering), checks, left_out: &args.without_tenant, allows_incomplete: false };
     let report = |line, compared: &_| outln!("{line} restores; {}", evidence(compared));
     let parent = args.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
     let restore = |wanted: Wanted, tenants: Option<&Tenants<'_>>| {

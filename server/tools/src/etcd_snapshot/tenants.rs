@@ -53,7 +53,7 @@ impl TenantImport {
         let tenants = file.tenants()?;
         self.copy(file, &tenants.iter().map(|tenant| tenant.id).collect())?;
         tenants.iter().try_for_each(|tenant| self.renumber(tenant.id, numbering))?;
-        self.finish(file, &tenants, &[], numbering.bump(0), &BTreeMap::new())?;
+        self.finish(file, &tenants, &[], numbering.bump(0), &BTreeMap::new(), None)?;
         if !tenants.is_empty() {
             errln!("restored {}", super::status::plural(tenants.len(), "tenant"));
         }
@@ -112,8 +112,9 @@ impl TenantImport {
         absent: &[Tenant],
         bump: i64,
         used: &BTreeMap<String, i64>,
+        listed: Option<directory::Listed<'_>>,
     ) -> anyhow::Result<()> {
-        let mut has_directory = false;
+        let mut has_directory = listed.is_some_and(|listed| listed.defaults.is_some());
         file.tenant_rows(|_, _| {
             has_directory = true;
             anyhow::Ok(ControlFlow::Break(()))
@@ -123,7 +124,7 @@ impl TenantImport {
         }
         let backend = self.backend()?;
         copy_rows(file, &*backend, &BTreeSet::from([DIRECTORY]))?;
-        let restored = directory::restore(&*backend, tenants, absent, bump, used)?;
+        let restored = directory::restore(&*backend, tenants, absent, bump, used, listed)?;
         for (client, first) in restored.guessed {
             errln!("warning: the client name {client} has several tenants; check that {first} is to be its first one");
         }

@@ -114,6 +114,14 @@ impl From<Arc<v1::Tenant>> for Done {
     }
 }
 
+/// What a list of the tenants has shown beside their records, later than the snapshot that is restored.
+#[derive(Copy, Clone)]
+pub struct Listed<'a> {
+    pub defaults: Option<&'a v1::TenantSettings>,
+    /// For each client name that does not reach all its tenants, the name of the one that it reaches, or an empty one.
+    pub first_tenants: &'a BTreeMap<String, String>,
+}
+
 /// What [`restore`] has done.
 pub struct Restored {
     /// The shared client names whose tenants have changed, each with the name of its first tenant, because records do
@@ -143,8 +151,12 @@ pub fn restore(
     absent: &[v1::Tenant],
     bump: i64,
     used: &BTreeMap<String, i64>,
+    listed: Option<Listed<'_>>,
 ) -> Result<Restored> {
     let mut directory = Directory::open(backend)?;
+    if let Some(listed) = listed {
+        directory.defaults = listed.defaults.cloned();
+    }
     let (before, clients) = (directory.records.clone(), directory.clients.clone());
     before.keys().for_each(|id| drop(directory.remove(*id)));
     for record in absent {
@@ -175,12 +187,21 @@ pub fn restore(
             (place.unwrap_or(usize::MAX), *id)
         };
         ids.sort_by_key(place);
+        if let Some(first) = listed.and_then(|listed| listed.first_tenants.get(name)).filter(|_| !ids.is_empty()) {
+            match ids.iter().position(|id| directory.records[id].name == *first) {
+                Some(place) => ids[..=place].rotate_right(1),
+                None => ids.insert(0, NOBODY),
+            }
+            continue;
+        }
         match ids[..] {
+            [_] if listed.is_some() => {}
             [first, ..] if has_fences && (1..usize::MAX).contains(&place(&first).0) => ids.insert(0, NOBODY),
             [first, _, ..] if ids != earlier => guessed.push((name.clone(), directory.records[&first].name.clone())),
             _ => {}
         }
     }
+    let has_fences = has_fences || directory.clients.values().any(|ids| ids.first() == Some(&NOBODY));
     (directory.fence, directory.changed.cluster) = (None, true);
     let mut batch = WriteBatch::default();
     scope::move_rows(DIRECTORY, &mut directory.rows(&directory.changed), &mut batch);

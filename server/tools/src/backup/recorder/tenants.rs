@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
-use daymark_api::daymark::v1::{ListedTenant, Tenant};
+use daymark_api::daymark::v1::{ListedTenant, Tenant, TenantSettings};
 use daymark_client::ClientError;
 use daymark_state::published::tenancy::is_unfinished;
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ use super::{Need, PENDING_BYTES_MAX, RETRY_PAUSE_MAX, Source};
 use crate::backup::catalog::Time;
 use crate::backup::changes::Mark;
 use crate::backup::place::Place;
-use crate::backup::roster::{Roster, TenantKey, TenantRecord};
+use crate::backup::roster::{DirectoryRecord, Roster, TenantKey, TenantRecord};
 use crate::source;
 
 /// Steps at the same time. Most of a step is waiting, for the cluster or the place.
@@ -65,6 +65,8 @@ struct Ledger {
     current: BTreeMap<TenantKey, TenantRecord>,
     /// The versions that have ended since the last file.
     ended: Vec<TenantRecord>,
+    /// The versions of the rest of the directory since the last file.
+    directories: Vec<DirectoryRecord>,
 }
 
 enum Message {
@@ -124,15 +126,15 @@ impl Tenants {
         if self.unknown_at.get().is_some_and(|at| at.elapsed() < UNKNOWN_PAUSE) {
             return Ok(true);
         }
-        let listed = self.cluster.runtime.wait(source::tenants(&self.cluster.client))?;
+        let listed = self.cluster.runtime.wait(source::tenant_list(&self.cluster.client))?;
         // The time is taken after the answer, so that a restore to a time never includes a later write.
         let (now, is_known) = (Time::now(), listed.is_some());
         self.failed_at.set(None);
         self.unknown_at.set((!is_known).then(Instant::now));
-        let mut listed = listed.unwrap_or_default();
+        let (mut listed, defaults) = listed.map(|list| (list.tenants, list.defaults)).unwrap_or_default();
         listed.retain(|listed| listed.tenant.as_ref().is_some_and(|tenant| !is_unfinished(tenant)));
         match is_known {
-            true => self.shared.ledger.lock().note(&listed, now),
+            true => self.shared.ledger.lock().note(&listed, defaults, now),
             false => *self.shared.ledger.lock() = Ledger::default(),
         }
         let is_complete = listed.iter().all(|listed| listed.usage.is_some());
@@ -147,10 +149,15 @@ impl Tenants {
 
     /// The roster for the next file of the cluster. Call [`Tenants::note_written`] once that file is written.
     pub fn roster(&self) -> Option<Roster> {
-        let Ledger { times, current, ended } = &*self.shared.ledger.lock();
+        let Ledger { times, current, ended, directories } = &*self.shared.ledger.lock();
         let (first_millis, last_millis) = (*times)?;
         let records = ended.iter().chain(current.values()).cloned().collect();
-        Some(Roster { first_millis: first_millis.unwrap_or(last_millis), last_millis, records })
+        Some(Roster {
+            first_millis: first_millis.unwrap_or(last_millis),
+            last_millis,
+            records,
+            directories: directories.clone(),
+        })
     }
 
     /// Begins the next roster.
@@ -158,6 +165,7 @@ impl Tenants {
         let mut ledger = self.shared.ledger.lock();
         ledger.times = ledger.times.map(|(_, last)| (None, last));
         ledger.ended.clear();
+        ledger.directories = Vec::from_iter(ledger.directories.pop());
     }
 
     /// The tenants that exist, or `None` if that is not known.
@@ -202,7 +210,12 @@ impl Tenants {
 }
 
 impl Ledger {
-    fn note(&mut self, listed: &[ListedTenant], now: Time) {
+    fn note(&mut self, listed: &[ListedTenant], defaults: Option<TenantSettings>, now: Time) {
+        let shared = listed.iter().flat_map(|listed| &listed.shared_names);
+        let first_tenants = shared.map(|name| (name.client_name.clone(), name.reaches.clone())).collect();
+        if self.directories.last().is_none_or(|last| last.defaults != defaults || last.first_tenants != first_tenants) {
+            self.directories.push(DirectoryRecord { since_millis: now.0, defaults, first_tenants });
+        }
         self.times = Some((self.times.and_then(|(first, _)| first).or(Some(now.0)), now.0));
         let mut before = std::mem::take(&mut self.current);
         for (tenant, usage) in listed.iter().filter_map(|listed| Some((listed.tenant.as_ref()?, &listed.usage))) {

@@ -1,15 +1,15 @@
 //! Reads the past changes of a key range, for `daymark history` and `daymark undo`. Reads at earlier revisions cannot look
 //! behind a delete, so the changes come from a watch that starts in the past. This uses only etcd's API.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::bail;
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_api::mvccpb::Event;
+use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::ClientError;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::arguments::key_range;
 use super::session::Session;
@@ -17,6 +17,10 @@ use crate::source::is_compacted;
 
 /// How long a watch may be silent until it is asked whether it is complete.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// So many keys are read in one transaction, which the rate of a tenant counts as one call. So many of these are under
+/// way at once.
+const KEYS_OF_READ: usize = 32;
+const READS_MAX: usize = 2;
 
 /// The fields `key` and `range_end` of a request.
 pub type WireRange = (Bytes, Bytes);
@@ -26,10 +30,39 @@ pub async fn read(session: &Session, key: &Bytes, revision: i64) -> Result<pb::R
     session.read("KV/Range", pb::RangeRequest { key: key.clone(), revision, ..Default::default() }).await
 }
 
-/// The current revision. This fails unless the user may read the first key of `range`.
-pub async fn current_revision(session: &Session, range: &WireRange) -> Result<i64, ClientError> {
+/// Reads each key at its revision; 0 is the current one.
+pub async fn read_all(session: &Session, wanted: &[(Bytes, i64)]) -> Result<Vec<Option<KeyValue>>, ClientError> {
+    let pairs = stream::iter(wanted.chunks(KEYS_OF_READ)).map(|some| read_some(session, some)).buffered(READS_MAX);
+    pairs.try_concat().await
+}
+
+async fn read_some(session: &Session, wanted: &[(Bytes, i64)]) -> Result<Vec<Option<KeyValue>>, ClientError> {
+    let range = |(key, revision): &(Bytes, i64)| {
+        let request = pb::RangeRequest { key: key.clone(), revision: *revision, ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request)) }
+    };
+    let request = pb::TxnRequest { success: wanted.iter().map(range).collect(), ..Default::default() };
+    let pair = |result: pb::ResponseOp| match result.response {
+        Some(pb::response_op::Response::ResponseRange(mut found)) => found.kvs.pop(),
+        _ => None,
+    };
+    match session.read::<pb::TxnResponse>("KV/Txn", request).await {
+        Ok(answer) if answer.responses.len() == wanted.len() => Ok(answer.responses.into_iter().map(pair).collect()),
+        // The transaction may exceed a limit of the member. Any other error comes again.
+        _ => {
+            let mut pairs = Vec::new();
+            for (key, revision) in wanted {
+                pairs.push(read(session, key, *revision).await?.kvs.pop());
+            }
+            Ok(pairs)
+        }
+    }
+}
+
+/// The current header. This fails unless the user may read the first key of `range`.
+pub async fn header(session: &Session, range: &WireRange) -> Result<pb::ResponseHeader, ClientError> {
     let request = pb::RangeRequest { key: range.0.clone(), count_only: true, ..Default::default() };
-    Ok(session.read::<pb::RangeResponse>("KV/Range", request).await?.header.unwrap_or_default().revision)
+    Ok(session.read::<pb::RangeResponse>("KV/Range", request).await?.header.unwrap_or_default())
 }
 
 /// `revision`, or the oldest one that can be read if that is later.
@@ -59,7 +92,6 @@ pub struct Changes<'a> {
     last: i64,
     /// Every change up to this revision has been received.
     received: i64,
-    waiting: VecDeque<Event>,
 }
 
 impl<'a> Changes<'a> {
@@ -68,20 +100,16 @@ impl<'a> Changes<'a> {
         let (keys, options) = (key_range(range.0.clone(), range.1.clone()), WatchOptions::default());
         let start = session.client.watch();
         let watcher = session.in_time(start.start(keys, WatchOptions { start_revision: first, ..options })).await?;
-        Ok(Self { session, range: range.clone(), watcher, last, received: first - 1, waiting: VecDeque::new() })
+        Ok(Self { session, range: range.clone(), watcher, last, received: first - 1 })
     }
 
-    /// Whether [`Changes::next`] would return at once. Otherwise all changes of the last revision have been returned.
-    pub fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
-    }
-
-    /// The next change. Each has its `kv`.
-    pub async fn next(&mut self) -> anyhow::Result<Option<Event>> {
-        while self.waiting.is_empty() && self.received < self.last {
+    /// The changes of the next few revisions. Each has its `kv`.
+    pub async fn next(&mut self) -> anyhow::Result<Option<Vec<Event>>> {
+        let mut found = Vec::new();
+        while found.is_empty() && self.received < self.last {
             let Ok(update) = tokio::time::timeout(PROGRESS_INTERVAL, self.watcher.next()).await else {
                 // A long history takes its time, but a watch would also wait for ever for a cluster that is gone.
-                current_revision(self.session, &self.range).await?;
+                header(self.session, &self.range).await?;
                 self.watcher.request_progress().await;
                 continue;
             };
@@ -90,13 +118,13 @@ impl<'a> Changes<'a> {
                     let wanted = self.received + 1..=self.last;
                     let is_wanted =
                         |event: &Event| event.kv.as_ref().is_some_and(|kv| wanted.contains(&kv.mod_revision));
-                    self.waiting.extend(events.into_iter().filter(is_wanted));
+                    found.extend(events.into_iter().filter(is_wanted));
                 }
                 Some(Update::Progress(_)) => {}
                 None => bail!("the server has canceled the watch of the history"),
             }
             self.received = self.received.max(self.watcher.next_revision() - 1);
         }
-        Ok(self.waiting.pop_front())
+        Ok(Some(found).filter(|found| !found.is_empty()))
     }
 }

@@ -1,5 +1,5 @@
-//! `daymark history`: the changes since the last compaction, oldest first. Those of one key come with their differences.
-//! Those of a range are summed up by revision, see `revisions`.
+//! `daymark history`: the changes in the history and in a backup, oldest first. Those of one key come with their
+//! differences. Those of a range are summed up by revision, see `revisions`.
 
 use std::collections::VecDeque;
 use std::io::IsTerminal;
@@ -11,18 +11,21 @@ use daymark_api::mvccpb::{Event, event::EventType};
 use daymark_core::text;
 
 use super::arguments::RangeArgs;
-use super::changes::{self, Changes};
+use super::changes;
 use super::formats::lease_text;
 use super::printer::{self, Format};
 use super::session::Session;
+use super::stores::Store;
+use super::timeline::Timeline;
 use super::{revisions, values};
-use crate::times::{self, Moment, Second};
+use crate::backup::PastFlags;
+use crate::times::{Moment, Second};
 
 #[derive(Args)]
 pub struct HistoryArgs {
     #[command(flatten)]
     keys: RangeArgs,
-    /// Begin at this revision. Default: the oldest one that is not compacted.
+    /// Begin at this revision. Default: the oldest one that is known.
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
     /// Begin at this time: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
@@ -40,68 +43,114 @@ pub struct HistoryArgs {
     /// Show the data of Kubernetes Secrets.
     #[arg(long)]
     show_secrets: bool,
+    #[command(flatten, next_help_heading = "History that is compacted")]
+    past: PastFlags,
 }
 
 impl HistoryArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
-        let range = self.keys.wire();
-        let revision = changes::current_revision(&session, &range).await?;
-        let wanted = self.rev.unwrap_or(1);
-        ensure!(wanted <= revision, "--rev {wanted} is in the future; the current revision is {revision}");
-        // The first change that is shown, and the state that it is compared with.
-        let (first, base) = match self.since {
-            Some(since) => first_since(&session, since).await.map(|first| (first, (first - 1).max(1)))?,
-            None => (wanted, wanted),
-        };
-        let oldest = changes::oldest_from(&session, &range, base).await?;
-        if oldest > first {
-            errln!("The history before revision {oldest} is compacted.");
+        if self.keys.is_range() {
+            session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
         }
-        match self.keys.is_range() {
-            true => {
-                let changes = Changes::open(&session, &range, first.max(oldest), revision).await?;
-                revisions::print(&session, changes, self.limit, self.full).await
+        let mut stores = Store::all(&session, &self.keys.wire()).await?;
+        stores.retain(Store::meets_range);
+        ensure!(!stores.is_empty(), "this part of the tenant has no keys of that range");
+        ensure!(
+            stores.len() == 1 || self.rev.is_none(),
+            "each part of this tenant has its own revisions: give --since, or a range within one part"
+        );
+        // Nothing is written, so a backup is refused only if it is known to be of another store.
+        let mut past = self.past.clone();
+        past.trust_backup = true;
+        for store in &stores {
+            if (stores.len() > 1 || store.session.tenant() != session.tenant())
+                && session.printer.format == Format::Simple
+            {
+                printer::write(format!("In {}:\n", store.name()).as_bytes())?;
             }
-            false => self.of_key(&session, &range, oldest, first).await,
+            self.of_store(&Timeline::open(store, &past).await?).await?;
         }
+        Ok(())
+    }
+
+    async fn of_store(&self, timeline: &Timeline<'_>) -> anyhow::Result<()> {
+        let Timeline { store, now, .. } = *timeline;
+        let wanted = self.rev.unwrap_or(1);
+        ensure!(wanted <= now, "--rev {wanted} is in the future; the current revision is {now}");
+        // The first change that is shown, and the state that it is compared with.
+        let first = match self.since {
+            Some(since) => first_since(timeline, since).await?,
+            None => wanted,
+        };
+        let base = if self.since.is_some() || self.keys.is_range() { (first - 1).max(1) } else { first };
+        let oldest = timeline.known_until(base)?.map_or_else(|| timeline.known_from(base), Ok)?;
+        if oldest > first {
+            let remedy =
+                if self.past.is_given() { "The backup lacks it, too" } else { "--from reads it from a backup" };
+            errln!("The history before revision {oldest} is compacted. {remedy}.");
+        }
+        if !self.keys.is_range() {
+            return self.of_key(timeline, oldest, first).await;
+        }
+        // The store still has the changes of its oldest revision.
+        let start = if self.past.is_given() { oldest + 1 } else { first.max(oldest) };
+        let is_wanted = |key: &[u8]| store.has(key);
+        if !revisions::print(timeline, timeline.reader(start..=now, &is_wanted), self.limit, self.full).await? {
+            let time = if oldest > first { format!("since revision {oldest}") } else { "in that time".to_owned() };
+            errln!("No key of this range has changed {time}.");
+        }
+        Ok(())
     }
 
     /// Prints the value that a key had at `oldest`, unless that is from before `--since`, and its later changes.
-    async fn of_key(&self, session: &Session, key: &changes::WireRange, oldest: i64, first: i64) -> anyhow::Result<()> {
-        let mut now = changes::read(session, &key.0, 0).await?;
+    async fn of_key(&self, timeline: &Timeline<'_>, oldest: i64, first: i64) -> anyhow::Result<()> {
+        let key = &timeline.store.range.0;
+        let mut now = changes::read(&timeline.store.session, key, 0).await?;
         let last = now.kvs.pop().map_or(now.header.unwrap_or_default().revision, |pair| pair.mod_revision);
-        let then = changes::read(session, &key.0, oldest).await?.kvs.pop();
+        let then = timeline.read(&[(key.clone(), oldest)]).await?.remove(key);
         // Without a value, the key may have been deleted in that revision itself.
-        let mut changes = Changes::open(session, key, oldest + i64::from(then.is_some()), last).await?;
-        let mut then = then.map(|pair| Event { kv: Some(pair), ..Default::default() });
-        let (mut waiting, mut previous, mut is_empty) = (VecDeque::new(), None, true);
-        while let Some(mut event) = if then.is_some() { then.take() } else { changes.next().await? } {
-            is_empty = false;
-            let after = event.kv.clone().filter(|_| event.r#type() == EventType::Put);
-            event.prev_kv = std::mem::replace(&mut previous, after);
-            if self.since.is_some() && event.kv.as_ref().is_some_and(|pair| pair.mod_revision < first) {
-                continue;
+        let has_revision = !self.past.is_given() || timeline.known_until(oldest - 1)? == Some(oldest - 1);
+        let is_wanted = |other: &[u8]| other == key;
+        let mut reader = timeline.reader(oldest + i64::from(then.is_some() || !has_revision)..=last, &is_wanted);
+        let mut events = Vec::from_iter(then.map(|pair| Event { kv: Some(pair), ..Default::default() }));
+        let mut waiting = VecDeque::new();
+        let mut previous = None;
+        let mut is_empty = true;
+        loop {
+            for mut event in events {
+                is_empty = false;
+                let after = event.kv.clone().filter(|_| event.r#type() == EventType::Put);
+                event.prev_kv = std::mem::replace(&mut previous, after);
+                if self.since.is_some() && event.kv.as_ref().is_some_and(|pair| pair.mod_revision < first) {
+                    continue;
+                }
+                waiting.drain(..usize::from(Some(waiting.len()) == self.limit.map(|limit| limit as usize)));
+                waiting.push_back(event);
             }
-            waiting.drain(..usize::from(Some(waiting.len()) == self.limit.map(|limit| limit as usize)));
-            waiting.push_back(event);
-            if self.limit.is_none() && !changes.has_waiting() {
-                self.print_all(session, now.header, waiting.drain(..).collect()).await?;
+            if self.limit.is_none() {
+                self.print_all(timeline, now.header, waiting.drain(..).collect()).await?;
             }
+            let Some(batch) = reader.next().await? else { break };
+            if let Some((first, last)) = batch.gap.map(|gap| gap.into_inner()) {
+                errln!("Only the net effect of the revisions {first}-{last} is known. A delete is shown at the first.");
+            }
+            events = batch.events;
         }
-        ensure!(!is_empty, "the key {} has not existed since revision {oldest}", text::name(&key.0));
-        self.print_all(session, now.header, waiting.into()).await
+        ensure!(!is_empty, "the key {} has not existed since revision {oldest}", text::name(key));
+        self.print_all(timeline, now.header, waiting.into()).await
     }
 
     async fn print_all(
         &self,
-        session: &Session,
+        timeline: &Timeline<'_>,
         header: Option<pb::ResponseHeader>,
         events: Vec<Event>,
     ) -> anyhow::Result<()> {
+        let session = &timeline.store.session;
         let is_asked = self.times || self.since.is_some();
         let shows_times = session.printer.format == Format::Simple && (is_asked || std::io::stdout().is_terminal());
         let revisions = events.iter().filter(|_| shows_times).filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
-        let mut times = session.in_time(times::of(&session.client, &revisions.collect::<Vec<_>>())).await?.into_iter();
+        let mut times = timeline.times(&revisions.collect::<Vec<_>>()).await?.into_iter();
         events.into_iter().try_for_each(|event| {
             let time = match times.next() {
                 Some(Some(time)) => format!(", at {time}"),
@@ -145,8 +194,15 @@ impl HistoryArgs {
 }
 
 /// The first revision that is not older than `since`, as far as that is known.
-async fn first_since(session: &Session, since: Second) -> anyhow::Result<i64> {
-    Ok(match session.in_time(Moment::find(&session.client, Second(since.0 - 1))).await? {
+async fn first_since(timeline: &Timeline<'_>, since: Second) -> anyhow::Result<i64> {
+    let before = Second(since.0 - 1);
+    let moment = timeline.moment(before).await?;
+    if !matches!(moment, Moment::At(_))
+        && let Some(revisions) = timeline.recorded_at(before)?
+    {
+        return Ok(revisions.start() + 1);
+    }
+    Ok(match moment {
         Moment::Compacted(_) => 1,
         Moment::Untimed(first) => {
             errln!("The revisions before {first} have no time. They may be later than {since}, too: see --rev.");

@@ -16,6 +16,8 @@ mod lease;
 pub mod printer;
 mod revisions;
 pub mod session;
+mod stores;
+mod timeline;
 mod txn;
 mod undo;
 mod values;
@@ -40,6 +42,7 @@ pub enum Command {
     /// Show the past values of a key, or when which keys of a range have changed.
     History(Connected<history::HistoryArgs>),
     /// Take back a wrong delete or other changes in a range, from history or a backup.
+    #[command(after_help = undo::EXAMPLES)]
     Undo(Connected<undo::UndoArgs>),
     /// Run a transaction from standard input.
     #[command(long_about = txn::HELP)]
@@ -100,8 +103,8 @@ impl Command {
             Self::Get(Connected { own, .. }) => own.run(session).await,
             Self::Del(Connected { own, .. }) => own.run(session).await,
             Self::Watch(Connected { own, .. }) => own.run(session).await,
-            Self::History(Connected { own, .. }) => own.run(session).await,
-            Self::Undo(Connected { own, .. }) => own.run(session).await,
+            Self::History(Connected { own, .. }) => Box::pin(own.run(session)).await,
+            Self::Undo(Connected { own, .. }) => Box::pin(own.run(session)).await,
             Self::Txn(Connected { own, .. }) => own.run(session).await,
             Self::Lease(Connected { own, .. }) => own.run(session).await,
             Self::User(Connected { own, .. }) => own.run(session).await,

@@ -10,54 +10,68 @@ use daymark_core::text;
 use daymark_diagnostics::health::finding::count;
 use serde_json::json;
 
-use super::changes::Changes;
 use super::printer::{self, Format};
-use super::session::Session;
-use crate::times::{self, Second};
+use super::timeline::{Reader, Timeline};
+use crate::times::Second;
 
 const KINDS: [&str; 3] = ["deleted", "created", "changed"];
 /// A line names this many keys of each kind.
 const NAMED_MAX: usize = 3;
 
-/// One revision, and its keys by [`KINDS`].
-struct Revision(i64, [Vec<Bytes>; 3]);
-
-/// Prints the revisions of `changes`, or the last `limit` of them. With `names_all`, no key is left out.
-pub async fn print(
-    session: &Session,
-    mut changes: Changes<'_>,
-    limit: Option<u32>,
-    names_all: bool,
-) -> anyhow::Result<()> {
-    session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
-    let (mut waiting, mut is_empty) = (VecDeque::<Revision>::new(), true);
-    while let Some(event) = changes.next().await? {
-        let Some(pair) = &event.kv else { continue };
-        if waiting.back().is_none_or(|last| last.0 != pair.mod_revision) {
-            waiting.drain(..usize::from(Some(waiting.len()) == limit.map(|limit| limit as usize)));
-            waiting.push_back(Revision(pair.mod_revision, Default::default()));
-        }
-        let kind = if event.r#type() == EventType::Delete { 0 } else { 1 + usize::from(pair.version > 1) };
-        // A copy, because the key shares its memory with the values of its response.
-        waiting.back_mut().into_iter().for_each(|last| last.1[kind].push(Bytes::copy_from_slice(&pair.key)));
-        if limit.is_none() && !changes.has_waiting() {
-            print_some(session, waiting.drain(..).collect(), names_all).await?;
-        }
-        is_empty = false;
-    }
-    if is_empty {
-        errln!("No key of this range has changed in that time.");
-    }
-    print_some(session, waiting.into(), names_all).await
+/// One revision, or a gap in the history.
+struct Row {
+    first: i64,
+    /// The last revision of a gap.
+    last: Option<i64>,
+    /// By [`KINDS`].
+    keys: [Vec<Bytes>; 3],
 }
 
-async fn print_some(session: &Session, revisions: Vec<Revision>, names_all: bool) -> anyhow::Result<()> {
-    let numbers: Vec<_> = revisions.iter().map(|revision| revision.0).collect();
-    let times = session.in_time(times::of(&session.client, &numbers)).await?;
+/// Prints the revisions of `reader`, or the last `limit` of them. With `names_all`, no key is left out. Returns whether
+/// there were any.
+pub async fn print(
+    timeline: &Timeline<'_>,
+    mut reader: Reader<'_>,
+    limit: Option<u32>,
+    names_all: bool,
+) -> anyhow::Result<bool> {
+    let mut waiting = VecDeque::<Row>::new();
+    let mut has_any = false;
+    while let Some(batch) = reader.next().await? {
+        for event in &batch.events {
+            let Some(pair) = &event.kv else { continue };
+            let first = batch.gap.as_ref().map_or(pair.mod_revision, |gap| *gap.start());
+            if waiting.back().is_none_or(|row| row.first != first) {
+                waiting.drain(..usize::from(Some(waiting.len()) == limit.map(|limit| limit as usize)));
+                waiting.push_back(Row {
+                    first,
+                    last: batch.gap.as_ref().map(|gap| *gap.end()),
+                    keys: Default::default(),
+                });
+            }
+            let kind =
+                if event.r#type() == EventType::Delete { 0 } else { 1 + usize::from(pair.create_revision < first) };
+            // A copy, because the key shares its memory with the values of its response.
+            waiting.back_mut().into_iter().for_each(|row| row.keys[kind].push(Bytes::copy_from_slice(&pair.key)));
+            has_any = true;
+        }
+        if limit.is_none() {
+            print_some(timeline, waiting.drain(..).collect(), names_all).await?;
+        }
+    }
+    print_some(timeline, waiting.into(), names_all).await?;
+    Ok(has_any)
+}
+
+async fn print_some(timeline: &Timeline<'_>, rows: Vec<Row>, names_all: bool) -> anyhow::Result<()> {
+    let times = timeline.times(&rows.iter().map(|row| row.first).collect::<Vec<_>>()).await?;
+    let store = timeline.store;
     let mut page = String::new();
-    for (Revision(number, keys), time) in revisions.iter().zip(times) {
-        if session.printer.format == Format::Json {
-            let mut json = json!({ "revision": number, "time": time.map(Second::utc) });
+    for (Row { first, last, keys }, time) in rows.iter().zip(times) {
+        if store.session.printer.format == Format::Json {
+            let mut json = json!({ "revision": first, "time": time.map(Second::utc) });
+            last.iter().for_each(|last| json["last_revision"] = json!(last));
+            store.part.iter().for_each(|part| json["part"] = json!(part.name));
             for (kind, keys) in KINDS.into_iter().zip(keys) {
                 json[kind] = keys.iter().map(|key| BASE64_STANDARD.encode(key)).collect();
             }
@@ -71,7 +85,8 @@ async fn print_some(session: &Session, revisions: Vec<Revision>, names_all: bool
             format!("{kind}{number} {}{more}", named.collect::<Vec<_>>().join(", "))
         });
         let time = time.map_or("time not known".to_owned(), |time| time.to_string());
-        page += &format!("revision {number}  {time}  {}\n", parts.collect::<Vec<_>>().join("; "));
+        let revisions = last.map_or(format!("revision {first}"), |last| format!("revisions {first}-{last}"));
+        page += &format!("{revisions}  {time}  {}\n", parts.collect::<Vec<_>>().join("; "));
     }
     printer::write(page.as_bytes())
 }

@@ -8,8 +8,6 @@ use bytes::Bytes;
 use clap::Args;
 use daymark_client::{Client, ClientError, Config};
 use daymark_core::error::Error as ServerError;
-use daymark_core::parts::{self, Overlap};
-use daymark_proxy::records::Part;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
 
@@ -148,6 +146,7 @@ fn etcdctl_text(flags: &ClientFlags, error: ClientError, who_may: &'static str) 
 }
 
 /// A client of all endpoints, and the printer for its responses.
+#[derive(Clone)]
 pub struct Session {
     pub client: Client,
     /// How long one call may take, with its login and its retries.
@@ -165,15 +164,18 @@ impl Session {
         &self.config.endpoints
     }
 
-    /// Fails if a split has taken some of the keys from `start` to `end` from this tenant.
-    pub fn check_one_part(&self, start: &[u8], end: &[u8]) -> anyhow::Result<()> {
-        for Part { name, prefix, .. } in self.flags.parts_elsewhere() {
-            anyhow::ensure!(
-                parts::overlap(prefix.as_bytes(), (start, end)) == Overlap::Outside,
-                "the keys of {prefix} have a history of their own: use --tenant {name} for them, and narrower ranges here"
-            );
-        }
-        Ok(())
+    /// The connection flags of the command.
+    pub fn flags(&self) -> &ClientFlags {
+        &self.flags
+    }
+
+    /// A session with the same credentials for `tenant` in the cell at `endpoints`. That may be a home or a part, so the
+    /// caller has to know which keys it owns.
+    pub fn in_cell(&self, endpoints: Vec<String>, tenant: &str) -> Result<Self, ClientError> {
+        let flags = self.flags.with_endpoints(endpoints.clone()).with_tenant(Some(tenant));
+        let config = Config { endpoints, ..self.config.clone() };
+        let client = new_client(config.clone(), Caller { token: self.token.as_deref(), tenant: Some(tenant) })?;
+        Ok(Self { client: client.aware_of_parts(), config, flags, token: self.token.clone(), ..*self })
     }
 
     /// A session with the same flags that calls only the member at `endpoint`.

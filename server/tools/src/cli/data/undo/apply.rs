@@ -1,6 +1,9 @@
 //! Carries out the plan of `daymark undo`. One transaction writes up to a hundred keys, each in a nested transaction with
 //! a guard of its own. So a key that somebody changes meanwhile holds up no other. One transaction is under way at a
 //! time, which leaves the cluster to its clients.
+//!
+//! Each object of Kubernetes gets a transaction of its own. Its revision is its `resourceVersion`, and a watch that
+//! resumes after that version would skip all other objects that share it.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -10,22 +13,21 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_api::etcdserverpb::response_op::Response;
-use daymark_client::ClientError;
-use daymark_core::error::Error;
+use daymark_client::Refusal;
 use daymark_diagnostics::health::finding::size;
 use daymark_storage::mvcc::ENTRY_BYTES;
 use prost::Message;
 
+use super::objects::Container;
 use super::plan::{Fate, Step};
 use crate::cli::data::changes;
 use crate::cli::data::session::Session;
-use crate::client_flags::server_error;
 
 /// These fit the default limits of a request. A transaction is halved if a member has lower ones.
 const KEYS_MAX: usize = 100;
 const BYTES_MAX: usize = 512 << 10;
 /// A call is repeated for so long, which covers an election.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// With `--force`, a key that keeps changing is tried this often.
 const ROUNDS_MAX: usize = 20;
@@ -62,13 +64,16 @@ pub async fn run(session: &Session, steps: &mut [Step], is_forced: bool) -> anyh
         // New keys go first, the newest first.
         let created =
             |pair: &Option<daymark_api::mvccpb::KeyValue>| pair.as_ref().map_or(0, |pair| pair.create_revision);
-        due.sort_by_key(|step| (created(&step.before), Reverse(created(&step.now))));
+        // An earlier undo may have created a Namespace or a definition later than the objects in it.
+        let is_content =
+            |step: &Step| step.before.is_some() && !(Container::at(&step.key).is_some() && step.is_object());
+        due.sort_by_cached_key(|step| (is_content(step), created(&step.before), Reverse(created(&step.now))));
         let (mut rest, mut keys_max) = (&mut due[..], KEYS_MAX);
         while !rest.is_empty() {
             let mut bytes = 0;
             let fits = |step: &&&mut Step| {
                 bytes += 2 * step.key.len() + step.before.as_ref().map_or(0, |pair| pair.value.len());
-                bytes <= BYTES_MAX
+                bytes <= BYTES_MAX && !step.is_object()
             };
             let count = rest.iter().take(keys_max).take_while(fits).count().max(1);
             let refusal = write(session, &mut rest[..count], is_forced && round < ROUNDS_MAX).await?;
@@ -94,15 +99,14 @@ async fn write(session: &Session, steps: &mut [&mut Step], tries_again: bool) ->
             Ok(response) => break pb::TxnResponse::decode(response)?,
             Err(error) => error,
         };
-        match server_error(&error) {
-            Some(Error::LeaseNotFound) => return Ok(Some(Fate::LeaseEnded)),
-            Some(Error::RequestTooLarge | Error::TooManyOps) => return Ok(Some(Fate::TooLarge)),
-            Some(Error::PermissionDenied) if steps.iter().any(|step| step.has_lease()) => {
+        match error.refusal() {
+            Some(Refusal::LeaseNotFound) => return Ok(Some(Fate::LeaseEnded)),
+            Some(Refusal::TooLarge | Refusal::TooManyOps) => return Ok(Some(Fate::TooLarge)),
+            Some(Refusal::PermissionDenied) if steps.iter().any(|step| step.has_lease()) => {
                 return Ok(Some(Fate::Forbidden));
             }
             // The guards make it safe to repeat a transaction that may have run.
-            _ if is_passing(&error) && begun.elapsed() < PATIENCE => may_have_run |= error.outcome_unknown(),
-            _ if crate::source::says(&error, "larger than max") => return Ok(Some(Fate::TooLarge)),
+            _ if error.is_retryable() && begun.elapsed() < RETRY_TIMEOUT => may_have_run |= error.outcome_unknown(),
             _ => return Err(error.into()),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
@@ -127,11 +131,6 @@ async fn write(session: &Session, steps: &mut [&mut Step], tries_again: bool) ->
         };
     }
     Ok(None)
-}
-
-fn is_passing(error: &ClientError) -> bool {
-    let lasts = matches!(server_error(error), Some(Error::Moved | Error::TenantSuspended));
-    !lasts && (error.outcome_unknown() || matches!(error, ClientError::Unreachable(_)))
 }
 
 /// Makes the key of `step` what it was before, unless it has changed since it was seen.

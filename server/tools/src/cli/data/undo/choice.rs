@@ -1,21 +1,22 @@
-//! What `daymark undo` is to take back: a set of revisions, and perhaps only the keys of one Namespace of Kubernetes.
+//! The flags of `daymark undo` that say what to take back, and the revisions that they stand for in each store.
 
-use std::ffi::OsStr;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::{ArgGroup, Args, value_parser};
 
-use super::plan::Sources;
-use crate::times::Second;
+use crate::cli::data::stores::Store;
+use crate::cli::data::timeline::Timeline;
+use crate::times::{Moment, Second};
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("what").required(true).args(["revision", "since", "since_revision"])))]
+#[command(group(ArgGroup::new("what").args(["revision", "since", "since_revision"])))]
 pub struct ChoiceFlags {
-    /// Take back this revision. Several are written as in 7,10-20.
-    #[arg(long, value_name = "REVISIONS", value_parser = Revisions::parse)]
-    revision: Option<Revisions>,
+    /// Take back this revision. Several are written as in 7,10-20. For a split tenant, repeat the flag with the name of
+    /// each part, as in big.pods=7,10-20.
+    #[arg(long, value_name = "REVISIONS", value_parser = named_revisions)]
+    revision: Vec<(Option<String>, Revisions)>,
     /// Take back all changes from this time on: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
     #[arg(long, value_name = "TIME", value_parser = Second::parse)]
     since: Option<Second>,
@@ -23,30 +24,123 @@ pub struct ChoiceFlags {
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(i64).range(2..))]
     since_revision: Option<i64>,
     /// Keep the changes after this time.
-    #[arg(long, value_name = "TIME", value_parser = Second::parse, conflicts_with = "revision")]
+    #[arg(long, value_name = "TIME", value_parser = Second::parse, conflicts_with = "revision", requires = "what")]
     until: Option<Second>,
 }
 
+fn named_revisions(text: &str) -> Result<(Option<String>, Revisions), &'static str> {
+    match text.split_once('=') {
+        Some((name, revisions)) => Ok((Some(name.to_owned()), Revisions::parse(revisions)?)),
+        None => Ok((None, Revisions::parse(text)?)),
+    }
+}
+
 impl ChoiceFlags {
-    /// The revisions that the flags name. They end no later than the present one.
-    pub async fn revisions(&self, sources: &mut Sources<'_>) -> anyhow::Result<Revisions> {
-        let now = sources.now;
-        let first = match (&self.revision, self.since, self.since_revision) {
-            (Some(given), ..) => {
-                ensure!(given.last() <= now, "revision {} is in the future; the current one is {now}", given.last());
-                return Ok(given.clone());
-            }
-            (_, Some(since), _) => sources.revision_at(Second(since.0 - 1)).await? + 1,
-            (.., first) => first.unwrap_or(now + 1),
+    /// Fails if it is unclear to which of `stores` a revision belongs. `tenant` is the one that the user has named.
+    pub fn check(&self, stores: &[&Store], tenant: &str) -> anyhow::Result<()> {
+        for name in self.revision.iter().filter_map(|(name, _)| name.as_deref()) {
+            ensure!(stores.iter().any(|store| store.name() == name), "--revision: {name:?} has no keys of this range");
+        }
+        let has_bare_revision = self.since_revision.is_some() || self.revision.iter().any(|(name, _)| name.is_none());
+        match stores.iter().map(|store| store.name()).find(|name| *name != tenant) {
+            Some(part) if has_bare_revision => bail!(
+                "each part of {tenant} has its own revisions: give --since, or --revision PART=REVISIONS for each part, \
+                 or use --tenant {part} for that part alone"
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// The revisions that the flags name in one store. They end no later than the present one. `None` leaves it to the
+    /// deletion of the Namespace, if the command `has_namespace`.
+    pub async fn revisions(
+        &self,
+        timeline: &Timeline<'_>,
+        home: Option<&Timeline<'_>>,
+        has_namespace: bool,
+    ) -> anyhow::Result<Option<Revisions>> {
+        let now = timeline.now;
+        if !self.revision.is_empty() {
+            let own =
+                self.revision.iter().filter(|(name, _)| name.as_ref().is_none_or(|it| it == timeline.store.name()));
+            let given = Revisions::of(own.flat_map(|(_, revisions)| revisions.0.clone()).collect());
+            ensure!(given.last() <= now, "revision {} is in the future; the current one is {now}", given.last());
+            return Ok(Some(given));
+        }
+        ensure!(self.until.is_none() || self.since <= self.until, "--until is before --since");
+        let first = match (self.since, self.since_revision) {
+            (Some(since), _) => match revision_at(timeline, home, Second(since.0 - 1)).await? {
+                Ok(revision) => revision + 1,
+                Err(why) if has_namespace && self.until.is_none() && timeline.known_from(1)? == timeline.oldest() => {
+                    errln!("Warning: {why}. Only a deletion of the whole Namespace can be undone.");
+                    return Ok(None);
+                }
+                Err(why) if has_namespace => bail!("{why}. To restore a deleted Namespace, leave out the time"),
+                Err(why) => bail!(why),
+            },
+            (None, Some(first)) => first,
+            (None, None) => return Ok(None),
         };
         ensure!(first <= now || self.since.is_some(), "revision {first} is in the future; the current one is {now}");
-        ensure!(self.until.is_none() || self.since <= self.until, "--until is before --since");
         let last = match self.until {
-            Some(until) => sources.revision_at(until).await?.min(now),
+            Some(until) => revision_at(timeline, home, until).await?.map_err(anyhow::Error::msg)?.min(now),
             None => now,
         };
-        Ok(Revisions(Vec::from_iter(Some(first..=last).filter(|span| !span.is_empty()))))
+        Ok(Some(Revisions::of(vec![first..=last])))
     }
+}
+
+/// What a store knows about the end of `second`. Before its split, a part had the revisions of its `home`.
+pub async fn moment(timeline: &Timeline<'_>, home: Option<&Timeline<'_>>, second: Second) -> anyhow::Result<Moment> {
+    let is_before_split = timeline.store.part.as_ref().is_some_and(|part| second.0 < part.since);
+    let own = timeline.moment(second).await?;
+    if let (Moment::Untimed(first), Some(home)) =
+        (&own, home.filter(|home| is_before_split && home.store.part.is_none()))
+        && let Moment::At(revision) = home.moment(second).await?
+    {
+        return Ok(Moment::At(revision.min(first - 1)));
+    }
+    Ok(own)
+}
+
+/// The revision at the end of `second`, or why that is unknown.
+async fn revision_at(
+    timeline: &Timeline<'_>,
+    home: Option<&Timeline<'_>>,
+    second: Second,
+) -> anyhow::Result<Result<i64, String>> {
+    let moment = moment(timeline, home, second).await?;
+    if let Moment::At(revision) = moment {
+        return Ok(Ok(revision));
+    }
+    let time = Second(second.0 + 1);
+    Ok(match (timeline.recorded_at(second)?.map(RangeInclusive::into_inner), moment) {
+        (Some((first, last)), _) if first == last => {
+            errln!("Warning: a backup knows times only to a few seconds. Check the keys, or give --revision.");
+            Ok(first)
+        }
+        (Some((first, _)), _) => Err(format!("no backup was running at {time}; {}", offer(first))),
+        (None, Moment::Compacted(_)) => Err(match timeline.snapshot_revision()? {
+            Some(revision) => format!("{time} is compacted, and a snapshot has no times; {}", offer(revision)),
+            None => format!("{time} is too early: {}", timeline.beginning().await?),
+        }),
+        (None, moment) => {
+            moment.revision(time, "name revisions, or give --from with a backup").map_err(|why| why.to_string())
+        }
+    })
+}
+
+/// Why only all of a gap can be undone, and how.
+pub fn gap_advice(gap: &RangeInclusive<i64>) -> String {
+    let (first, last) = gap.clone().into_inner();
+    format!(
+        "the revisions {first} to {last} are compacted and in no backup, so they can only be undone together; {}",
+        offer(first - 1)
+    )
+}
+
+fn offer(saved_revision: i64) -> String {
+    format!("--since-revision {} returns the range to the last state that was saved before", saved_revision + 1)
 }
 
 /// A set of revisions: ascending spans that neither overlap nor touch.
@@ -66,6 +160,7 @@ impl Revisions {
 
     /// The union of `spans`.
     pub fn of(mut spans: Vec<RangeInclusive<i64>>) -> Self {
+        spans.retain(|span| !span.is_empty());
         spans.sort_by_key(|span| *span.start());
         spans.dedup_by(|next, joined| {
             let touches = *next.start() <= joined.end().saturating_add(1);
@@ -87,6 +182,15 @@ impl Revisions {
         self.0.last().map_or(0, |span| *span.end())
     }
 
+    pub fn has(&self, revision: i64) -> bool {
+        self.meets(revision..=revision)
+    }
+
+    /// Whether all of `revisions` are among them.
+    pub fn covers(&self, revisions: &RangeInclusive<i64>) -> bool {
+        self.0.iter().any(|span| span.contains(revisions.start()) && span.contains(revisions.end()))
+    }
+
     /// Whether any of them is among `revisions`.
     pub fn meets(&self, revisions: RangeInclusive<i64>) -> bool {
         let next = self.0.get(self.0.partition_point(|span| span.end() < revisions.start()));
@@ -105,34 +209,6 @@ impl fmt::Display for Revisions {
     }
 }
 
-/// The keys of one Namespace of Kubernetes.
-pub struct Namespace {
-    /// The length of the API server's prefix, without its last slash.
-    root_bytes: usize,
-    name: Vec<u8>,
-}
-
-impl Namespace {
-    /// The Namespace `name` of the API server with the prefix `root`.
-    pub fn new(root: &OsStr, name: &str) -> Self {
-        let root = root.as_encoded_bytes();
-        Self { root_bytes: root.strip_suffix(b"/").unwrap_or(root).len(), name: name.into() }
-    }
-
-    /// Whether `key`, which has the API server's prefix, is the Namespace or an object in it. Names have no slash, and
-    /// the group of a resource is in a key only if it has a dot.
-    pub fn has(&self, key: &[u8]) -> bool {
-        let parts: Vec<_> = key[self.root_bytes.min(key.len())..].split(|byte| *byte == b'/').collect();
-        let is_group = |part: &[u8]| part.contains(&b'.') || part == b"services";
-        match parts[..] {
-            [b"", b"namespaces", name] => name == self.name,
-            [b"", resource, name, _] => name == self.name && !is_group(resource),
-            [b"", group, _, name, _] => name == self.name && is_group(group),
-            _ => false,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,21 +223,6 @@ mod tests {
         );
         for text in ["", "1", "0", "-5", "5-", "9-3", "5,,6", "x"] {
             assert!(Revisions::parse(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_namespace_has_its_objects_and_no_others() {
-        for root in ["/registry", "/registry/"] {
-            let has = |key: &str| Namespace::new(root.as_ref(), "shop").has(format!("/registry{key}").as_bytes());
-            for key in ["/namespaces/shop", "/secrets/shop/a", "/services/specs/shop/a", "/example.org/carts/shop/a"] {
-                assert!(has(key), "{key}");
-            }
-            for key in
-                ["/namespaces/shop2", "/secrets/other/shop", "/example.org/shop/a", "/minions/shop", "2/pods/shop/a"]
-            {
-                assert!(!has(key), "{key}");
-            }
         }
     }
 }

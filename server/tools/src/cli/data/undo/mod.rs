@@ -1,7 +1,7 @@
 //! `daymark undo`: takes back the changes that some revisions have made to a range, by writing new revisions.
 //!
 //! ```text
-//! flags -> `choice`: the revisions -> `plan`: what each of their keys was before, and is now -> `apply` -> `report`
+//! flags -> `choice` -> `plan`, with `log`: what each key was before -> `apply` -> `controllers` -> `report`
 //! ```
 //!
 //! The command is an ordinary client, and stores nothing. A key that is as it was before needs no write, so a command
@@ -9,31 +9,57 @@
 
 mod apply;
 mod choice;
+mod controllers;
+mod log;
+mod objects;
 mod plan;
 mod report;
 
-use anyhow::{bail, ensure};
-use clap::Args;
+use anyhow::{Context, ensure};
+use clap::{ArgGroup, Args};
 
 use super::arguments::RangeArgs;
 use super::printer::Format;
 use super::session::Session;
-use crate::backup::past::PastFlags;
-use choice::{ChoiceFlags, Namespace};
+use super::stores::Store;
+use super::timeline::Timeline;
+use crate::backup::PastFlags;
+use choice::ChoiceFlags;
+use controllers::Revived;
+use objects::Container;
+use plan::{Plan, Request};
 use report::Report;
 
+pub const EXAMPLES: &str = "Examples:
+  daymark undo jobs/ --prefix --revision 48211
+  daymark undo jobs/ --prefix --since 14:05 --until 14:06 --apply
+  daymark undo /registry/ --prefix --namespace shop --from /var/backups/daymark";
+
 #[derive(Args)]
+#[command(group(
+    ArgGroup::new("selection").required(true).multiple(true).args(["revision", "since", "since_revision", "namespace"])
+))]
 pub struct UndoArgs {
     #[command(flatten)]
     keys: RangeArgs,
     #[command(flatten)]
     choice: ChoiceFlags,
     /// Only this Namespace of Kubernetes and its objects. KEY is then the prefix of the API server, as in /registry/.
+    /// Without a time or a revision, the last deletion of the Namespace is undone.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     namespace: Option<String>,
     /// Write. Without this, the command only shows what it would do.
     #[arg(long)]
     apply: bool,
+    /// Only show what would be done. This is the default.
+    #[arg(long, conflicts_with = "apply")]
+    dry_run: bool,
+    /// After an undo: write nothing, and fail if any key that it should have brought back is missing or being deleted.
+    #[arg(long, conflicts_with = "apply")]
+    check: bool,
+    /// Restore owners and their dependents even while kube-controller-manager runs. It may delete them again.
+    #[arg(long)]
+    ignore_controllers: bool,
     /// Also put back the keys that somebody has changed afterwards.
     #[arg(long)]
     force: bool,
@@ -50,29 +76,51 @@ pub struct UndoArgs {
 impl UndoArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
         session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
-        let range = self.keys.wire();
-        session.check_one_part(&range.0, &range.1)?;
         ensure!(self.namespace.is_none() || self.keys.is_prefix(), "--namespace needs a prefix: /registry/ --prefix");
-        let namespace = self.namespace.as_ref().map(|name| Namespace::new(&self.keys.start, name));
-        let mut sources = plan::Sources::new(&session, &range, &self.past).await?;
-        let chosen = self.choice.revisions(&mut sources).await?;
-        let mut steps = plan::make(&mut sources, &chosen, namespace.as_ref(), self.force).await?;
-        match apply::check_room(&session, &steps).await {
-            Err(error) if !self.apply => errln!("Warning: {error}."),
-            room => room?,
+        let namespace =
+            self.namespace.as_ref().map(|name| Container::namespace(&self.keys.start.to_string_lossy(), name));
+        let stores = Store::all(&session, &self.keys.wire()).await?;
+        let mut affected: Vec<_> = stores.iter().filter(|store| store.meets_range()).collect();
+        affected.sort_by_key(|store| namespace.as_ref().is_some_and(|namespace| !store.owns(&namespace.key())));
+        self.choice.check(&affected, session.tenant().unwrap_or_default())?;
+        let mut timelines = Vec::new();
+        for store in affected {
+            timelines.push(Timeline::open(store, &self.past).await?);
         }
-        let result = if self.apply { apply::run(&session, &mut steps, self.force).await } else { Ok(()) };
-        let report = Report { flags: self, session: &session, chosen: &chosen, steps: &steps };
+        let request = Request { choice: &self.choice, namespace: namespace.as_ref(), is_forced: self.force };
+        let mut plans = request.plan(&timelines).await?;
+        if self.check {
+            return Report { flags: self, session: &session, plans: &plans }.check();
+        }
+        Box::pin(self.prepare(&stores, &plans)).await?;
+        let result = if self.apply { Box::pin(self.write(&mut plans)).await } else { Ok(()) };
+        let report = Report { flags: self, session: &session, plans: &plans };
         // What has been written is told first, also if the rest has failed.
         let printed = report.print().await;
         if let Err(error) = result {
             errln!("The undo is not complete. The same command goes on where it has stopped. Do not compact before.");
             return Err(error);
         }
-        printed?;
-        match report.left_for_user() {
-            left @ 1.. if self.apply => bail!("not all keys are back: {left} are left as they are, see above"),
-            _ => Ok(()),
+        if self.apply { report.outcome().and(printed) } else { printed }
+    }
+
+    /// Checks all stores before the first one is written.
+    async fn prepare(&self, stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
+        for plan in plans {
+            match apply::check_room(&plan.timeline.store.session, &plan.steps).await {
+                Err(error) if !self.apply => errln!("Warning: {error}."),
+                room => room?,
+            }
         }
+        let revived = Revived::of(plans);
+        revived.warn_of_orphans(stores, plans).await?;
+        if self.apply && !self.ignore_controllers { revived.wait_for_stop(stores).await } else { Ok(()) }
+    }
+
+    async fn write(&self, plans: &mut [Plan<'_>]) -> anyhow::Result<()> {
+        for plan in &mut *plans {
+            apply::run(&plan.timeline.store.session, &mut plan.steps, self.force).await?;
+        }
+        controllers::observe(plans).await.context("it is unknown whether the objects have stayed")
     }
 }

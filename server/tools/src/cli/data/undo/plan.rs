@@ -1,33 +1,31 @@
-//! Finds what `daymark undo` has to write. It reads the changes of the range from the first chosen revision until now.
-//! For each key that a chosen revision has changed, it then reads the state before the first such change, and the
-//! present one. What is compacted comes from a backup.
+//! Finds what `daymark undo` has to write. It reads the changes of the range from the first chosen revision until now,
+//! and from further back if a deletion of Kubernetes began earlier. `log` says which of them to take back. For each such
+//! key, it then reads the state before the first one, and the present state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use daymark_api::etcdserverpb as pb;
-use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
-use daymark_client::ClientError;
-use daymark_client::history::Verdict;
-use daymark_core::error::Error;
-use daymark_storage::mvcc::KeyRange;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use daymark_api::mvccpb::KeyValue;
+use daymark_core::text;
 
-use super::choice::{Namespace, Revisions};
-use crate::backup::past::{Past, PastFlags, Point};
-use crate::cli::data::changes::{self, Changes, WireRange};
-use crate::cli::data::session::Session;
-use crate::client_flags::server_error;
-use crate::source::{self, granted_ttls};
+use super::choice::{self, ChoiceFlags, Revisions};
+use super::log::{Beginning, Deletion, Log, Trace};
+use super::objects::{self, Container, Phase};
+use crate::cli::data::changes;
+use crate::cli::data::timeline::Timeline;
+use crate::source::granted_ttls;
 use crate::times::{Moment, Second};
 
-/// So many keys are read in one transaction, which the rate of a tenant counts as one call. So many of these are under
-/// way at once.
-const KEYS_OF_READ: usize = 32;
-const READS_MAX: usize = 2;
-const TRUST: &str = "if you are sure that it is the right one, give --trust-backup";
-const FROM_BACKUP: &str = "give --from with the place of a backup";
+/// The undo in one store.
+pub struct Plan<'a> {
+    pub timeline: &'a Timeline<'a>,
+    /// The revisions that select these steps again, whenever the command is repeated.
+    pub chosen: Revisions,
+    pub deletions: Vec<Deletion>,
+    /// In the order of the keys.
+    pub steps: Vec<Step>,
+}
 
 /// What is to become of one key.
 pub struct Step {
@@ -54,9 +52,30 @@ pub enum Fate {
     TooLarge,
     /// Its lease has keys that the user may not write.
     Forbidden,
+    /// The chosen revisions have both created and deleted it, so it stays away.
+    Transient,
+    /// Its earliest known state has a `deletionTimestamp`.
+    Terminating,
+    /// It was written, and Kubernetes has deleted it again.
+    DeletedAgain,
 }
 
 impl Step {
+    /// Whether the key holds an object of Kubernetes.
+    pub fn is_object(&self) -> bool {
+        self.before.iter().chain(&self.now).any(|pair| objects::is_object(&pair.value))
+    }
+
+    /// Whether the key existed before, and is now gone or being deleted.
+    pub fn is_missing(&self) -> bool {
+        self.before.is_some() && self.now.as_ref().is_none_or(is_terminating)
+    }
+
+    /// Whether the step brings a deleted object of Kubernetes back.
+    pub fn revives(&self) -> bool {
+        self.is_missing() && self.is_object()
+    }
+
     /// Whether the key had a lease before.
     pub fn has_lease(&self) -> bool {
         self.before.as_ref().is_some_and(|pair| pair.lease != 0)
@@ -69,220 +88,211 @@ impl Step {
     }
 }
 
-/// Where the past of a range can be read.
-pub struct Sources<'a> {
-    session: &'a Session,
-    range: &'a WireRange,
-    flags: &'a PastFlags,
-    /// The revision when the command began.
-    pub now: i64,
-    /// Opened when it is first needed.
-    backup: Option<Past>,
+fn is_terminating(pair: &KeyValue) -> bool {
+    Phase::of(&pair.value) == Phase::Terminating
 }
 
-impl<'a> Sources<'a> {
-    pub async fn new(session: &'a Session, range: &'a WireRange, flags: &'a PastFlags) -> anyhow::Result<Self> {
-        Ok(Self { session, range, flags, now: changes::current_revision(session, range).await?, backup: None })
-    }
-
-    /// The revision at the end of `second`.
-    pub async fn revision_at(&mut self, second: Second) -> anyhow::Result<i64> {
-        match self.session.in_time(Moment::find(&self.session.client, second)).await? {
-            Moment::At(revision) => Ok(revision),
-            _ if self.flags.is_given() => {
-                let revision = self.backup(Point::EndOf(second.0)).await?.revision();
-                errln!("Warning: a backup knows times only to a few seconds. Check the keys, or give --revision.");
-                Ok(revision)
-            }
-            moment => moment.revision(Second(second.0 + 1), &format!("name revisions, or {FROM_BACKUP}")),
-        }
-    }
-
-    /// The backup, at `point`. Fails unless it is one of this store.
-    async fn backup(&mut self, point: Point) -> anyhow::Result<&Past> {
-        let (flags, tenant) = (self.flags.clone(), self.session.tenant().map(str::to_owned));
-        let past = tokio::task::spawn_blocking(move || flags.open(tenant.as_deref(), point)).await??;
-        let (client, place) = (&self.session.client, past.place());
-        let header = changes::read(self.session, &self.range.0, 0).await?.header.unwrap_or_default();
-        let is_foreign = past.cluster_id.is_some_and(|id| id != header.cluster_id);
-        let verdict = match past.fingerprint.as_ref().filter(|_| !is_foreign) {
-            Some(fingerprint) => Some(client.history(daymark_client::KeyRange::All).check(fingerprint).await),
-            None => None,
-        };
-        // Stores may have the same id. So only a state that both still have shows that the backup is of this one.
-        let doubt = match verdict {
-            Some(Ok(Verdict::Same)) => None,
-            None if !is_foreign => Some("it has no hash of the keys"),
-            None | Some(Ok(Verdict::Replaced(_))) => {
-                bail!("at that point, {place} has the history of another store, or of this one before a restore")
-            }
-            Some(Ok(Verdict::Compacted { .. })) => {
-                Some("it ends before the history begins, unless its next file comes")
-            }
-            Some(Err(error)) if server_error(&error) == Some(Error::PermissionDenied) => {
-                Some("that needs the right to read all keys")
-            }
-            Some(Err(error)) => return Err(error.into()),
-        };
-        if let Some(why) = doubt.filter(|_| !self.flags.trust_backup) {
-            bail!("the backup in {place} cannot be compared with this store: {why}; {TRUST}");
-        }
-        Ok(self.backup.insert(past))
-    }
+/// What the user has asked for.
+pub struct Request<'a> {
+    pub choice: &'a ChoiceFlags,
+    pub namespace: Option<&'a Container>,
+    pub is_forced: bool,
 }
 
-/// What the changes say about a key that a chosen revision has changed.
-struct Trace {
-    /// The first such revision.
-    first: i64,
-    /// The revision of its last change, or 0 if that was a delete.
-    mod_revision: i64,
-    /// The last revision since `first` that has changed it and is not chosen.
-    foreign: Option<i64>,
+/// What a search of one store's history has found.
+struct Findings {
+    log: Log,
+    deletions: Vec<Deletion>,
+    traces: Vec<Trace>,
+    /// The state of each traced key before its first change that is taken back.
+    before: BTreeMap<Bytes, KeyValue>,
 }
 
-#[derive(Default)]
-struct Traces(BTreeMap<Bytes, Trace>);
-
-impl Traces {
-    fn note(&mut self, event: &Event, chosen: &Revisions) {
-        let Some(KeyValue { key, mod_revision: revision, .. }) = &event.kv else { return };
-        let is_chosen = chosen.meets(*revision..=*revision);
-        if is_chosen && !self.0.contains_key(key) {
-            self.0.insert(Bytes::copy_from_slice(key), Trace { first: *revision, mod_revision: 0, foreign: None });
+impl Request<'_> {
+    /// Plans the undo in each store. The first one has the Namespaces, whose deletions extend to the others.
+    pub async fn plan<'a>(&self, timelines: &'a [Timeline<'a>]) -> anyhow::Result<Vec<Plan<'a>>> {
+        let mut plans = Vec::new();
+        for timeline in timelines {
+            let plan = Box::pin(self.plan_store(timeline, plans.first())).await;
+            plans.push(match timelines {
+                [_] => plan?,
+                _ => plan.with_context(|| format!("in {}", timeline.store.name()))?,
+            });
         }
-        if let Some(trace) = self.0.get_mut(key) {
-            trace.mod_revision = if event.r#type() == EventType::Put { *revision } else { 0 };
-            trace.foreign = if is_chosen { trace.foreign } else { Some(*revision) };
-        }
+        Ok(plans)
     }
-}
 
-/// Returns a step for each key that `chosen` has changed, in the order of the keys.
-pub async fn make(
-    sources: &mut Sources<'_>,
-    chosen: &Revisions,
-    namespace: Option<&Namespace>,
-    is_forced: bool,
-) -> anyhow::Result<Vec<Step>> {
-    let (Sources { session, range, now, .. }, Some(first)) = (&*sources, chosen.first()) else { return Ok(Vec::new()) };
-    let (session, range, now, keys) = (*session, *range, *now, KeyRange::from_wire(&range.0, &range.1));
-    let is_wanted = |key: &[u8]| keys.contains(key) && namespace.is_none_or(|namespace| namespace.has(key));
-    let oldest = changes::oldest_from(session, range, first - 1).await?;
-    let (mut traces, mut saved, mut next) = (Traces::default(), BTreeMap::new(), first);
-    if oldest >= first {
-        ensure!(sources.flags.is_given(), "the history before revision {oldest} is compacted; {FROM_BACKUP}");
-        let past = sources.backup(Point::Revision(first - 1)).await?;
-        let read = || read_backup(past, chosen, oldest, &is_wanted, &mut traces);
-        let end;
-        (saved, end) = std::thread::scope(|scope| scope.spawn(read).join()).ok().context("reading has panicked")??;
-        if chosen.meets(end + 1..=oldest) {
+    async fn plan_store<'a>(&self, timeline: &'a Timeline<'a>, home: Option<&Plan<'a>>) -> anyhow::Result<Plan<'a>> {
+        let chosen = self.choice.revisions(timeline, home.map(|home| home.timeline), self.namespace.is_some()).await?;
+        let mut inherited = Vec::new();
+        for (home, deletion) in home.iter().flat_map(|home| home.deletions.iter().map(|it| (home.timeline, it))) {
+            let found = translate(deletion, home, timeline).await?;
+            ensure!(
+                found.is_some() || chosen.as_ref().is_some_and(|chosen| chosen.first().is_some()),
+                "the revisions of the deletion are unknown here: {}. `daymark history` shows the revisions for \
+                 --revision PART=REVISIONS",
+                timeline.beginning().await?
+            );
+            inherited.extend(found);
+        }
+        let findings = self.search(timeline, chosen.as_ref(), &inherited).await?;
+        let Findings { log, deletions, .. } = &findings;
+        if chosen.is_none() && deletions.is_empty() {
+            let key = self.namespace.map(Container::key).unwrap_or_default();
             bail!(
-                "the backup ends at revision {end}, and the history begins after {oldest}; wait for the backup's next \
-                 file, or end with --until or --revision before that gap"
+                "no deletion of {} was found: {}. To undo other changes in a Namespace, give --since or --revision",
+                text::name(key),
+                timeline.beginning().await?
             );
         }
-        if end < oldest {
+        for Deletion { container, beginning, .. } in deletions {
+            let name = text::name(container.key());
+            if findings.before.get(&container.key()).is_some_and(is_terminating)
+                || (*beginning == Beginning::Unknown && chosen.is_none())
+            {
+                bail!(
+                    "{name} was already being deleted when the known history begins: {}",
+                    timeline.beginning().await?
+                );
+            }
+            if matches!(beginning, Beginning::Guessed | Beginning::Unknown) {
+                errln!("Warning: {name} is encrypted, so it is uncertain where its deletion began.");
+            }
+        }
+        let of_deletions = Revisions::of(deletions.iter().map(|it| it.revisions.clone()).collect());
+        let chosen = chosen.unwrap_or_else(|| of_deletions.clone());
+        for gap in &log.gaps {
+            let (first, last) = gap.clone().into_inner();
+            let is_undone = of_deletions.has(first) || chosen.covers(gap);
+            ensure!(is_undone || !chosen.meets(gap.clone()), choice::gap_advice(gap));
+            let effect = if is_undone { "Keys return to their state before that gap, and a" } else { "A" };
             errln!(
-                "Warning: a key that was created and deleted between the revisions {end} and {oldest} goes unnoticed."
+                "Warning: the revisions {first} to {last} are compacted, and in no backup. {effect} key that was both \
+                 created and deleted in them goes unnoticed."
             );
-            let keys: Vec<_> = traces.0.keys().map(|key| (key.clone(), oldest)).collect();
-            for (trace, pair) in traces.0.values_mut().zip(read_all(session, &keys).await?) {
-                let mod_revision = pair.map_or(0, |pair| pair.mod_revision);
-                if std::mem::replace(&mut trace.mod_revision, mod_revision) != mod_revision {
-                    trace.foreign = Some(mod_revision);
-                }
+        }
+        let steps = self.steps(timeline, findings.traces, findings.before).await?;
+        Ok(Plan { timeline, chosen, deletions: findings.deletions, steps })
+    }
+
+    /// Reads more and more history, until it has the beginning of each deletion that is taken back. Without `chosen`,
+    /// that is the last one of the Namespace.
+    async fn search(
+        &self,
+        timeline: &Timeline<'_>,
+        chosen: Option<&Revisions>,
+        inherited: &[Deletion],
+    ) -> anyhow::Result<Findings> {
+        let first = inherited.iter().map(|it| *it.revisions.start()).chain(chosen.and_then(Revisions::first)).min();
+        let base = match first {
+            Some(first) => timeline.known_until(first - 1)?,
+            None if chosen.is_some() => Some(timeline.now),
+            None => Some(timeline.oldest()),
+        };
+        let Some(mut base) = base else { bail!(timeline.beginning().await?) };
+        let store = timeline.store;
+        let is_wanted = |key: &[u8]| store.has(key) && self.namespace.is_none_or(|namespace| namespace.has(key));
+        loop {
+            let mut log = Log::default();
+            let mut reader = timeline.reader(base + 1..=timeline.now, &is_wanted);
+            while let Some(batch) = reader.next().await? {
+                log.add(batch);
+            }
+            let mut deletions = self.deletions(timeline, &log, chosen).await?;
+            deletions.extend_from_slice(inherited);
+            let traces = log.traces(chosen.unwrap_or(&Revisions::default()), &deletions);
+            let reads: Vec<_> = traces.iter().map(|trace| (trace.key.clone(), trace.first - 1)).collect();
+            let before = timeline.read(&reads).await?;
+            let is_incomplete = (chosen.is_none() && deletions.is_empty())
+                || deletions.iter().any(|it| it.beginning == Beginning::Unknown)
+                || traces.iter().any(|it| it.may_begin_earlier && before.get(&it.key).is_some_and(is_terminating));
+            match if is_incomplete { timeline.step_back(base)? } else { None } {
+                Some(earlier) => base = earlier,
+                None => return Ok(Findings { log, deletions, traces, before }),
             }
         }
-        next = oldest + 1;
     }
-    let mut changes = Changes::open(session, range, next, now).await?;
-    while let Some(event) = changes.next().await.map_err(explain_compaction)? {
-        if event.kv.as_ref().is_some_and(|pair| is_wanted(&pair.key)) {
-            traces.note(&event, chosen);
+
+    /// The deletions in `log` that are taken back.
+    async fn deletions(
+        &self,
+        timeline: &Timeline<'_>,
+        log: &Log,
+        chosen: Option<&Revisions>,
+    ) -> anyhow::Result<Vec<Deletion>> {
+        let Some(namespace) = self.namespace else {
+            return Ok(chosen.map(|chosen| log.deletions_in(chosen, timeline.now)).unwrap_or_default());
+        };
+        // The log shows whether the Namespace is encrypted or terminating, except before its first change.
+        let first = log.first_deleting_revision(&namespace.key()).map(|revision| (namespace.key(), revision - 1));
+        let before = timeline.read(first.as_slice()).await?.pop_first().map(|(_, pair)| Phase::of(&pair.value));
+        let mut all = log.deletions_of(namespace, before, timeline.now);
+        match chosen {
+            Some(chosen) => all.retain(|it| match it.beginning {
+                Beginning::Unknown => chosen.meets(0..=*it.revisions.end()),
+                _ => chosen.meets(it.revisions.clone()),
+            }),
+            None => all = Vec::from_iter(all.pop()),
         }
+        Ok(all)
     }
-    // What is compacted needs no read.
-    let reads = traces.0.iter().flat_map(|(key, trace)| {
-        let before = (trace.first >= next).then_some(trace.first - 1);
-        before.into_iter().chain([0]).map(|revision| (key.clone(), revision))
-    });
-    let mut pairs = read_all(session, &reads.collect::<Vec<_>>()).await?.into_iter();
-    let look = |(key, trace): (Bytes, Trace)| {
-        let before = if trace.first < next { saved.remove(&key) } else { pairs.next().flatten() };
-        let now = pairs.next().flatten();
-        let mod_revision = now.as_ref().map_or(0, |pair| pair.mod_revision);
-        let later = if mod_revision == trace.mod_revision { trace.foreign } else { Some(mod_revision) };
-        let fate = later.filter(|_| !is_forced).map_or(Fate::Due, Fate::ChangedLater);
-        let step = Step { key, before, now, fate };
-        if step.is_back() { Step { fate: Fate::Same, now: None, before: None, ..step } } else { step }
-    };
-    let mut steps: Vec<_> = traces.0.into_iter().map(look).collect();
-    let lease_of = |step: &Step| step.before.as_ref().map(|pair| pair.lease).filter(|id| *id != 0);
-    let ttls = granted_ttls(&session.client, steps.iter().filter_map(lease_of).collect()).await?;
-    let ended: BTreeSet<_> = ttls.into_iter().filter(|(_, ttl)| *ttl == 0).map(|(id, _)| id).collect();
-    for step in steps.iter_mut().filter(|step| lease_of(step).is_some_and(|id| ended.contains(&id))) {
-        step.fate = Fate::LeaseEnded;
-    }
-    Ok(steps)
-}
 
-/// Reads each key at its revision; 0 is the current one.
-async fn read_all(session: &Session, wanted: &[(Bytes, i64)]) -> anyhow::Result<Vec<Option<KeyValue>>> {
-    let pairs = stream::iter(wanted.chunks(KEYS_OF_READ)).map(|some| read_some(session, some)).buffered(READS_MAX);
-    pairs.try_concat().await.map_err(|error| explain_compaction(error.into()))
-}
-
-async fn read_some(session: &Session, wanted: &[(Bytes, i64)]) -> Result<Vec<Option<KeyValue>>, ClientError> {
-    let range = |(key, revision): &(Bytes, i64)| {
-        let request = pb::RangeRequest { key: key.clone(), revision: *revision, ..Default::default() };
-        pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request)) }
-    };
-    let request = pb::TxnRequest { success: wanted.iter().map(range).collect(), ..Default::default() };
-    let pair = |result: pb::ResponseOp| match result.response {
-        Some(pb::response_op::Response::ResponseRange(mut found)) => found.kvs.pop(),
-        _ => None,
-    };
-    match session.read::<pb::TxnResponse>("KV/Txn", request).await {
-        Ok(answer) if answer.responses.len() == wanted.len() => Ok(answer.responses.into_iter().map(pair).collect()),
-        // The transaction may exceed a limit of the member. Any other error comes again.
-        _ => {
-            let mut pairs = Vec::new();
-            for (key, revision) in wanted {
-                pairs.push(changes::read(session, key, *revision).await?.kvs.pop());
-            }
-            Ok(pairs)
+    async fn steps(
+        &self,
+        timeline: &Timeline<'_>,
+        traces: Vec<Trace>,
+        mut before: BTreeMap<Bytes, KeyValue>,
+    ) -> anyhow::Result<Vec<Step>> {
+        let session = &timeline.store.session;
+        let present =
+            changes::read_all(session, &traces.iter().map(|it| (it.key.clone(), 0)).collect::<Vec<_>>()).await?;
+        let step = |(trace, now): (Trace, Option<KeyValue>)| {
+            let mod_revision = now.as_ref().map_or(0, |pair| pair.mod_revision);
+            let later = if mod_revision == trace.mod_revision { trace.foreign } else { Some(mod_revision) };
+            let step = Step { before: before.remove(&trace.key), key: trace.key, now, fate: Fate::Due };
+            let fate = if step.is_back() {
+                let fate = if step.before.is_none() && trace.was_deleted { Fate::Transient } else { Fate::Same };
+                return Step { fate, now: None, before: None, ..step };
+            } else if step.before.as_ref().is_some_and(is_terminating) {
+                Fate::Terminating
+            } else {
+                later.filter(|_| !self.is_forced).map_or(Fate::Due, Fate::ChangedLater)
+            };
+            Step { fate, ..step }
+        };
+        let mut steps: Vec<_> = traces.into_iter().zip(present).map(step).collect();
+        let lease_of = |step: &Step| step.before.as_ref().map(|pair| pair.lease).filter(|id| *id != 0);
+        let ttls = granted_ttls(&session.client, steps.iter().filter_map(lease_of).collect()).await?;
+        let ended: BTreeSet<_> = ttls.into_iter().filter(|(_, ttl)| *ttl == 0).map(|(id, _)| id).collect();
+        for step in steps.iter_mut().filter(|step| lease_of(step).is_some_and(|id| ended.contains(&id))) {
+            step.fate = Fate::LeaseEnded;
         }
+        Ok(steps)
     }
 }
 
-/// Follows the changes up to `last` in a backup. Returns what the keys that they add to `traces` were before, and the
-/// revision that it has reached. This blocks.
-fn read_backup(
-    past: &Past,
-    chosen: &Revisions,
-    last: i64,
-    is_wanted: &(dyn Fn(&[u8]) -> bool + Sync),
-    traces: &mut Traces,
-) -> anyhow::Result<(BTreeMap<Bytes, KeyValue>, i64)> {
-    // The state of a key is that of its last change before the chosen one, or else that at the backup's point.
-    let mut earlier = BTreeMap::<Bytes, Option<KeyValue>>::new();
-    let end = past.changes(last, &mut |event| {
-        let Some(pair) = event.kv.as_ref().filter(|pair| is_wanted(&pair.key)) else { return };
-        traces.note(&event, chosen);
-        if !traces.0.contains_key(&pair.key) && pair.mod_revision < chosen.last() {
-            let state = (event.r#type() == EventType::Put).then(|| source::owned(pair));
-            earlier.insert(Bytes::copy_from_slice(&pair.key), state);
-        }
-    })?;
-    let mut saved = past.state(&|key| traces.0.contains_key(key) && !earlier.contains_key(key))?;
-    saved.extend(earlier.into_iter().filter_map(|(key, state)| Some((key, state?))));
-    Ok((saved, end))
-}
-
-fn explain_compaction(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref().is_some_and(source::is_compacted) {
-        true => anyhow::anyhow!("the history was compacted while it was read, and nothing was written; {FROM_BACKUP}"),
-        false => error,
-    }
+/// The revisions of `part` during a deletion that was found in `home`. Only times relate the two.
+async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>) -> anyhow::Result<Option<Deletion>> {
+    let (first, last) = deletion.revisions.clone().into_inner();
+    let begun = home.time_bounds(first).await?.map(|(earliest, _)| Second(earliest.0 - 1));
+    let is_in_gap = home.known_until(first)? != Some(first);
+    let base = match begun {
+        // The nightly backups of two cells do not run at the same moment.
+        _ if is_in_gap => part.recorded_near(begun)?,
+        None => None,
+        Some(second) => match choice::moment(part, Some(home), second).await? {
+            Moment::At(revision) => Some(revision),
+            _ => part.recorded_at(second)?.map(|revisions| *revisions.start()),
+        },
+    };
+    let end = match home.time_bounds(last).await?.and_then(|(_, latest)| latest).filter(|_| last < home.now) {
+        None => part.now,
+        // The clocks of the cells may differ a little.
+        Some(Second(secs)) => match choice::moment(part, Some(home), Second(secs + 1)).await? {
+            Moment::At(revision) => revision,
+            _ => part.recorded_at(Second(secs + 1))?.map_or(part.now, |revisions| *revisions.end()),
+        },
+    };
+    let container = deletion.container.clone();
+    Ok(base.map(|base| Deletion { container, revisions: base + 1..=end.min(part.now), beginning: Beginning::ByTime }))
 }

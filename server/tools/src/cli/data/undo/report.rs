@@ -1,5 +1,6 @@
 //! Tells what `daymark undo` would do or has done, and with which command to go on.
 
+use anyhow::ensure;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use daymark_core::text;
@@ -8,18 +9,20 @@ use serde_json::json;
 
 use super::UndoArgs;
 use super::choice::Revisions;
-use super::plan::{Fate, Step};
+use super::controllers::STOP;
+use super::log::Beginning;
+use super::objects::Phase;
+use super::plan::{Fate, Plan, Step};
 use crate::cli::data::printer::{self, Format};
 use crate::cli::data::session::Session;
 use crate::cli::data::values;
-use crate::times;
 
 /// Without `--full`, so many keys of each kind are shown, each with so many lines.
 const KEYS_MAX: usize = 20;
 const LINES_MAX: usize = 12;
 
 /// The kinds of steps: the name in JSON, and the words before and after the write.
-const KINDS: [[&str; 3]; 10] = [
+const KINDS: [[&str; 3]; 13] = [
     ["restore", "would come back", "came back"],
     ["revert", "would get the earlier value", "got the earlier value"],
     ["delete", "would be deleted", "got deleted"],
@@ -34,24 +37,56 @@ const KINDS: [[&str; 3]; 10] = [
         "overwritten after a lease that has ended, left",
     ],
     ["same", "already as before", "already as before"],
+    [
+        "created_and_deleted",
+        "both created and deleted in that time, would stay deleted",
+        "both created and deleted in that time, left deleted",
+    ],
+    ["terminating", "already being deleted before, would be left", "already being deleted before, left"],
+    ["deleted_again", "", "restored, but DELETED AGAIN by Kubernetes"],
 ];
 
 pub struct Report<'a> {
     pub flags: &'a UndoArgs,
     pub session: &'a Session,
-    pub chosen: &'a Revisions,
-    pub steps: &'a [Step],
+    pub plans: &'a [Plan<'a>],
 }
 
 impl Report<'_> {
-    /// The number of keys that the user has to decide about.
-    pub fn left_for_user(&self) -> usize {
+    fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.plans.iter().flat_map(|plan| &plan.steps)
+    }
+
+    /// After `--apply`: fails unless the whole job is done.
+    pub fn outcome(&self) -> anyhow::Result<()> {
+        let lost = self.steps().filter(|step| step.fate == Fate::DeletedAgain).count();
+        ensure!(lost == 0, "{lost} of the objects were deleted again. Repeat the undo with --force. {STOP}");
         let is_left = |step: &&Step| match step.fate {
-            Fate::ChangedLater(_) | Fate::TooLarge | Fate::Forbidden => true,
+            Fate::ChangedLater(_) | Fate::TooLarge | Fate::Forbidden | Fate::Terminating | Fate::DeletedAgain => true,
             Fate::LeaseEnded => step.now.is_some(),
-            Fate::Due | Fate::Written(_) | Fate::Same => false,
+            Fate::Due | Fate::Written(_) | Fate::Same | Fate::Transient => false,
         };
-        self.steps.iter().filter(is_left).count()
+        let left = self.steps().filter(is_left).count();
+        ensure!(left == 0, "not all keys are back: {left} are left as they are, see above");
+        ensure!(self.steps().any(|step| matches!(step.fate, Fate::Written(_) | Fate::Same)), "nothing was restored");
+        Ok(())
+    }
+
+    /// For `--check`: prints the keys that are missing, and fails if there are any.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let is_expected = |step: &&Step| !matches!(step.fate, Fate::LeaseEnded | Fate::Terminating | Fate::Transient);
+        let expected = self.steps().filter(is_expected).count();
+        ensure!(expected > 0, "there is nothing to check. {}", self.nothing_found());
+        let missing: Vec<_> = self.steps().filter(is_expected).filter(|step| step.is_missing()).collect();
+        let printed = if self.session.printer.format == Format::Json {
+            self.session.printer.print_json(json!({ "checked": expected, "missing": encoded(missing.iter().copied()) }))
+        } else {
+            let mut page = format!("{} checked, {} missing.\n", count(expected as u64, "key"), missing.len());
+            page.extend(missing.iter().map(|step| format!("  {}\n", text::name(&step.key))));
+            printer::write(page.as_bytes())
+        };
+        ensure!(missing.is_empty(), "not all keys are back; --apply --force restores them");
+        printed
     }
 
     /// The place of `step` in [`KINDS`].
@@ -66,27 +101,59 @@ impl Report<'_> {
             Fate::Forbidden => 7,
             Fate::LeaseEnded => 8,
             Fate::Same => 9,
+            Fate::Transient => 10,
+            Fate::Terminating => 11,
+            Fate::DeletedAgain => 12,
         }
     }
 
-    fn written(&self) -> Revisions {
+    /// The values of `--revision` for some revisions of each store.
+    fn revisions(&self, of: impl Fn(&Plan<'_>) -> Revisions) -> Vec<String> {
+        let value = |plan: &Plan<'_>| {
+            let revisions = Some(of(plan)).filter(|revisions| revisions.first().is_some())?;
+            let name = self.part_name(plan).map(|name| format!("{name}="));
+            Some(format!("{}{revisions}", name.unwrap_or_default()))
+        };
+        self.plans.iter().filter_map(value).collect()
+    }
+
+    /// The name of the plan's store, unless that is simply the one that the user has named.
+    fn part_name<'a>(&self, plan: &Plan<'a>) -> Option<&'a str> {
+        plan.timeline.store.session.tenant().filter(|name| self.plans.len() > 1 || Some(*name) != self.session.tenant())
+    }
+
+    fn chosen(&self) -> Vec<String> {
+        self.revisions(|plan| plan.chosen.clone())
+    }
+
+    fn written(&self) -> Vec<String> {
         let revision = |step: &Step| if let Fate::Written(at @ 1..) = step.fate { Some(at..=at) } else { None };
-        Revisions::of(self.steps.iter().filter_map(revision).collect())
+        self.revisions(|plan| Revisions::of(plan.steps.iter().filter_map(revision).collect()))
     }
 
     pub async fn print(&self) -> anyhow::Result<()> {
         let mut kinds: [Vec<&Step>; KINDS.len()] = Default::default();
-        self.steps.iter().for_each(|step| kinds[self.kind(step)].push(step));
+        self.steps().for_each(|step| kinds[self.kind(step)].push(step));
         if self.session.printer.format == Format::Json {
             let mut json = json!({
-                "applied": self.flags.apply, "revisions": self.chosen.to_string(), "written": self.written().to_string(),
+                "applied": self.flags.apply, "revisions": self.chosen().join(" "), "written": self.written().join(" "),
             });
             for ([name, ..], steps) in KINDS.iter().zip(&kinds) {
-                json[name] = steps.iter().map(|step| BASE64_STANDARD.encode(&step.key)).collect();
+                json[name] = encoded(steps.iter().copied());
+            }
+            json["same"] = encoded(self.steps().filter(|step| matches!(step.fate, Fate::Same | Fate::Transient)));
+            if self.steps().any(|step| step.fate == Fate::Due && step.revives()) {
+                errln!("{STOP}.");
             }
             return self.session.printer.print_json(json);
         }
-        let mut page = self.heading().await;
+        let mut page = String::new();
+        for plan in self.plans {
+            page += &self.heading(plan).await;
+        }
+        if self.steps().next().is_none() {
+            page += &format!("{}.\n", self.nothing_found());
+        }
         for ([name, future, past], steps) in KINDS.iter().zip(&kinds).filter(|(_, steps)| !steps.is_empty()) {
             let words = if self.flags.apply { past } else { future };
             let shown = if *name == "same" {
@@ -105,18 +172,37 @@ impl Report<'_> {
         printer::write((page + &self.advice()).as_bytes())
     }
 
-    async fn heading(&self) -> String {
-        let Some(first) = self.chosen.first() else { return "Nothing has changed in that time.\n".into() };
-        let ends = [first, self.chosen.last()];
+    fn nothing_found(&self) -> &'static str {
+        if self.flags.namespace.is_some() {
+            "No object of this Namespace has changed there, provided that KEY is the API server's whole --etcd-prefix, \
+             such as /registry/"
+        } else if self.flags.keys.is_range() {
+            "No key of this range has changed there"
+        } else {
+            "This key has not changed there. For all keys that begin with it, give --prefix"
+        }
+    }
+
+    async fn heading(&self, plan: &Plan<'_>) -> String {
+        let part = self.part_name(plan).map(|name| format!(" in {name}")).unwrap_or_default();
+        let Some(first) = plan.chosen.first() else { return format!("Nothing has changed{part} in that time.\n") };
+        let ends = [first, plan.chosen.last()];
         // The times are only for the reader.
-        let when = match self.session.in_time(times::of(&self.session.client, &ends)).await.as_deref() {
+        let when = match plan.timeline.times(&ends).await.as_deref() {
             Ok([Some(first), Some(last)]) if first == last => format!(", of {first}"),
             Ok([Some(first), Some(last)]) => format!(", from {first} to {last}"),
             _ => String::new(),
         };
         let noun = if ends[0] == ends[1] { "revision" } else { "revisions" };
-        let nothing = if self.steps.is_empty() { " No key of this range has changed there." } else { "" };
-        format!("Undo of {noun} {}{when}.{nothing}\n", self.chosen)
+        let mut heading = format!("Undo of {noun} {}{part}{when}.\n", plan.chosen);
+        for deletion in plan.deletions.iter().filter(|it| it.beginning != Beginning::ByTime) {
+            heading += &format!(
+                "{} and its objects return to revision {}, the last known state before its deletion.\n",
+                text::name(deletion.container.key()),
+                deletion.revisions.start() - 1
+            );
+        }
+        heading
     }
 
     /// The key, and before a write also how its value would change.
@@ -139,30 +225,51 @@ impl Report<'_> {
         line + "\n" + &values::styled(lines).lines().map(|line| format!("  {line}\n")).collect::<String>()
     }
 
-    /// The next command. It names revisions, so it means the same whenever it is run.
+    /// The next commands. They name their cluster and revisions, so they mean the same wherever and whenever they run.
     fn advice(&self) -> String {
-        let UndoArgs { keys, namespace, force, apply, past, .. } = self.flags;
-        let flag = |name: &str, value: Option<&str>| value.map(|it| format!(" --{name} {}", text::shell_word(it)));
-        let tenant = flag("tenant", self.session.tenant()).unwrap_or_default();
-        let command = |flags: String| format!("  daymark undo {}\n", keys.words(&format!("{flags}{tenant} --apply")));
+        let UndoArgs { keys, namespace, force, apply, past, ignore_controllers, .. } = self.flags;
+        let command = |revisions: Vec<String>, more: &str, action: &str| {
+            let connection = self.session.flags().words();
+            let flags = format!("--revision {}{more}{connection} {action}", revisions.join(" --revision "));
+            format!("  daymark undo {}\n", keys.words(&flags))
+        };
+        let namespace = namespace.as_ref().map(|name| format!(" --namespace {}", text::shell_word(name)));
+        let selection = namespace.unwrap_or_default() + &past.words();
         let mut advice = String::new();
-        if !force && self.steps.iter().any(|step| matches!(step.fate, Fate::ChangedLater(_))) {
+        if !force && self.steps().any(|step| matches!(step.fate, Fate::ChangedLater(_))) {
             advice += "\nWith --force, the keys that were changed afterwards lose those changes, too.\n";
         }
-        if !apply && self.steps.iter().any(|step| step.fate == Fate::Due) {
-            let more = [flag("namespace", namespace.as_deref()), Some(past.words()), force.then(|| " --force".into())];
-            let more: String = more.into_iter().flatten().collect();
-            let access = if past.is_given() { "the connection and the access to the backup" } else { "the connection" };
-            advice += &format!("\nNothing was written. To do this, run with the same flags for {access}:\n");
-            advice += &command(format!("--revision {}{more}", self.chosen));
+        let is_encrypted =
+            |step: &Step| step.before.as_ref().is_some_and(|it| Phase::of(&it.value) == Phase::Encrypted);
+        let revived =
+            || self.steps().filter(|step| matches!(step.fate, Fate::Due | Fate::Written(_)) && step.revives());
+        if revived().any(is_encrypted) {
+            advice += "\nEncrypted objects need their key in the API server's configuration. Their owners and \
+                       deletionTimestamp cannot be checked.\n";
         }
-        if self.written().first().is_some() {
-            advice += &format!("\nTo take this back:\n{}", command(format!("--revision {}", self.written())));
+        if !apply && self.steps().any(|step| step.fate == Fate::Due) {
+            advice.extend(revived().next().map(|_| format!("\n{STOP}.\n")));
+            let switches = [force.then_some("--force "), ignore_controllers.then_some("--ignore-controllers ")];
+            let action: String = switches.into_iter().flatten().chain(["--apply"]).collect();
+            let access = if past.is_given() { " with the same flags for access to the backup" } else { "" };
+            advice += &format!("\nNothing was written. To do this, run{access}:\n");
+            advice += &command(self.chosen(), &selection, &action);
         }
-        if self.steps.iter().any(|step| step.fate == Fate::Written(0)) {
+        if *apply && revived().next().is_some() {
+            advice += "\nStart kube-controller-manager, or restart it if it was running. A minute later, repeat this \
+                       command with --check in place of --apply.\n";
+        }
+        if !self.written().is_empty() {
+            advice += &format!("\nTo take this back:\n{}", command(self.written(), "", "--apply"));
+        }
+        if self.steps().any(|step| step.fate == Fate::Written(0)) {
             advice +=
                 "An answer was lost, so revisions that have only deleted keys may be missing: see `daymark history`.\n";
         }
         advice
     }
+}
+
+fn encoded<'a>(steps: impl Iterator<Item = &'a Step>) -> serde_json::Value {
+    steps.map(|step| BASE64_STANDARD.encode(&step.key)).collect()
 }

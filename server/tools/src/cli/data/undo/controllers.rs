@@ -1,0 +1,139 @@
+//! Keeps `daymark undo` from reporting success for objects that Kubernetes then deletes again.
+//!
+//! The garbage collector remembers the UIDs of deleted owners, and watches each resource separately. If it sees a
+//! restored object before its restored owner, it may trust that memory, whatever the order of the writes. Only a restart
+//! of kube-controller-manager clears it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use bytes::Bytes;
+use daymark_api::mvccpb::KeyValue;
+use daymark_client::Refusal;
+use daymark_core::text;
+
+use super::objects::{Phase, Relations};
+use super::plan::{Fate, Plan, Step};
+use crate::cli::data::changes;
+use crate::cli::data::stores::Store;
+
+pub const STOP: &str = "Stop kube-controller-manager on all control plane nodes first, and start it again afterwards. \
+                        Its garbage collector remembers deleted owners, and may otherwise delete restored objects, \
+                        including PersistentVolumeClaims";
+
+/// By default, the controller manager renews its Lease every two seconds.
+const LEASE_SILENCE: Duration = Duration::from_secs(6);
+/// A kubelet may take 20 seconds to notice that a static Pod's manifest is gone.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The namespace controller acts after five seconds, and the garbage collector at once.
+const OBSERVATION: Duration = Duration::from_secs(7);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The readable objects that an undo is about to bring back, by their keys.
+pub struct Revived(Vec<(Bytes, Relations)>);
+
+impl Revived {
+    pub fn of(plans: &[Plan<'_>]) -> Self {
+        let steps = plans.iter().flat_map(|plan| &plan.steps).filter(|step| step.fate == Fate::Due && step.revives());
+        let relations = |step: &Step| Some((step.key.clone(), Relations::of(&step.key, &step.before.as_ref()?.value)?));
+        Self(steps.filter_map(relations).collect())
+    }
+
+    /// Warns of each Namespace, definition and owner that the objects need, and that will be missing.
+    pub async fn warn_of_orphans(&self, stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
+        let due = plans.iter().flat_map(|plan| &plan.steps).filter(|step| step.fate == Fate::Due);
+        let planned: BTreeMap<_, _> = due.map(|step| (&step.key, &step.before)).collect();
+        let afterwards = async |key: &Bytes| match planned.get(key) {
+            Some(pair) => Ok(Some((*pair).clone())),
+            None => read(stores, key).await,
+        };
+        let is_active = |pair: &KeyValue| Phase::of(&pair.value) != Phase::Terminating;
+        let mut seen_containers = BTreeSet::new();
+        let mut seen_owners: BTreeSet<_> = self.0.iter().map(|(_, relations)| &relations.uid).collect();
+        for (key, Relations { containers, owners, .. }) in &self.0 {
+            let key = text::name(key);
+            for container in containers.iter().map(|it| it.key()).filter(|it| seen_containers.insert(it.clone())) {
+                if afterwards(&container).await?.is_some_and(|found| !found.as_ref().is_some_and(is_active)) {
+                    let container = text::name(container);
+                    errln!("Warning: {key} needs {container}, which is missing or being deleted. Undo that first.");
+                }
+            }
+            for owner in owners.iter().filter(|owner| seen_owners.insert(&owner.uid)) {
+                let is_owner = |pair: KeyValue| {
+                    is_active(&pair) && Relations::of(&pair.key, &pair.value).is_none_or(|it| it.uid == owner.uid)
+                };
+                let mut may_exist = false;
+                for key in &owner.keys {
+                    may_exist = may_exist || afterwards(key).await?.is_none_or(|found| found.is_some_and(is_owner));
+                }
+                if !may_exist {
+                    errln!(
+                        "Warning: the owner of {key}, {}, was not found. Restore it before kube-controller-manager \
+                         runs, or the garbage collector deletes what it owns again.",
+                        owner.title
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if owners come back with their dependents while the controller manager keeps renewing its Lease. One that
+    /// runs without leader election goes unnoticed.
+    pub async fn wait_for_stop(&self, stores: &[Store]) -> anyhow::Result<()> {
+        let uids: BTreeSet<_> = self.0.iter().map(|(_, relations)| &relations.uid).collect();
+        let dependents = self.0.iter().filter(|(_, it)| it.owners.iter().any(|owner| uids.contains(&owner.uid)));
+        for root in dependents.map(|(_, it)| &it.root).collect::<BTreeSet<_>>() {
+            let key = Bytes::from(format!("{root}/leases/kube-system/kube-controller-manager"));
+            let Some(mut lease @ Some(_)) = read(stores, &key).await? else { continue };
+            errln!("Checking that kube-controller-manager has stopped.");
+            let begun = Instant::now();
+            let mut renewed = begun;
+            while renewed.elapsed() < LEASE_SILENCE {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let now = read(stores, &key).await?.flatten();
+                if now != lease {
+                    ensure!(
+                        begun.elapsed() < STOP_TIMEOUT,
+                        "kube-controller-manager is running, so nothing was written. {STOP}. To take that risk, give \
+                         --ignore-controllers"
+                    );
+                    lease = now;
+                    renewed = Instant::now();
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Gives the controllers time to act, and then marks the restored objects that are gone or terminating again.
+pub async fn observe(plans: &mut [Plan<'_>]) -> anyhow::Result<()> {
+    let is_observed = |step: &Step| matches!(step.fate, Fate::Written(_)) && !step.has_lease() && step.revives();
+    if !plans.iter().flat_map(|plan| &plan.steps).any(is_observed) {
+        return Ok(());
+    }
+    errln!("Checking for {} seconds that the objects stay.", OBSERVATION.as_secs());
+    tokio::time::sleep(OBSERVATION).await;
+    for plan in plans {
+        let steps: Vec<_> = plan.steps.iter_mut().filter(|step| is_observed(step)).collect();
+        let keys: Vec<_> = steps.iter().map(|step| (step.key.clone(), 0)).collect();
+        for (step, now) in steps.into_iter().zip(changes::read_all(&plan.timeline.store.session, &keys).await?) {
+            if now.is_none_or(|pair| Phase::of(&pair.value) == Phase::Terminating) {
+                step.fate = Fate::DeletedAgain;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The present state of a key outside the undo. The outer `None` means that this command cannot see it.
+async fn read(stores: &[Store], key: &Bytes) -> anyhow::Result<Option<Option<KeyValue>>> {
+    let Some(store) = stores.iter().find(|store| store.owns(key)) else { return Ok(None) };
+    match changes::read(&store.session, key, 0).await {
+        Ok(mut found) => Ok(Some(found.kvs.pop())),
+        Err(error) if error.refusal() == Some(Refusal::PermissionDenied) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,160 @@
+//! `undo` and `history` with objects of Kubernetes, with backups that have gaps, and in a split tenant. The tests write
+//! what an API server would. The long suites use a real one.
+
+use std::time::Duration;
+
+use daymark_tests::{
+    caller::Caller,
+    cluster::Cluster,
+    command::{Outcome, Run, Running, daymark},
+};
+use serde_json::json;
+
+use super::{connect, members, ok};
+
+const UNDO: &str = "undo /registry/ --prefix --namespace shop";
+const NAMESPACE: &str = "/registry/namespaces/shop";
+const SECRET: &str = "/registry/secrets/shop/a";
+const POD: &str = "/registry/pods/shop/a";
+
+/// The value of one of these keys. The Secret owns the Pod.
+fn object(key: &str, is_terminating: bool) -> String {
+    let owners = [json!({ "apiVersion": "v1", "kind": "Secret", "name": "a", "uid": SECRET })];
+    let (kind, mut metadata) = match key {
+        NAMESPACE => ("Namespace", json!({ "name": "shop" })),
+        SECRET => ("Secret", json!({ "name": "a", "namespace": "shop" })),
+        _ => ("Pod", json!({ "name": "a", "namespace": "shop", "ownerReferences": owners })),
+    };
+    metadata["uid"] = json!(key);
+    metadata["deletionTimestamp"] = json!(is_terminating.then_some("2026-03-01T14:05:00Z"));
+    json!({ "apiVersion": "v1", "kind": kind, "metadata": metadata }).to_string()
+}
+
+/// Writes the revisions 2 to 4.
+async fn create_shop(caller: &Caller) {
+    for key in [NAMESPACE, SECRET, POD] {
+        caller.put(key, &object(key, false)).await;
+    }
+}
+
+/// Writes five revisions. `flags` gives the flags that reach a key.
+fn delete_shop(cluster: &Cluster, flags: impl Fn(&str) -> &'static str) {
+    for key in [NAMESPACE, POD] {
+        ok(cluster, &format!("put {key} {}{}", object(key, true), flags(key)));
+    }
+    for key in [SECRET, POD, NAMESPACE] {
+        ok(cluster, &format!("del {key}{}", flags(key)));
+    }
+}
+
+/// Runs the command that `outcome` advises, without further connection flags.
+fn run_advice(outcome: &Outcome) -> Outcome {
+    let line = outcome.stdout.lines().find_map(|line| line.strip_prefix("  daymark ")).expect("a command");
+    assert!(line.contains("--endpoints"), "{line}");
+    daymark(&line.replace('\'', "").split(' ').collect::<Vec<_>>()).arg("--command-timeout=4m").run()
+}
+
+#[tokio::test]
+async fn a_namespace_returns_to_before_its_deletion() {
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    let backups = cluster.home().join("backups").display().to_string();
+    ok(&cluster, &format!("backup run --once --to {backups}"));
+    create_shop(&caller).await;
+    cluster.ask(0, UNDO).expect(1, &["no deletion of"]);
+    delete_shop(&cluster, |_| "");
+    cluster.ask(0, &format!("undo {POD} --revision 8")).expect(0, &["Secret a, was not found", "Undo that first"]);
+    ok(&cluster, &format!("backup run --once --to {backups}"));
+    ok(&cluster, "compaction 6");
+    cluster.ask(0, &format!("{UNDO} --apply")).expect(1, &["already being deleted", "give --from"]);
+    let history = cluster.ask(0, &format!("history {NAMESPACE} --from {backups}"));
+    history.expect(0, &["revision 2: created", "revision 5: version 2", "revision 9: deleted"]);
+
+    let undo = format!("{UNDO} --from {backups}");
+    let [.., plan] = [" --since-revision 3", " --since-revision 8", " --revision 7", ""].map(|choice| {
+        let plan = cluster.ask(0, &format!("{undo}{choice}"));
+        plan.expect(0, &["return to revision 4", "3 keys would come back", "Stop kube-controller-manager"])
+    });
+    cluster.ask(0, &format!("{undo} --check")).expect(1, &["3 missing"]);
+    run_advice(&plan).expect(0, &["3 keys came back"]);
+    let restored: Vec<_> = caller.all(0).await.into_iter().map(|pair| (pair.value, pair.mod_revision)).collect();
+    assert_eq!(restored, [(NAMESPACE, 10), (POD, 12), (SECRET, 11)].map(|(key, at)| (object(key, false).into(), at)));
+    cluster.ask(0, &format!("{undo} --check")).expect(0, &["3 keys checked"]);
+}
+
+#[tokio::test]
+async fn an_undo_fails_if_an_object_is_deleted_again() {
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    create_shop(&caller).await;
+    delete_shop(&cluster, |_| "");
+    let mut undo = Running::start(&mut cluster.command(0, &format!("{UNDO} --apply")));
+    caller.watch(10).await.events(3).await;
+    caller.put(POD, &object(POD, true)).await;
+    assert_eq!(undo.end().await.code(), Some(1));
+    assert!(undo.said().contains(&format!("DELETED AGAIN by Kubernetes:\n  {POD}\n")), "{}", undo.said());
+}
+
+#[tokio::test]
+async fn keys_come_back_from_a_nightly_backup_or_a_snapshot() {
+    let cluster = members(1).start();
+    ok(&cluster, "tenant create blue --open --allow-unprotected");
+    let caller = connect(&cluster, 0).await.tenant("blue");
+    let ask = |line: &str| cluster.ask(0, &format!("{line} --tenant blue"));
+    let [backups, file] = ["backups", "night.db"].map(|name| cluster.home().join(name).display().to_string());
+    create_shop(&caller).await;
+    caller.put("jobs/1", "waiting").await;
+    ok(&cluster, &format!("backup run --once --to {backups}"));
+    ok(&cluster, &format!("snapshot save {file}"));
+    delete_shop(&cluster, |_| " --tenant blue");
+    ask("del jobs/1").expect(0, &[]);
+    ask("compaction 11").expect(0, &[]);
+    // The newest series has neither the keys nor their deletion.
+    ok(&cluster, &format!("backup run --once --to {backups}"));
+    for from in [&backups, &file] {
+        ask(&format!("history jobs/ --prefix --from {from}")).expect(0, &["revisions 6-11", "deleted jobs/1"]);
+        ask(&format!("{UNDO} --from {from}")).expect(1, &["--trust-backup"]);
+        ask(&format!("{UNDO} --from {from} --trust-backup")).expect(0, &["3 keys would come back"]);
+        ask(&format!("undo jobs/1 --revision 11 --from {from} --trust-backup")).expect(1, &["--since-revision 6"]);
+    }
+    let undo = format!("undo jobs/ --since-revision 6 --from {file} --trust-backup --apply");
+    ask(&undo).expect(1, &["give --prefix", "nothing was restored"]);
+    ask(&format!("{undo} --prefix")).expect(0, &["1 key came back"]);
+    assert_eq!(caller.value("jobs/1").await.as_deref(), Some("waiting"));
+}
+
+#[tokio::test]
+async fn one_undo_covers_all_parts_of_a_split_tenant() {
+    let directory = members(1).start();
+    let backups = directory.home().join("backups").display().to_string();
+    let cells = ["c0", "c1"].map(|name| {
+        let cell = members(1).flags(&["--daymark-proxy-names=*"]).start();
+        ok(&directory, &format!("fleet add-cell {name} --at {} --allow-unprotected", cell.endpoint(0)));
+        cell
+    });
+    let back_up =
+        || ["c0", "c1"].map(|cell| ok(&directory, &format!("backup run --once --cell {cell} --to {backups}/{cell}")));
+    ok(&directory, "tenant create big --fleet --cell c0");
+    let home = connect(&cells[0], 0).await.tenant("big");
+    create_shop(&home).await;
+    ok(&directory, "fleet split big pods --to c1 --force");
+    let part = connect(&cells[1], 0).await.tenant("big.pods");
+    back_up();
+    // Parts are related by times, which count in seconds.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    back_up();
+    delete_shop(&directory, |key| if key == POD { " --fleet --tenant big.pods" } else { " --fleet --tenant big" });
+    let undo = format!("{UNDO} --fleet --tenant big");
+    directory.ask(0, &undo).expect(0, &["3 keys would come back"]);
+    directory.ask(0, "history /registry/ --prefix --fleet --tenant big").expect(0, &["In big.pods:"]);
+
+    back_up();
+    for tenant in ["big", "big.pods"] {
+        ok(&directory, &format!("compact --fleet --tenant {tenant}"));
+    }
+    let plan = directory.ask(0, &format!("{undo} --from {backups}/{{cell}}")).expect(0, &[]);
+    let done = run_advice(&plan).expect(0, &["3 keys came back"]);
+    assert!(!done.says("leaves out"), "{done:?}");
+    assert_eq!([home.value(SECRET).await, part.value(POD).await], [SECRET, POD].map(|key| Some(object(key, false))));
+    run_advice(&done).expect(0, &["3 keys got deleted"]);
+}
