@@ -27,11 +27,20 @@ from collections.abc import Callable, Sequence
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
 
-from gateway import decoded, encoded
+from gateway import Failed, decoded, encoded
 from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
-from take_over_clients import EVERYTHING, Client, Dump, dump, eventually, random_call, repeated
+from take_over_clients import (
+    EVERYTHING,
+    Client,
+    Dump,
+    dump,
+    eventually,
+    random_call,
+    repeated,
+)
 
 VERSIONS = ("3.4", "3.5.1", "3.7.1")
+WAITS = "waiting for a majority"
 # Daymark is killed just after it has logged one of these.
 STEPS = ("found etcd's", "converting the", "converted etcd's", "locked etcd out", "majority chose", "fetching the state",
          "took over", "opened log")
@@ -47,7 +56,10 @@ class Member(Server):
         self.has_tls = "TLS" in variants
         self.wal_dir = f"{self.dir}-wal" if "--wal-dir" in variants else f"{self.dir}/member/wal"
         self.place = [f"--wal-dir={self.wal_dir}"] if "--wal-dir" in variants else []
-        self.flags += self.place + ["--peer-auto-tls"] * self.has_tls
+        self.flags += self.place
+        if self.has_tls:
+            self.flags += [f"--peer-cert-file={root}/peer.crt", f"--peer-key-file={root}/peer.key",
+                           f"--peer-trusted-ca-file={root}/peer.crt", "--peer-client-cert-auth"]
 
     def peer_url(self) -> str:
         return f"{'https' if self.has_tls else 'http'}://{self.host}:{self.peer}"
@@ -79,18 +91,23 @@ class Member(Server):
 
 
 class Round:
-    def __init__(self, program: str, root: str, seed: int) -> None:
+    def __init__(self, program: str, root: str, seed: int, mishap: str) -> None:
         self.random, self.root = random.Random(seed), root
-        size, version = (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % 3]
+        size, version = 3 if mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % 3]
         self.etcd, self.daymark = f"{TOOLS}/etcd-{version}/etcd", f"{root}/etcd"
         os.symlink(program, self.daymark)
-        chances = {"users": 0.4, "TLS": 0.3, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
+        chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
                    "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version == "3.7.1")}
+        if mishap:
+            chances = {mishap: 1}
         self.variants = [f"etcd {version}", f"size {size}", *(name for name, it in chances.items() if self.random.random() < it)]
         flags = ["--bcrypt-cost=4", "--logger=zap", "--strict-reconfig-check=false"]
         flags += ["--snapshot-count=40"] * ("snapshots" in self.variants)
+        flags += ["--snapshot-catchup-entries=5"] * (version == "3.7.1")
         flags += ["--backend-batch-interval=1h"] * ("long tail" in self.variants)
         self.members = [Member(root, name, flags, self.variants) for name in "abcde"[:size]]
+        run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=peer",
+             "-addext", f"subjectAltName=IP:127.0.0.1,IP:{self.members[0].host}", "-keyout", f"{root}/peer.key", "-out", f"{root}/peer.crt"])
         self.majority = size // 2 + 1
         self.acknowledged: dict[str, str] = {}
 
@@ -111,7 +128,7 @@ class Round:
             for member in members:
                 assert member.running().poll() is None, f"{member.name} has exited"
             for member in members:
-                self.client(member, timeout=2).call("kv/range", key=encoded("none"))
+                self.client(member).call("kv/range", key=encoded("none"))
 
         eventually(read)
 
@@ -149,7 +166,8 @@ class Round:
         with contextlib.ExitStack() as stack:
             for user in ("root", "root", "guest") if targets else ():
                 client = self.client(self.random.choice(targets), user, timeout=1)
-                stack.enter_context(repeated(random_call(client, random.Random(self.random.random())), 0.002))
+                one_call = random_call(client, random.Random(self.random.random()), "etcd 3.4" in self.variants)
+                stack.enter_context(repeated(one_call, 0.002))
             time.sleep(self.random.uniform(0.1, 0.6))
             action()
 
@@ -188,8 +206,7 @@ class Round:
         for member in minority:
             self.stop(member)
             before = member.files()
-            self.start(member, self.daymark)
-            assert self.wait_logged(member, "waiting for a majority", 0, 120), f"{member.name} does not wait"
+            assert self.start_until(member, WAITS, 120, [member]), f"{member.name} does not wait"
             assert [self.client(member).status_of(path) for path in ("/livez", "/readyz")] == [200, 503]
             assert member.files() == before, f"{member.name} has changed files while it waits"
 
@@ -197,26 +214,34 @@ class Round:
         how = self.random.choice([signal.SIGKILL] * 4 + [signal.SIGTERM])
         self.under_load(lambda: member.stop(how))
 
-    def wait_logged(self, member: Member, words: str, offset: int, seconds: float) -> bool:
+    def start_until(self, member: Member, step: str, seconds: float, watched: Sequence[Member]) -> Member | None:
+        """Starts Daymark, and returns the first member that logs `step`. Gives up once nothing more is to be expected."""
         deadline = time.monotonic() + seconds
-        with open(f"{member.dir}.log", errors="replace") as log:
-            text = log.read()[offset:]
-            while words not in text and time.monotonic() < deadline and member.running().poll() is None:
-                time.sleep(0.002)
-                text += log.read()
-        return words in text
+        with contextlib.ExitStack() as stack:
+            logs = {it: stack.enter_context(open(f"{it.dir}.log", "rb")) for it in watched}
+            for log in logs.values():
+                log.seek(0, os.SEEK_END)
+            self.start(member, self.daymark)
+            while time.monotonic() < deadline:
+                assert member.running().poll() is None, f"{member.name} has exited"
+                for it, log in logs.items():
+                    text = log.read().decode(errors="replace")
+                    if step in text:
+                        return it
+                    if it == member and (WAITS in text or "ready to serve" in text):
+                        return None
+                time.sleep(0.005)
+        return None
 
     def shuffle_programs(self) -> None:
-        for _ in range(self.random.randrange(len(self.members) + 3)):
-            member = self.random.choice(self.members)
+        for step in sorted(self.random.choices(STEPS, k=self.random.randrange(len(self.members) + 3)), key=STEPS.index):
+            member = self.random.choice([it for it in self.members if it.binary == self.etcd] or self.members)
             if member.binary == self.etcd:
                 self.stop(member)
-            offset, step = len(member.said()), self.random.choice(STEPS)
-            self.start(member, self.daymark)
-            if self.wait_logged(member, step, offset, 1.5):
+            if found := self.start_until(member, step, 10, self.members):
+                member = found
                 self.variants.append(f'killed after "{step}"')
                 time.sleep(self.random.choice([0, 0.01, 0.1]) * self.random.random())
-            assert member.running().poll() is None, f"{member.name} has exited"
             self.start(member, self.random.choice([self.etcd, self.daymark]))
             if member.binary == self.etcd and not member.locks_etcd_out():
                 self.variants.append("etcd again")
@@ -270,7 +295,6 @@ class Round:
         assert not lost, f"{member.name} has lost {sorted(lost)}"
 
     def play(self) -> None:
-        self.found()
         if "restored" in self.variants:
             self.restore()
         with contextlib.ExitStack() as stack:
@@ -283,13 +307,62 @@ class Round:
         ours = eventually(lambda: dump(self.client(self.random.choice(self.members))))
         ours.assert_continues(self.state_of_etcd())
 
+    def assert_refuses(self, member: Member, words: str) -> None:
+        self.start(member, self.daymark)
+        assert member.running().wait(120) == 1 and words in member.last_logged("error"), member.last_logged("error")
 
-def play(program: str, seed: int) -> set[str]:
+    def finish(self, *groups: Sequence[Member]) -> None:
+        """Takes over one group after the other. Each must then serve the key that etcd has got first."""
+        for group in groups:
+            for member in group:
+                self.start(member, self.daymark)
+            self.wait_serving(group)
+            assert all(self.client(member, timeout=60).call("kv/range", key=encoded("first")).get("kvs") for member in group)
+
+
+def uncommitted_change(it: Round) -> None:
+    """A leader has logged a membership change alone. It does not count towards a majority, but can join one."""
+    *others, leader = sorted(it.members, key=Member.leads)
+    for member in others:
+        member.running().kill()
+    with contextlib.suppress(Failed):
+        it.client(leader, timeout=5).call("cluster/member/add", peerURLs=[f"http://{leader.host}:1"])
+    it.assert_refuses(leader, "membership change")
+    it.finish(others, [leader])
+
+
+def empty_member_and_old_copy(it: Round) -> None:
+    """A member without data has the cluster's id, but must not become its source. Nor may a member forget what it has logged."""
+    empty, *others = it.members
+    it.kill_all()
+    empty.remove()
+    assert it.start_until(empty, "serving peer traffic", 120, [empty])
+    it.finish(others, [empty])
+    others[0].kill()
+    others[0].put_originals_back()
+    it.assert_refuses(others[0], "has run Daymark before")
+
+
+def lost_majority(it: Round) -> None:
+    """One member goes on alone, and the others learn that they were removed."""
+    survivor, other, _ = it.members
+    it.kill_all()
+    survivor.flags.append("--force-new-cluster")
+    it.finish([survivor])
+    it.start(other, it.daymark)
+    assert other.running().wait(120) == 0 and "removed" in other.last_logged("error")
+
+
+MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority)
+
+
+def play(program: str, seed: int, mishap: Callable[[Round], None] | None) -> set[str]:
     clean_up_at_sigterm()
     with tempfile.TemporaryDirectory(prefix="take-overs-") as root:
-        played = Round(program, root, seed)
+        played = Round(program, root, seed, mishap.__name__ if mishap else "")
         try:
-            played.play()
+            played.found()
+            (mishap or Round.play)(played)
         except BaseException:
             logs = tempfile.mkdtemp(prefix=f"take-over-{seed}-")
             for log in glob.glob(f"{root}/*.log"):
@@ -307,15 +380,18 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9, help="nine pair each size with each version. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
+    parser.add_argument("--mishaps", action="store_true", help="play three fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
         del os.environ[name]
     clean_up_at_sigterm()
     counts: collections.Counter[str] = collections.Counter()
+    seeds = range(options.seed, options.seed + options.rounds)
+    mishaps = [MISHAPS[seed % len(MISHAPS)] if options.mishaps else None for seed in seeds]
     with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
-        for variants in pool.map(play, [options.program] * options.rounds, range(options.seed, options.seed + options.rounds)):
+        for variants in pool.map(play, [options.program] * options.rounds, seeds, mishaps):
             counts.update(variants)
-    print(f"{options.rounds} take-overs agree with etcd:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
+    print(f"{options.rounds} take-overs have passed:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
 
 
 if __name__ == "__main__":

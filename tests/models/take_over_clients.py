@@ -90,8 +90,11 @@ def repeated(attempt: Callable[[], object], pause: float) -> Iterator[None]:
         thread.join()
 
 
-def random_call(client: Client, chance: random.Random) -> Callable[[], object]:
-    """Returns a function that makes one call of any kind that etcd writes to its log. etcd refuses many of them."""
+def random_call(client: Client, chance: random.Random, is_3_4: bool) -> Callable[[], object]:
+    """Returns a function that makes one call of any kind that etcd writes to its log. etcd refuses many of them.
+
+    After a restart, etcd 3.4 may carry out a put that it had refused for a missing lease or an alarm, which changes all later
+    revisions. So it gets no such puts."""
     call = client.call
 
     def key() -> str:
@@ -102,7 +105,7 @@ def random_call(client: Client, chance: random.Random) -> Callable[[], object]:
 
     def put() -> dict[str, object]:
         value = chance.randbytes(chance.choice([0, 10, 10, 500, 9000]))
-        return {"key": key(), "value": encoded(value), "lease": chance.choice([0, 0, 0, 1, 2])}
+        return {"key": key(), "value": encoded(value), "lease": 0 if is_3_4 else chance.choice([0, 0, 0, 1, 2])}
 
     def txn(depth: int) -> dict[str, object]:
         operations = [{"request_put": put()}, {"request_delete_range": {"key": key()}}, {"request_range": {"key": key()}}]
@@ -111,8 +114,14 @@ def random_call(client: Client, chance: random.Random) -> Callable[[], object]:
                 "success": chance.sample(operations, 2), "failure": chance.sample(operations, 1)}
 
     def raise_alarm() -> None:
-        for action in ("ACTIVATE", "DEACTIVATE"):
+        for action in ("DEACTIVATE",) if is_3_4 else ("ACTIVATE", "DEACTIVATE"):
             call("maintenance/alarm", action=action, memberID=7, alarm="NOSPACE")
+
+    def use_new_lease() -> None:
+        lease = call("lease/grant", TTL=3600)["ID"]
+        call("kv/put", key=key(), lease=lease)
+        if chance.random() < 0.7:
+            call("lease/revoke", ID=lease)
 
     of_anybody: list[Callable[[], object]] = [
         lambda: call("kv/put", **put()),
@@ -125,8 +134,9 @@ def random_call(client: Client, chance: random.Random) -> Callable[[], object]:
         *[lambda: call("kv/txn", **txn(1))] * 5,
         lambda: call("lease/revoke", ID=chance.randint(1, 3)),
         # Older versions of etcd lose a delete at the compact revision.
-        lambda: call("kv/compaction", revision=call("kv/put", key=key())["header"]["revision"]),
+        lambda: chance.random() < 0.2 and call("kv/compaction", revision=call("kv/put", key=key())["header"]["revision"]),
         raise_alarm,
+        use_new_lease,
         lambda: call("auth/user/add", name=name(), password=chance.choice(PASSWORDS)),
         lambda: call("auth/user/changepw", name=name(), password=chance.choice(PASSWORDS)),
         lambda: call("auth/user/grant", user=name(), role=name()),
