@@ -1,6 +1,6 @@
 //! [`Turns`] decides which long read runs next. Stores share the threads evenly, and so do the connections of each store.
 //! Who has lately used least goes first. So a client that floods a member with lists waits behind its own reads, and
-//! nobody else does.
+//! nobody else does. No reader is passed over for more than about two rounds, however many new connections arrive.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 /// Whose read it is: the id of a store, and the address of a connection. The member's own work has no address.
 pub(super) type Reader = (u64, Option<SocketAddr>);
+
+/// A flow is overdue once each of its rivals could have had two turns, and so many more have passed.
+const OVERDUE_TURNS: u64 = 8;
 
 /// The turns of one net thread. One more than its limit is kept for connections that read little: reads cannot be
 /// interrupted, and such a connection would otherwise wait for the end of a huge one.
@@ -34,6 +37,8 @@ struct Queue {
 struct Flows<K, T> {
     /// The position of the flow that has last got a turn. A flow that was idle begins here.
     clock: Duration,
+    /// The number of turns so far.
+    turns: u64,
     /// Those that wait or run, or are ahead of the clock.
     flows: BTreeMap<K, Flow<T>>,
 }
@@ -41,6 +46,9 @@ struct Flows<K, T> {
 #[derive(Default)]
 struct Flow<T> {
     position: Duration,
+    /// From this turn on it goes first if it waits, and is forgotten if it is idle. Positions alone would not do: the
+    /// clock stands still for as long as new flows keep coming.
+    due: u64,
     running: usize,
     waiting: usize,
     inner: T,
@@ -56,7 +64,7 @@ pub(super) struct Turn {
 
 impl<K, T> Default for Flows<K, T> {
     fn default() -> Self {
-        Self { clock: Duration::ZERO, flows: BTreeMap::new() }
+        Self { clock: Duration::ZERO, turns: 0, flows: BTreeMap::new() }
     }
 }
 
@@ -73,10 +81,27 @@ impl<K: Copy + Ord, T: Default> Flows<K, T> {
     /// The waiting flow whose turn it is, among those that are `eligible`.
     fn next(&self, eligible: impl Fn(&Flow<T>) -> bool) -> Option<K> {
         let waiting = self.flows.iter().filter(|(_, flow)| flow.waiting > 0 && eligible(flow));
-        waiting.min_by_key(|(_, flow)| (flow.running, flow.position)).map(|(key, _)| *key)
+        waiting
+            .min_by_key(|(_, flow)| (flow.running, flow.due > self.turns, flow.position, flow.due))
+            .map(|(key, _)| *key)
+    }
+
+    fn renew_due(&mut self, key: K) {
+        let rivals = self.flows.values().filter(|flow| flow.waiting > 0).count() as u64;
+        self.flow(key).due = self.turns + 2 * rivals + OVERDUE_TURNS;
+    }
+
+    fn enqueue(&mut self, key: K) -> &mut T {
+        if self.flow(key).waiting == 0 {
+            self.renew_due(key);
+        }
+        let flow = self.flow(key);
+        flow.waiting += 1;
+        &mut flow.inner
     }
 
     fn start(&mut self, key: K) -> &mut T {
+        self.turns += 1;
         let position = self.flow(key).position;
         self.clock = self.clock.max(position);
         let flow = self.flow(key);
@@ -86,6 +111,9 @@ impl<K: Copy + Ord, T: Default> Flows<K, T> {
 
     /// Records that a read has run for `took`, or has left the queue if that is `None`.
     fn end(&mut self, key: K, took: Option<Duration>) {
+        if took.is_some() {
+            self.renew_due(key);
+        }
         let flow = self.flow(key);
         match took {
             Some(took) => (flow.running, flow.position) = (flow.running - 1, flow.position + took),
@@ -95,7 +123,8 @@ impl<K: Copy + Ord, T: Default> Flows<K, T> {
         if !is_active(flow) {
             // Without a rival, nobody owes anything.
             let (clock, has_rivals) = (self.clock, self.flows.values().any(is_active));
-            self.flows.retain(|_, flow| is_active(flow) || (has_rivals && flow.position > clock));
+            self.flows
+                .retain(|_, flow| is_active(flow) || (has_rivals && flow.position > clock && flow.due > self.turns));
         }
     }
 }
@@ -145,10 +174,8 @@ impl Turns {
         let mut turn = {
             let mut queue = self.0.lock();
             queue.next_ticket += 1;
-            let (ticket, store) = (queue.next_ticket, queue.stores.flow(reader.0));
-            store.waiting += 1;
-            store.inner.flow(reader.1).waiting += 1;
-            queue.tickets(reader).insert(ticket, Waker::noop().clone());
+            let ticket = queue.next_ticket;
+            queue.stores.enqueue(reader.0).enqueue(reader.1).insert(ticket, Waker::noop().clone());
             queue.dispatch();
             Turn { turns: self.clone(), reader, ticket, begun: Instant::now() }
         };
@@ -197,6 +224,23 @@ mod tests {
 
     fn reader(store: u64, port: u16) -> Reader {
         (store, Some(([127, 0, 0, 1], port).into()))
+    }
+
+    #[test]
+    fn new_flows_neither_starve_an_old_one_nor_pile_up() {
+        for has_steady in [true, false] {
+            let mut flows = Flows::<u32, ()>::default();
+            (u32::from(!has_steady)..12).for_each(|key| *flows.enqueue(key));
+            let mut last_steady = 0;
+            for turn in 0..1000 {
+                let key = flows.next(|_| true).expect("some wait");
+                flows.start(key);
+                flows.end(key, Some(Duration::from_millis(if key == 0 { 500 } else { 10 })));
+                flows.enqueue(if key == 0 { 0 } else { 5000 - turn });
+                last_steady = if key == 0 || !has_steady { turn } else { last_steady };
+                assert!(turn - last_steady < 50 && flows.flows.len() < 50, "turn {turn}");
+            }
+        }
     }
 
     #[test]
