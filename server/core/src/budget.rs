@@ -84,6 +84,11 @@ impl Budget {
         }
     }
 
+    /// The limit for all shares together.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// The bytes that all shares have reserved together.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)

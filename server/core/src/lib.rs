@@ -16,6 +16,7 @@ pub mod go_duration;
 pub mod limits;
 #[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
 pub mod machine;
+pub mod memory;
 pub mod messages;
 #[allow(clippy::disallowed_methods, reason = "what the system says of the process is in files")]
 pub mod metrics;

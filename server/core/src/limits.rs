@@ -39,9 +39,8 @@ pub const BACKEND_FILES_MAX: u64 = 2048;
 /// How long a net thread may work on one connection, or on passing applied batches to watchers, without a break. After
 /// this time, it runs its other tasks before it continues.
 pub const TURN_TIME_MAX: Duration = Duration::from_millis(5);
-/// Memory for large requests of one net thread, until they are answered. It is enough for 40 requests of 1.5 MB.
-/// Further requests wait, and their HTTP/2 flow-control windows stay closed.
-pub const LARGE_REQUESTS_BYTES_MAX: usize = 64 << 20;
+/// A connection also lets the others and Raft run once it has written this many bytes.
+pub const TURN_WRITE_BYTES_MAX: usize = 256 << 10;
 
 /// The most client connections, given the process's limit of open files and the machine's memory. 8 GiB allow 65,536,
 /// enough for 5,000 nodes with a dozen agents each. Some files are reserved ([`FILES_RESERVED`]), because the member
@@ -68,12 +67,6 @@ pub const STREAM_QUEUE_BYTES_MAX: usize = 256 * 1024;
 
 /// A command batch with this many bytes is full.
 pub const COMMAND_BATCH_BYTES_MAX: usize = 1 << 20;
-/// Bytes of the commands of one net thread that wait to be proposed; more are refused. Large requests can take only
-/// half of this ([`LARGE_REQUESTS_BYTES_MAX`]). The rest is enough for 64,000 small ones.
-pub const COMMANDS_WAITING_BYTES_MAX: usize = 2 * LARGE_REQUESTS_BYTES_MAX;
-/// With the feature gate `PriorityRequest`, this bound replaces `COMMANDS_WAITING_BYTES_MAX` for revocations of leases.
-/// This bound is higher, because the keys of a disconnected client remain until its lease is revoked.
-pub const REVOKES_WAITING_BYTES_MAX: usize = 2 * COMMANDS_WAITING_BYTES_MAX;
 /// The interval at which a net thread looks for timed-out commands, and passes events to watchers even if nothing has
 /// woken the thread.
 pub const NET_TICK: Duration = Duration::from_millis(100);
@@ -120,11 +113,6 @@ pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
 /// less, because the program and its least caches need their part first.
 pub fn large_work_memory(machine_bytes: u64) -> u64 {
     (machine_bytes.saturating_sub(MEMORY_BUDGET_BYTES_MIN) / 8 * 5).clamp(machine_bytes / 8, machine_bytes / 2)
-}
-
-/// The bound of a queue that has `bytes_max` on a machine with 1 GiB or more, and its share of that on a smaller one.
-pub fn queue_bytes(bytes_max: usize, machine_bytes: u64) -> usize {
-    ((bytes_max as u64 * machine_bytes.min(1 << 30)) >> 30) as usize
 }
 
 // Long reads and the pool.
@@ -304,9 +292,8 @@ mod tests {
     fn no_bound_outgrows_a_small_machine() {
         for machine in [64, 128, 192, 256, 512, 1024, 1 << 20].map(|mebibytes: u64| mebibytes << 20) {
             let (all, one) = answer_budget(machine);
-            let queue = queue_bytes(LARGE_REQUESTS_BYTES_MAX, machine);
-            assert!(memory_budget(0, machine) + (all + queue) as u64 <= machine / 8 * 7, "{machine}");
-            assert!(0 < one && one <= all && queue > 0, "{machine}");
+            assert!(memory_budget(0, machine) + all as u64 <= machine / 16 * 13, "{machine}");
+            assert!(0 < one && one <= all, "{machine}");
         }
         assert_eq!(answer_budget(2 << 30), (1 << 30, 512 << 20));
     }

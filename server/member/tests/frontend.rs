@@ -582,13 +582,13 @@ fn large_replies_to_writes_share_a_budget() {
 /// They could share a log entry and thus a write batch.
 #[test]
 fn concurrent_deletes_share_a_budget() {
-    // Two of these deletes need more memory than the budget has.
-    let answers = [Ok(()), Err(Error::TooManyRequests)];
-    assert_eq!(delete_at_once(100, 100_000, [("k0", "k5"), ("k5", "l")]), (answers.into(), 1));
+    // Two of these deletes need more memory than the budget has, so the second waits for the first.
+    let answers = [Ok(()), Ok(())];
+    assert_eq!(delete_at_once(100, 100_000, [("k0", "k5"), ("k5", "l")]), (answers.into(), 2));
     // The first delete fits in any case. The others must be measured. The second one fits as well, but not in the log
     // entry of the first.
-    let answers = [Ok(()), Ok(()), Err(Error::TooManyRequests)];
-    assert_eq!(delete_at_once(5, 1_100_000, [("k", "l"); 3]), (answers.into(), 2));
+    let answers = [Ok(()), Ok(()), Ok(())];
+    assert_eq!(delete_at_once(5, 1_100_000, [("k", "l"); 3]), (answers.into(), 3));
 }
 
 /// Runs deletes concurrently on a member with a budget of 16 MiB. Returns their results and the number of log entries.

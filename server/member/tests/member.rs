@@ -17,7 +17,6 @@ use daymark_core::request::{Context, Reply, Request};
 use daymark_member::background::lessor::Lessor;
 use daymark_member::config::requests::Settings;
 use daymark_member::frontend::{Frontend, Shared, SharedWork};
-use daymark_member::member::WATCH_BACKLOG_BYTES_MAX;
 use daymark_member::services::snapshot::Snapshots;
 use daymark_raft::{Applied, AppliedProgress, Apply, Bootstrap, Committed, End, MemberInfo, PeerOptions, RaftOptions};
 use daymark_state::apply::{self, Applier, ApplyQueue};
@@ -191,7 +190,7 @@ impl TestMember {
         let watch = WatchOptions {
             ring_bytes_max: 1 << 20,
             fragment_bytes: 2 << 20,
-            backlog_bytes_max: WATCH_BACKLOG_BYTES_MAX,
+            backlog_bytes_max: 64 << 20,
             progress_interval: Duration::from_secs(600),
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watch, Rc::new(runtime.handle().clone()));

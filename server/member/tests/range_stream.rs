@@ -361,8 +361,12 @@ fn the_memory_of_replies_is_bounded() {
         assert!(ask(Request::Range(range(20))).await.is_ok(), "a smaller reply fits");
         let keys = pb::RangeRequest { keys_only: true, ..all() };
         assert!(ask(Request::Range(keys)).await.is_ok());
-        drop(held);
-        assert!(ask(Request::Range(all())).await.is_ok());
+        held.grow(1).expect("its holder is at work again");
+        let release = async {
+            tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+            drop(held);
+        };
+        assert!(tokio::join!(ask(Request::Range(all())), release).0.is_ok(), "it waits for the memory");
     });
     member.stop();
 }

@@ -19,7 +19,7 @@ use daymark_state::published::Published;
 use daymark_state::published::mailbox::{CommandResult, Mailbox, ReplyTo};
 use daymark_storage::backend::{Family, MemBackend, Span, WriteBatch};
 use daymark_storage::disk::RealDisk;
-use daymark_storage::mvcc::Keyspace;
+use daymark_storage::mvcc::{KeyRange, Keyspace};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{SnapshotPosition, SnapshotStore};
 use daymark_storage::wal::{EntryKind, Identity, LogEntry, StepOutcome, Wal, WalOptions};
@@ -566,6 +566,33 @@ fn events_count_with_the_log_entry_that_they_keep() {
     let shown = machine.mailbox.pop_applied().expect("somebody watches");
     assert_eq!(shown.events.len(), 1);
     assert!(shown.bytes > 1 << 20, "{}", shown.bytes);
+}
+
+#[test]
+fn previous_values_are_read_on_demand_and_within_a_bound() {
+    use daymark_state::published::mailbox::lacks_previous;
+    let keys = || (0..12).map(|number| Bytes::from(format!("a{number}")));
+    let fitting = daymark_core::memory::Use::PreviousValues.bytes().div_ceil(1 << 20);
+    for (prefix, prev_kv, read) in [(b"a", false, 0), (b"b", true, 0), (b"a", true, fitting)] {
+        let backend = MemBackend::new();
+        let (_, mut writer) = Keyspace::open(backend.clone()).expect("empty");
+        writer.raise_format(daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES);
+        let mut txn = writer.begin();
+        keys().for_each(|key| drop(txn.put(key, vec![7; 1 << 20].into(), 0).expect("put")));
+        txn.finish();
+        writer.commit(LogId { term: 1, index: 1 }).expect("written");
+        let mut machine = Machine::open(backend);
+        machine.mailbox.set_wants_events(true);
+        machine.mailbox.watch(&KeyRange::prefix(prefix), prev_kv);
+        let delete = |key| {
+            let delete = pb::DeleteRangeRequest { key, prev_kv: true, ..Default::default() };
+            let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }];
+            Generated::Txn(pb::TxnRequest { success, ..Default::default() })
+        };
+        machine.applier.step([machine.entry(2, &keys().map(delete).collect::<Vec<_>>())]).expect("applied");
+        let events = &machine.mailbox.pop_applied().expect("no event is left out").events;
+        assert_eq!((events.len(), events.iter().filter(|event| !lacks_previous(event)).count()), (12, read));
+    }
 }
 
 /// Each count looks at all changes in the write batch, so a long batch would make its counts slow.

@@ -40,7 +40,15 @@ pub async fn serve<D: Handler>(
 ) {
     let (_stop, stopping) = watch::channel(false);
     let routes = Routes::new(options.tenant_domains.clone());
-    let thread = Rc::new(NetThread::new(handler, Arc::new(options), metrics, 0, stopping, EvictionQueue::new(1)));
+    let thread = Rc::new(NetThread::new(
+        handler,
+        Arc::new(options),
+        metrics,
+        0,
+        stopping,
+        EvictionQueue::new(1),
+        Default::default(),
+    ));
     let is_secure = protocol == Protocol::Http2;
     let caller = Rc::new(Caller { peer: None, role: Role::Client, is_secure, certificate_name: None, routes });
     if protocol == Protocol::Http1 {

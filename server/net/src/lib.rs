@@ -35,6 +35,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use daymark_core::memory::Use;
 use daymark_core::metrics::Metrics;
 use daymark_core::{limits, threads};
 use tokio::runtime::LocalOptions;
@@ -51,19 +52,6 @@ use listen::listener::BoundListener;
 pub use thread::NetOptions;
 use thread::NetThread;
 
-/// Streaming calls of one net thread, some 5 kB each; more are refused. It is enough for one connection with
-/// `STREAMS_PER_CONNECTION_MAX` streams.
-pub const STREAMS_OF_THREAD_MAX: usize = 131_072;
-/// Bytes that one net thread has received on streams but has not processed. They pile up when clients keep sending and
-/// do not read the responses. Above this bound, connections close the streams that hold most of these bytes. The bound
-/// is enough for four million lease renewals.
-pub const UNREAD_BYTES_MAX: usize = 64 << 20;
-/// Memory for small requests of one net thread that have not arrived completely. Above this bound, the requests that
-/// have waited longest for their clients are evicted. The bound is enough for 10,000 clients that are each halfway
-/// through a request of 4 KiB.
-pub const PARTIAL_REQUESTS_BYTES_MAX: usize = 64 << 20;
-/// Memory for large decompressed messages of one net thread, enough for 40 of 1.5 MB. Further ones wait.
-pub const INFLATED_BYTES_MAX: usize = 64 << 20;
 /// Responses whose pairs need more memory are encoded on the pool: 2 MiB of large values, or 16,384 small pairs.
 /// Encoding them on the net thread would delay other requests by more than a millisecond.
 pub const ANSWER_MEMORY_INLINE: usize = 4 << 20;
@@ -73,6 +61,14 @@ pub const POOL_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of accepted connections in the queue of one net thread. While a listener waits for space in a
 /// queue, it accepts no further connections.
 const ACCEPTED_QUEUE_MAX: usize = 1024;
+
+/// The memory of a streaming call.
+const STREAM_BYTES: usize = 5 << 10;
+
+/// The most streaming calls of each of so many net threads; more are refused.
+pub fn streams_of_thread_max(threads: usize) -> usize {
+    Use::Streams.bytes_per_thread(threads) / STREAM_BYTES
+}
 
 /// The handle of the running net threads. The member uses it to give them listeners and to stop them.
 pub struct NetThreads {
@@ -99,10 +95,12 @@ impl NetThreads {
         // This queue needs no limit of its own: the distributor evicts from it when too many connections are open.
         let pending = EvictionQueue::new(usize::MAX);
         let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone(), options.host.is_some());
+        let requests = partial_requests::PartialRequests::of_threads(options.threads);
         let mut threads = Vec::new();
         for (number, inbox) in inboxes.into_iter().enumerate() {
             let (options, metrics, build) = (options.clone(), metrics.clone(), build.clone());
             let (distributor, pending, stopping) = (distributor.clone(), pending.clone(), stopping.clone());
+            let requests = requests.clone();
             let (opened, is_open) = std::sync::mpsc::channel();
             let body = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread()
@@ -117,7 +115,7 @@ impl NetThreads {
                 threads::set_pool(runtime.handle().clone());
                 let host = options.host.clone().filter(|_| number == 0);
                 let work = async move {
-                    let thread = NetThread::new(build(number), options, metrics, number, stopping, pending);
+                    let thread = NetThread::new(build(number), options, metrics, number, stopping, pending, requests);
                     run(Rc::new(thread), inbox, distributor).await;
                 };
                 match host {

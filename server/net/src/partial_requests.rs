@@ -1,41 +1,49 @@
-//! Limits the memory of partial requests: requests whose bodies are still arriving. The body readers of gRPC and of the
-//! JSON gateway create a [`PartialRequest`] for each body. They poll the `PartialRequest` while they wait for data. The
-//! limits apply to each net thread (a thread that serves client connections) separately.
+//! Limits the memory of requests, and slows their clients down when it runs short. The body readers of gRPC and of the
+//! JSON gateway create a [`PartialRequest`] for each body that has not arrived at once. All net threads share the limits.
 //!
-//! A request is "large" if it exceeds the initial HTTP/2 flow-control window, and "small" otherwise. Each kind has its
-//! own memory limit. The body of a small request is read without delay. If the small requests together exceed their
-//! limit, those that have waited longest for their clients are refused. A large request must first reserve its memory.
-//! Until then flow control stops the client. There is no timeout: a request whose client stops sending is refused only
-//! when other requests need its memory.
+//! | request | size | reserves memory until it is answered |
+//! |---|---|---|
+//! | small | up to [`SMALL_BYTES_MAX`] | never |
+//! | medium | up to the initial HTTP/2 window | once it is complete, so a silent client delays no other |
+//! | large | more | before flow control lets its client send the rest |
 //!
-//! A distant client would wait a round trip for each such reservation. So while memory is ample, a few connections get
-//! an *advance*, and send large requests unasked. They are so few that all which they may send has room to wait.
+//! Until it has a reservation, a request *waits*, either for its client or for memory. The more the waiting requests
+//! hold, the more is done about it:
+//!
+//! 1. Above a quarter of their limit, the connections that hold much are paced, see `http2/pacing.rs`.
+//! 2. Above half, such connections are read one at a time, until their clients have learned of the pace.
+//! 3. Above the limit, the requests that have made no progress for longest are refused. There is no timeout.
+//!
+//! A distant client would wait a round trip for the reservation of each large request. So while memory is ample, a few
+//! connections get an *advance*, and send large requests unasked. They are so few that all they may send has room to wait.
 
 use std::cell::Cell;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::{limits, machine};
+use daymark_core::memory::Use;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::PARTIAL_REQUESTS_BYTES_MAX;
-use super::http2::LARGE_CONNECTION_WINDOW_BYTES;
 use super::listen::eviction::{EvictionQueue, Waiter};
 
-/// The memory that is counted for a partial request in addition to its body.
+/// The memory that is counted for a request in addition to its body.
 pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
-/// The maximum number of large requests of one net thread that wait for memory. Further ones are refused. Each may
-/// already have sent one flow-control window of data.
-const WAITING_MAX: usize = 1024;
-/// What such a request holds if it has kept to the usual window. The gateway reads one more piece.
-const UNASKED_BYTES_MAX: usize = 128 << 10;
+/// The largest body that never waits for memory or for a window. Reads, lease calls and most writes are smaller.
+pub(crate) const SMALL_BYTES_MAX: usize = 2 << 10;
+/// The most that a connection with an advance may send unasked: 12 MB a second at a round trip of 500 ms.
+pub(crate) const ADVANCE_BYTES: usize = 8 << 20;
+/// A paced connection may always send two medium requests at a time. One whose requests hold less is never paced.
+pub(crate) const PACE_BYTES_MIN: usize = 128 << 10;
+/// Before the next connection is read in a crowd, the requests of the last one have this long to complete.
+const CROWD_PAUSE: Duration = Duration::from_millis(20);
 /// A client is distant if a large request has taken this long to arrive.
 const DISTANT: Duration = Duration::from_millis(20);
 /// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
@@ -44,43 +52,148 @@ const DISTANT: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 const PROGRESS_BYTES: usize = 8 * 1024;
 
-/// The memory limits that all partial requests of one net thread share.
+/// Bytes that requests reserve in the order in which they ask.
+struct MemoryPool {
+    free: Arc<Semaphore>,
+    bytes: usize,
+    waiters: AtomicUsize,
+}
+
+impl MemoryPool {
+    fn new(bytes: usize) -> Arc<Self> {
+        Arc::new(Self { free: Arc::new(Semaphore::new(bytes)), bytes, waiters: AtomicUsize::new(0) })
+    }
+
+    /// A request that is larger than the pool waits until it can have all of it.
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.min(self.bytes) as u32
+    }
+
+    fn try_reserve(&self, bytes: usize) -> Option<MemoryPermit> {
+        self.free.clone().try_acquire_many_owned(self.permits(bytes)).ok().map(MemoryPermit)
+    }
+
+    /// Reserves `bytes`. While that is pending, `asks` holds the place in the queue.
+    fn poll_reserve(
+        self: &Arc<Self>,
+        asks: &mut Option<MemoryRequest>,
+        bytes: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<MemoryPermit> {
+        if asks.is_none()
+            && let Some(permit) = self.try_reserve(bytes)
+        {
+            return Poll::Ready(permit);
+        }
+        let request = asks.get_or_insert_with(|| {
+            self.waiters.fetch_add(1, Ordering::Relaxed);
+            let permit = self.free.clone().acquire_many_owned(self.permits(bytes));
+            let permit = Box::pin(async { MemoryPermit(permit.await.expect("it is never closed")) });
+            MemoryRequest { pool: self.clone(), permit }
+        });
+        let permit = ready!(request.permit.as_mut().poll(cx));
+        *asks = None;
+        Poll::Ready(permit)
+    }
+}
+
+/// A place in the queue of a [`MemoryPool`].
+struct MemoryRequest {
+    pool: Arc<MemoryPool>,
+    permit: LocalBoxFuture<'static, MemoryPermit>,
+}
+
+impl Drop for MemoryRequest {
+    fn drop(&mut self) {
+        self.pool.waiters.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The memory limits of all requests. Clones share them.
+#[derive(Clone)]
 pub(crate) struct PartialRequests {
-    /// Small requests that wait for their clients. Their weight is their size in bytes.
+    /// Requests without a reservation. Their weight is their size in bytes.
     waiting: Arc<EvictionQueue>,
-    /// The free memory for large requests, in bytes.
-    memory: Arc<Semaphore>,
-    memory_bytes: usize,
+    waiting_bytes_max: usize,
+    medium: Arc<MemoryPool>,
+    large: Arc<MemoryPool>,
     /// The advances that are left.
     advances: Arc<Semaphore>,
-    /// Large requests that have come unasked, and wait for memory. Only clients that ignore the end of their advance
-    /// can fill this queue.
-    unasked: Arc<EvictionQueue>,
-    waiting_for_memory: Cell<usize>,
+    /// Has one permit, for the connection that is read in a crowd.
+    reading: Arc<Semaphore>,
     progress_interval: Duration,
 }
 
 impl Default for PartialRequests {
     fn default() -> Self {
-        let machine_bytes = machine::memory_bytes();
-        let memory_bytes = limits::queue_bytes(limits::LARGE_REQUESTS_BYTES_MAX, machine_bytes);
+        Self::of_threads(1)
+    }
+}
+
+impl PartialRequests {
+    /// The limits of a server with so many net threads.
+    pub fn of_threads(threads: usize) -> Self {
+        let bytes = |of: Use| of.bytes_of_threads(threads);
+        Self::new(bytes(Use::PartialRequests), bytes(Use::MediumRequests), bytes(Use::LargeRequests))
+    }
+
+    pub fn new(waiting_bytes_max: usize, medium_bytes: usize, large_bytes: usize) -> Self {
         Self {
-            waiting: EvictionQueue::new(limits::queue_bytes(PARTIAL_REQUESTS_BYTES_MAX, machine_bytes)),
-            memory: Arc::new(Semaphore::new(memory_bytes)),
-            memory_bytes,
-            advances: Arc::new(Semaphore::new(memory_bytes / LARGE_CONNECTION_WINDOW_BYTES as usize)),
-            unasked: EvictionQueue::new(memory_bytes),
-            waiting_for_memory: Cell::new(0),
+            waiting: EvictionQueue::new(waiting_bytes_max),
+            waiting_bytes_max,
+            medium: MemoryPool::new(medium_bytes),
+            large: MemoryPool::new(large_bytes),
+            advances: Arc::new(Semaphore::new(large_bytes / ADVANCE_BYTES)),
+            reading: Arc::new(Semaphore::new(1)),
             progress_interval: PROGRESS_INTERVAL,
+        }
+    }
+
+    /// The total size of the requests that wait.
+    pub fn bytes(&self) -> usize {
+        self.waiting.weight()
+    }
+
+    /// Whether connections that hold much should be paced.
+    pub fn is_short(&self) -> bool {
+        self.bytes() > self.waiting_bytes_max / 4
+    }
+
+    /// Whether connections that hold much should wait for [`Self::turn_to_read`].
+    pub fn is_crowded(&self) -> bool {
+        self.bytes() > self.waiting_bytes_max / 2
+    }
+
+    /// Waits until the connections that asked earlier have been read, and their complete requests have got memory.
+    pub async fn turn_to_read(&self) -> impl Sized {
+        let turn = self.reading.acquire().await;
+        sleep(CROWD_PAUSE).await;
+        drop(self.medium.free.acquire().await);
+        turn
+    }
+
+    /// For a request that has arrived at once: its reservation, if it needs one. `None` if it has to wait.
+    #[inline]
+    pub fn try_admit(&self, bytes: usize) -> Option<Option<MemoryPermit>> {
+        match bytes {
+            ..=SMALL_BYTES_MAX => Some(None),
+            _ => self.medium.try_reserve(PARTIAL_REQUEST_OVERHEAD_BYTES + bytes).map(Some),
         }
     }
 }
 
-#[cfg(test)]
-impl PartialRequests {
-    /// The total size of the small requests that wait for more data from their clients.
+/// The waiting requests of one connection.
+#[derive(Default)]
+pub(crate) struct ConnectionRequests {
+    bytes: Cell<usize>,
+    /// For the medium requests that may be on their way while the connection is paced.
+    pace: std::cell::OnceCell<Arc<MemoryPool>>,
+}
+
+impl ConnectionRequests {
+    /// Their total size.
     pub fn bytes(&self) -> usize {
-        self.waiting.weight()
+        self.bytes.get()
     }
 }
 
@@ -89,8 +202,8 @@ impl PartialRequests {
 pub(crate) struct Received {
     /// The message, encoded as protobuf.
     pub message: Bytes,
-    /// The memory reserved for a large request; `None` for a small one. The caller keeps the reservation until the
-    /// request is answered, because a write request needs as much memory again on its way to the Raft log.
+    /// `None` for a small request. The caller keeps the reservation until the request is answered, because a write
+    /// request needs as much memory again on its way to the Raft log.
     pub memory: Option<MemoryPermit>,
 }
 
@@ -100,40 +213,57 @@ impl From<Bytes> for Received {
     }
 }
 
-/// A reservation of memory for one large request. Dropping the permit releases the memory.
+/// A reservation of memory for one request. Dropping the permit releases the memory.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit(#[expect(dead_code, reason = "held until it is dropped")] OwnedSemaphorePermit);
 
-/// Accounts for the memory of one request while its body is being received.
+/// Accounts for the memory of one request until it is complete and has its reservation.
 pub(crate) struct PartialRequest {
     all: Rc<PartialRequests>,
     waiter: Waiter,
+    /// Its connection, if that can pace it, and what it counts there.
+    connection: Option<(Rc<ConnectionRequests>, usize)>,
+    asks_for_turn: Option<MemoryRequest>,
+    turn: Option<MemoryPermit>,
     asks: Option<MemoryRequest>,
     memory: Option<MemoryPermit>,
-    /// When it has got that memory.
+    /// When a large request has got its memory.
     served_at: Option<Instant>,
     /// The timer of the next progress check, and the size of the request at the last one.
     progress: Option<(Pin<Box<Sleep>>, usize)>,
 }
 
-/// A large request that waits for memory.
-struct MemoryRequest {
-    all: Rc<PartialRequests>,
-    permit: LocalBoxFuture<'static, Option<MemoryPermit>>,
-    unasked: Waiter,
-}
-
-impl Drop for MemoryRequest {
+impl Drop for PartialRequest {
     fn drop(&mut self) {
-        self.all.waiting_for_memory.set(self.all.waiting_for_memory.get() - 1);
+        self.count_in_connection(0);
     }
 }
 
 impl PartialRequest {
-    /// Starts to account for a request. `all` holds the limits of the request's net thread.
+    /// Starts to account for a request.
     pub fn new(all: Rc<PartialRequests>) -> Self {
-        let waiter = Waiter::new(&all.waiting);
-        Self { all, waiter, asks: None, memory: None, served_at: None, progress: None }
+        Self {
+            waiter: Waiter::new(&all.waiting),
+            all,
+            connection: None,
+            asks_for_turn: None,
+            turn: None,
+            asks: None,
+            memory: None,
+            served_at: None,
+            progress: None,
+        }
+    }
+
+    /// Makes it one of the requests of `connection`. Call this before it waits.
+    pub fn join(&mut self, connection: Rc<ConnectionRequests>) {
+        self.connection = Some((connection, 0));
+    }
+
+    fn count_in_connection(&mut self, bytes: usize) {
+        if let Some((connection, counted)) = &mut self.connection {
+            connection.bytes.set(connection.bytes() + bytes - std::mem::replace(counted, bytes));
+        }
     }
 
     /// Whether [`Self::poll_memory`] has reserved memory for this request.
@@ -149,47 +279,45 @@ impl PartialRequest {
     /// Whether this is a large request of a distant client, and at least half of the memory for such is free.
     pub fn deserves_advance(&self) -> bool {
         self.served_at.is_some_and(|at| at.elapsed() >= DISTANT)
-            && self.all.memory.available_permits() >= self.all.memory_bytes / 2
+            && self.all.large.free.available_permits() >= self.all.large.bytes / 2
     }
 
-    /// Takes one of the net thread's advances, if one is left.
+    /// Takes one of the advances, if one is left.
     pub fn grant_advance(&self) -> Option<OwnedSemaphorePermit> {
         self.all.advances.clone().try_acquire_owned().ok()
     }
 
-    /// Reserves `bytes` of memory for a large request, and is pending until that much is free. Fails only if
-    /// `WAITING_MAX` other requests are already waiting.
-    pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        if self.asks.is_none() {
-            if self.all.waiting_for_memory.get() >= WAITING_MAX {
-                return Poll::Ready(Err(Error::TooManyRequests));
-            }
-            self.waiter.leave();
-            self.all.waiting_for_memory.set(self.all.waiting_for_memory.get() + 1);
-            // A request that is larger than all of the memory waits until no other request has any.
-            let permit = self.all.memory.clone().acquire_many_owned(bytes.min(self.all.memory_bytes) as u32);
-            let permit = Box::pin(async { permit.await.ok().map(MemoryPermit) });
-            self.asks = Some(MemoryRequest { all: self.all.clone(), permit, unasked: Waiter::new(&self.all.unasked) });
+    /// Ready once a medium request of `bytes` may be sent even if its connection is paced. It keeps its turn until
+    /// [`Self::end`], so a connection gets no further while its complete requests wait for memory.
+    pub fn poll_turn(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
+        if let (Some((connection, _)), None) = (&self.connection, &self.turn) {
+            let new_pace = || MemoryPool::new((self.all.waiting_bytes_max / 128).max(PACE_BYTES_MIN));
+            let pace = connection.pace.get_or_init(new_pace);
+            self.turn = Some(ready!(pace.poll_reserve(&mut self.asks_for_turn, bytes, cx)));
         }
-        if let Some(asks) = &mut self.asks {
-            self.memory = ready!(asks.permit.as_mut().poll(cx));
-        }
-        (self.asks, self.served_at) = (None, Some(Instant::now()));
-        Poll::Ready(Ok(()))
+        Poll::Ready(())
+    }
+
+    /// Reserves `bytes` of memory for a large request. While this is pending, call [`Self::poll_wait`], too.
+    pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
+        self.memory = Some(ready!(self.all.large.poll_reserve(&mut self.asks, bytes, cx)));
+        self.served_at = Some(Instant::now());
+        self.waiter.leave();
+        self.count_in_connection(0);
+        Poll::Ready(())
     }
 
     /// Checks whether the request has to be refused because other requests need its memory. The body reader calls this
-    /// whenever it waits for more data. `bytes` is the memory that the request occupies so far. Returns the error for
-    /// the client if the request is refused, and is pending otherwise.
+    /// whenever it waits. `bytes` is the memory that the request occupies so far. Returns the error for the client if
+    /// the request is refused, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
-        if let Some(asks) = &mut self.asks {
-            let unasked_bytes = bytes.saturating_sub(UNASKED_BYTES_MAX);
-            return asks.unasked.poll_evicted(unasked_bytes, cx).map(|()| Error::BodyStalled);
-        }
         if self.memory.is_some() {
             return self.poll_stalled(bytes, cx);
         }
-        self.waiter.poll_evicted(bytes, cx).map(|()| Error::BodyStalled)
+        self.count_in_connection(bytes);
+        ready!(self.waiter.poll_evicted(bytes, cx));
+        let is_held_back = self.asks.is_some() || self.asks_for_turn.is_some();
+        Poll::Ready(if is_held_back { Error::TooManyRequests } else { Error::BodyStalled })
     }
 
     /// Returns an error if the client sends hardly anything while others wait for memory.
@@ -197,7 +325,7 @@ impl PartialRequest {
         let interval = self.all.progress_interval;
         let (check, before) = self.progress.get_or_insert_with(|| (Box::pin(sleep(interval)), bytes));
         while check.as_mut().poll(cx).is_ready() {
-            if self.all.waiting_for_memory.get() > 0 && bytes < *before + PROGRESS_BYTES {
+            if self.all.large.waiters.load(Ordering::Relaxed) > 0 && bytes < *before + PROGRESS_BYTES {
                 return Poll::Ready(Error::BodyStalled);
             }
             *before = bytes;
@@ -206,11 +334,25 @@ impl PartialRequest {
         Poll::Pending
     }
 
-    /// Records that the request has arrived completely. After that, the limits on partial requests cannot refuse it.
-    /// For a large request, returns the reservation. The caller keeps the reservation with the received message.
+    /// Waits until the complete `message` of a call has the reservation that it needs.
+    pub async fn admit(&mut self, message: Bytes) -> Result<Received, Error> {
+        if self.memory.is_none() && message.len() > SMALL_BYTES_MAX {
+            self.asks = None;
+            let bytes = PARTIAL_REQUEST_OVERHEAD_BYTES + message.len();
+            let reserve = |cx: &mut Context<'_>| match self.all.medium.poll_reserve(&mut self.asks, bytes, cx) {
+                Poll::Ready(memory) => Poll::Ready(Ok(memory)),
+                Poll::Pending => self.poll_wait(bytes, cx).map(Err),
+            };
+            self.memory = Some(std::future::poll_fn(reserve).await?);
+        }
+        Ok(Received { message, memory: self.end() })
+    }
+
+    /// Ends the wait, after which these limits cannot refuse the request. Returns its reservation, if it has one.
     pub fn end(&mut self) -> Option<MemoryPermit> {
         self.waiter.leave();
-        (self.asks, self.progress) = (None, None);
+        self.count_in_connection(0);
+        (self.asks, self.asks_for_turn, self.turn, self.progress) = (None, None, None, None);
         self.memory.take()
     }
 }
@@ -234,17 +376,17 @@ mod tests {
             let all = Rc::<PartialRequests>::default();
             let mut first = PartialRequest::new(all.clone());
             let advances: Vec<_> = std::iter::from_fn(|| first.grant_advance()).take(1000).collect();
-            poll_fn(|cx| first.poll_memory(all.memory_bytes, cx)).await.expect("all of it");
-            // Small requests have memory of their own.
+            poll_fn(|cx| first.poll_memory(all.large.bytes, cx)).await;
+            // Other requests wait, too.
             let mut small = PartialRequest::new(all.clone());
-            assert!(poll_fn(|cx| small.poll_wait(all.memory_bytes, cx)).now_or_never().is_none());
+            assert!(poll_fn(|cx| small.poll_wait(all.large.bytes, cx)).now_or_never().is_none());
             let is_refused = |request: &mut PartialRequest| {
                 assert!(poll_fn(|cx| request.poll_memory(1 << 20, cx)).now_or_never().is_none());
                 poll_fn(|cx| request.poll_wait(1 << 20, cx)).now_or_never().is_some()
             };
             let mut unasked = Vec::new();
             for may_be_refused in [false, true] {
-                let more = advances.len() * (LARGE_CONNECTION_WINDOW_BYTES >> 20) as usize;
+                let more = if may_be_refused { all.waiting_bytes_max } else { advances.len() * ADVANCE_BYTES } >> 20;
                 unasked.extend((0..more).map(|_| PartialRequest::new(all.clone())));
                 unasked.iter_mut().for_each(|request| _ = is_refused(request));
                 assert_eq!(unasked.iter_mut().any(is_refused), may_be_refused, "{} advances", advances.len());
@@ -257,11 +399,9 @@ mod tests {
         run(async {
             let all = Rc::<PartialRequests>::default();
             let mut requests = [(); 4].map(|()| PartialRequest::new(all.clone()));
-            let half = limits::LARGE_REQUESTS_BYTES_MAX / 2;
+            let half = all.large.bytes / 2;
             let has_memory = |request: &mut PartialRequest, bytes| {
-                let memory = poll_fn(|cx| request.poll_memory(bytes, cx)).now_or_never();
-                assert!(memory.is_none_or(|memory| memory.is_ok()));
-                request.has_memory()
+                poll_fn(|cx| request.poll_memory(bytes, cx)).now_or_never().is_some()
             };
             let [first, second, third, fourth] = &mut requests;
             assert!(has_memory(first, half) && has_memory(second, half));
@@ -274,7 +414,7 @@ mod tests {
             assert!(has_memory(third, 10 * half) && !has_memory(fourth, 1));
             third.end();
             assert!(has_memory(fourth, 1));
-            assert_eq!(all.waiting_for_memory.get(), 0);
+            assert_eq!(all.large.waiters.load(Ordering::Relaxed), 0);
         });
     }
 
@@ -284,7 +424,7 @@ mod tests {
             let interval = Duration::from_millis(10);
             let all = Rc::new(PartialRequests { progress_interval: interval, ..PartialRequests::default() });
             let [mut slow, mut other] = [(); 2].map(|()| PartialRequest::new(all.clone()));
-            poll_fn(|cx| slow.poll_memory(limits::LARGE_REQUESTS_BYTES_MAX, cx)).await.expect("memory");
+            poll_fn(|cx| slow.poll_memory(all.large.bytes, cx)).await;
             // Each poll finds at most one check due, however late it comes.
             let mut wait = async |bytes| {
                 sleep(2 * interval).await;

@@ -111,7 +111,7 @@ impl Server {
         Self::start_as(NetOptions { answers, cors, tls, ..Self::options(transport) }, urls)
     }
 
-    fn start_as(options: NetOptions, urls: &[&str]) -> Self {
+    pub fn start_as(options: NetOptions, urls: &[&str]) -> Self {
         let (seen, answers) = (Arc::new(Seen::default()), options.answers.clone());
         let metrics = Metrics::new(2, false, Arc::new(|_, _| {}));
         let door_seen = seen.clone();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_core::budget::Budget;
+use daymark_core::memory::Use;
 use daymark_core::metrics::{Metrics, NetCounters};
 use tokio::sync::watch;
 
@@ -105,8 +106,17 @@ impl<D> NetThread<D> {
         number: usize,
         stopping: watch::Receiver<bool>,
         pending: Arc<EvictionQueue>,
+        requests: PartialRequests,
     ) -> Self {
-        let http2 = http2::ThreadContext::new(options.transport, options.answers.clone(), stopping.clone());
+        let partial_requests = Rc::new(requests);
+        let inflater = Inflater::new(Use::InflatedRequests.bytes_per_thread(options.threads));
+        let http2 = http2::ThreadContext::new(
+            options.transport,
+            options.answers.clone(),
+            partial_requests.clone(),
+            Use::UnreadRequests.bytes_per_thread(options.threads),
+            stopping.clone(),
+        );
         Self {
             handler,
             preemption: options.adapts_policy.then(|| Preemption::new(std::time::Instant::now())),
@@ -114,8 +124,8 @@ impl<D> NetThread<D> {
             counters: metrics.net(number).clone(),
             metrics,
             stopping,
-            partial_requests: Rc::default(),
-            inflater: Inflater::default(),
+            partial_requests,
+            inflater,
             key_buffers: SpareBuffers::default(),
             streams: Cell::new(0),
             pending,

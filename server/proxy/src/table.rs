@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use daymark_core::error::Error;
+use daymark_core::memory::Use;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::request::{Backlog, Route};
-use daymark_core::{limits, machine, tenant_settings};
+use daymark_core::tenant_settings;
 use hashbrown::HashMap;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Semaphore};
@@ -26,8 +27,6 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Questions about unknown tenants that are under way at once. Anybody can cause them.
 const LOOKUPS_MAX: usize = 16;
-/// The responses that wait for slow clients in all streams.
-const BACKLOG_BYTES_MAX: usize = 512 << 20;
 
 /// One version of the record of a tenant.
 pub(crate) struct Entry {
@@ -144,7 +143,7 @@ impl Entries {
 
 impl Table {
     pub(crate) fn new(directory: Directory) -> Arc<Self> {
-        let backlog = Backlog::new(limits::queue_bytes(BACKLOG_BYTES_MAX, machine::memory_bytes()));
+        let backlog = Backlog::new(Use::ProxyBacklog.bytes());
         let (entries, is_following) = Default::default();
         // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
         let requests = Resource::new((machine::memory_bytes() / 8) as usize);

@@ -4,7 +4,7 @@
 //!
 //! Compacted history takes disk space for as long as a pin needs it, so a pin must not be held forever.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -55,6 +55,47 @@ impl Keyspace {
 }
 
 impl Pin {
+    /// Whether `keyspace` still has the state that this pin protects. A snapshot replaces it.
+    pub fn is_of(&self, keyspace: &Keyspace) -> bool {
+        Arc::ptr_eq(&self.shared, &keyspace.shared())
+    }
+
+    /// As [`Keyspace::history_where`], as if there had been no compaction since the pin was created.
+    pub fn history_where(
+        &self,
+        keyspace: &Keyspace,
+        revisions: RangeInclusive<i64>,
+        wants: &dyn Fn(&[u8]) -> bool,
+        with_prev: bool,
+        bytes_max: usize,
+    ) -> ReadResult<HistoryChunk> {
+        let (from, to) = revisions.into_inner();
+        if from < self.floor {
+            return Err(ReadError::Compacted);
+        }
+        let options = history::Scan { wants, with_prev, bytes_max, compact: self.floor };
+        let source = Source::new(&self.shared, None);
+        let chunk = history::scan(&source, from, to.min(self.shared.revisions().0), &options);
+        keyspace.history_records_read.fetch_add(source.records_read(), Ordering::Relaxed);
+        chunk
+    }
+
+    /// Calls `visit` with the revision, the key and the length of the previous value of each change in `revisions`, until
+    /// it breaks. This reads no separate values.
+    pub fn previous_lengths(
+        &self,
+        revisions: RangeInclusive<i64>,
+        mut visit: impl FnMut(i64, &[u8], usize) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let after = (revisions.start() - 1).max(self.floor);
+        if after >= *revisions.end() {
+            return Ok(());
+        }
+        self.shared.visit_undos(after, *revisions.end(), &mut |at, undo| {
+            Ok(visit(at.main, undo.key, undo.previous.live().map_or(0, |(_, value)| value.byte_len())))
+        })
+    }
+
     /// Takes a view of the tables as they are at the time of this call.
     pub fn tables(&self) -> Result<PinnedTables<'_>> {
         let view = self.shared.backend.view();

@@ -33,10 +33,6 @@ use crate::log_id::LogId;
 /// Memory that a cached record takes in addition to the bytes of its key and value.
 const CACHE_OVERHEAD_BYTES: usize = 128;
 
-/// A transaction reads at most this many bytes of separate values for the previous pairs of its events. So a delete of
-/// many large values does not make all other writes wait, see [`TxnChanges::unread`].
-const PREVIOUS_BYTES_MAX: usize = 8 << 20;
-
 /// The only way to change a keyspace.
 ///
 /// Transactions, compactions and table rows gather in a write batch. `commit` writes the batch to the backend, together
@@ -113,8 +109,8 @@ pub struct TxnChanges {
     pub events: Vec<Event>,
     /// Bytes of the keys and values that the transaction has put.
     pub put_bytes: u64,
-    /// The events whose previous pair lacks its value, in order. Only a transaction that replaces many large values has
-    /// any. [`Writer::read_previous`] completes an event.
+    /// The events whose previous pair may lack its value, in order. See [`WriteTxn::limit_previous`].
+    /// [`Writer::read_previous`] completes an event.
     pub unread: Vec<UnreadValue>,
 }
 
@@ -139,7 +135,8 @@ pub struct WriteTxn<'a> {
     /// The writer's meter, with the changes.
     meter: Meter,
     unread: Vec<UnreadValue>,
-    /// What is left of [`PREVIOUS_BYTES_MAX`].
+    /// See [`WriteTxn::limit_previous`].
+    wants_previous: &'a dyn Fn(&[u8]) -> bool,
     previous_bytes_left: usize,
     /// Size of the largest record that the changes have written.
     largest_record_bytes: u64,
@@ -305,7 +302,8 @@ impl Writer {
         WriteTxn {
             meter: self.meter,
             unread: Vec::new(),
-            previous_bytes_left: PREVIOUS_BYTES_MAX,
+            wants_previous: &|_| true,
+            previous_bytes_left: usize::MAX,
             writer: self,
             mark,
             main,
@@ -378,9 +376,14 @@ impl Writer {
 
     /// Fills in the value that the previous pair of `event` lacks. Call this before the next transaction or compaction.
     pub fn read_previous(&self, event: &mut Event, unread: UnreadValue) -> Result<()> {
+        let previous = event.prev.as_mut().expect("the event has a previous pair");
+        if let Some(value) = self.overlay.values_ahead.get(&unread.written) {
+            previous.value = value.clone();
+            return Ok(());
+        }
         let mut value = Vec::new();
         self.source().read_separate(unread.written, self.latest.current_revision, &mut value)?;
-        event.prev.as_mut().expect("the event has a previous pair").value = value.into();
+        previous.value = value.into();
         Ok(())
     }
 
@@ -575,7 +578,19 @@ impl Writer {
     }
 }
 
-impl WriteTxn<'_> {
+impl<'a> WriteTxn<'a> {
+    /// Reads separate values for the previous pairs of events only if `wants` accepts their keys, and only up to
+    /// `bytes_max`. So a delete of many large values neither takes much memory nor makes all other writes wait.
+    pub fn limit_previous(&mut self, wants: &'a dyn Fn(&[u8]) -> bool, bytes_max: usize) {
+        self.wants_previous = wants;
+        self.previous_bytes_left = bytes_max;
+    }
+
+    /// What is left of the bytes of [`WriteTxn::limit_previous`].
+    pub fn previous_bytes_left(&self) -> usize {
+        self.previous_bytes_left
+    }
+
     /// The revision before the transaction.
     pub fn base_revision(&self) -> i64 {
         self.main - 1
@@ -719,8 +734,7 @@ impl WriteTxn<'_> {
         let cursor = LiveCursor::open(&source, span, Direction::Forward, self.main)?;
         let mut ahead = warm::Ahead::default();
         rewind::merge(cursor, own, Direction::Forward, &mut |key, stored| {
-            let is_for_event = !self.options.without_events && self.unread.is_empty();
-            if (want_values || is_for_event) && layout::referenced_hash(stored).is_some() {
+            if layout::referenced_hash(stored).is_some() && (want_values || self.reads_previous(key)) {
                 ahead.reach(&source, range, key);
             }
             // For a key in the batch `stored` is empty or an older record.
@@ -749,6 +763,10 @@ impl WriteTxn<'_> {
         }
         let (revision, put_bytes) = (self.writer.latest.current_revision, self.put_bytes);
         TxnChanges { revision, events: mem::take(&mut self.events), put_bytes, unread: mem::take(&mut self.unread) }
+    }
+
+    fn reads_previous(&self, key: &[u8]) -> bool {
+        !self.options.without_events && self.previous_bytes_left > 0 && (self.wants_previous)(key)
     }
 
     fn decode<'r>(&self, key: &[u8], record: Option<&'r [u8]>) -> Result<Record<'r>> {
@@ -790,12 +808,14 @@ impl WriteTxn<'_> {
         }
         // Watchers do not get a pair that the same transaction has written.
         let is_in_event = !self.options.without_events && meta.modified.main < self.main;
-        if wants_value || (is_in_event && value.byte_len() <= self.previous_bytes_left) {
+        let is_for_event = is_in_event && self.reads_previous(key);
+        if is_for_event {
             self.previous_bytes_left = self.previous_bytes_left.saturating_sub(value.byte_len());
-            return Ok(meta.pair(key.clone(), self.writer.source().owned_value(&meta, value, self.main)?));
-        }
-        if is_in_event {
+        } else if is_in_event {
             self.unread.push(UnreadValue { event: self.events.len(), written: meta.modified });
+        }
+        if wants_value || is_for_event {
+            return Ok(meta.pair(key.clone(), self.writer.source().owned_value(&meta, value, self.main)?));
         }
         Ok(meta.pair(key.clone(), Bytes::new()))
     }

@@ -206,6 +206,7 @@ fn a_large_value_is_neither_read_nor_copied_without_need() {
     });
     assert_eq!(unwatched, 20);
     let mut txn = store.writer.begin();
+    txn.limit_previous(&|_| true, 8 << 20);
     assert_eq!(txn.delete_each(&KeyRange::all(), false, &mut |_| false).unwrap(), 20);
     let mut changes = txn.finish();
     assert!(store.writer.batch_bytes() < 10_000);

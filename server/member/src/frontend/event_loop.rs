@@ -15,7 +15,7 @@ use daymark_core::limits::{self, NET_TICK};
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::mailbox::Mailbox;
 use daymark_state::watch::gauges::WatchGauges;
-use daymark_state::watch::{WatchTurn, moving, tenant};
+use daymark_state::watch::{WatchTurn, kept_history, moving, tenant};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
@@ -89,7 +89,7 @@ impl Frontend {
         self.engine.borrow_mut().on_tick();
         self.serve_watchers();
         let mut engine = self.engine.borrow_mut();
-        tenant::forget_recent(&mut engine);
+        tenant::forget_recent(&mut engine, &self.shared.published.tenant_events);
         let stats = engine.stats();
         tenancy.set_watchers(self.thread, stats.watchers, stats.behind);
         if !tenant::is_settled(&engine) {
@@ -102,12 +102,13 @@ impl Frontend {
         let (batcher, activity) = (&self.proposer.batcher, &self.shared.published.activity);
         loop {
             activity.pause(NET_TICK).await;
-            if batcher.has_commands() {
+            if batcher.has_commands() || kept_history::is_kept(&self.engine.borrow()) {
                 activity.note();
             }
             let now = Instant::now();
             batcher.expire(now);
             batcher.set_distance(self.shared.raft.commit_distance());
+            batcher.set_syncs(self.shared.published.diagnosis.log_syncs());
             self.recorder.tick(now);
             batcher.set_keys_max(self.deletes.keys_per_batch());
             self.engine.borrow_mut().on_tick();
@@ -221,7 +222,13 @@ mod tests {
         let (mailbox, mut watch) = (Mailbox::new(1 << 10), CountingWatch::default());
         mailbox.set_wants_events(true);
         for first_revision in 2..12 {
-            let batch = AppliedBatch { first_revision, last_revision: first_revision, events: Vec::new(), bytes: 1 };
+            let batch = AppliedBatch {
+                first_revision,
+                last_revision: first_revision,
+                events: Vec::new(),
+                bytes: 1,
+                share: None,
+            };
             mailbox.push_applied(&Arc::new(batch));
         }
         let is_woken = || mailbox.wait().now_or_never().is_some();

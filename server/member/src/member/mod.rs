@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 use daymark_core::failure::{Cause, Failure, OnFatal};
 use daymark_core::limits;
 use daymark_core::machine;
+use daymark_core::memory::Use;
 use daymark_core::values::Url;
 use daymark_net::listen::listener::{self, Role};
 use daymark_net::listen::tls::Tls;
@@ -75,12 +76,6 @@ use start_log::StartLog;
 use storage::{Medium, Storage};
 pub use storage::{create_log, wal_dir};
 
-/// Bytes of encoded events that wait in all watch streams of a net thread together. Above this bound, a stream gets its
-/// next message only when its queue is empty. It takes 256 full queues (`STREAM_QUEUE_BYTES_MAX`) to reach the bound.
-pub const WATCH_BACKLOG_BYTES_MAX: usize = 64 << 20;
-/// Bytes of applied batches that wait for one net thread to pass their events to its watchers: three seconds of 5,000
-/// updates of 1 KiB a second. Further batches are not queued, and their events are read from history.
-pub const APPLIED_BYTES_MAX: usize = 32 << 20;
 /// How often the keys that were created and deleted are entered into the key count index. That index divides the
 /// keyspace into intervals and stores the number of keys in each, so that the `count` of a Range response does not
 /// require reading the whole range.
@@ -190,7 +185,7 @@ impl Member {
         let founders = identity::names_of_others(&bootstrap, identity.member_id);
 
         start_log.wait_for(format!("the disk, to read the state in {}", config.data_dir.display()));
-        let applied_bytes_max = limits::queue_bytes(APPLIED_BYTES_MAX, machine::memory_bytes());
+        let applied_bytes_max = Use::AppliedEvents.bytes();
         let mailboxes: Vec<_> = (0..net_threads).map(|_| Mailbox::new(applied_bytes_max)).collect();
         let (cluster_id, member_id) = (identity.cluster_id, identity.member_id);
         let tokens = Tokens::new(config.auth_token.clone(), config.auth_token_ttl);
@@ -220,8 +215,7 @@ impl Member {
             wal: storage.wal.clone(),
             heartbeat: config.heartbeat,
             election: config.election,
-            queue_bytes: limits::queue_bytes(daymark_raft::limits::QUEUE_BYTES_MAX as usize, machine::memory_bytes())
-                as u64,
+            queue_bytes: Use::RaftQueue.bytes() as u64,
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: dialer.clone(), calls, version: daymark_core::version::VERSION.into() },

@@ -17,6 +17,7 @@ use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::limits;
 use daymark_core::machine;
+use daymark_core::memory::Use;
 use daymark_core::metrics::Metrics;
 use daymark_net::traces::Tracer;
 use daymark_net::{NetOptions, NetThreads};
@@ -36,7 +37,7 @@ use super::console::Console;
 use super::own_address::OwnAddress;
 use super::report::Reporter;
 use super::sampling;
-use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
+use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE};
 use super::{metrics, storage, texts};
 use crate::background::formats::Formats;
 use crate::background::peer_monitor::PeerMonitor;
@@ -163,7 +164,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let watch = WatchOptions {
         ring_bytes_max: parts.ring_bytes as usize,
         fragment_bytes: config.max_request_bytes + limits::MESSAGE_OVERHEAD_BYTES,
-        backlog_bytes_max: limits::queue_bytes(WATCH_BACKLOG_BYTES_MAX, machine::memory_bytes()),
+        backlog_bytes_max: Use::UnreadEvents.bytes_per_thread(net_threads),
         progress_interval: config.watch_progress_interval,
     };
     let options = NetOptions {

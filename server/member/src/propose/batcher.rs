@@ -26,6 +26,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use daymark_core::backlog::{self, Backlog};
+use daymark_core::budget::{Budget, Share};
 use daymark_core::command::{self, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -51,6 +52,9 @@ pub const COMMAND_BATCH_RESERVED_BYTES_MAX: usize = 256 << 10;
 /// commands begin a new batch. All commands of a batch time out together, so a command that joined an old batch would
 /// have little time left.
 pub const COMMAND_BATCH_AGE_SHARE: u32 = 3;
+
+/// The memory of a waiting call, in addition to its command.
+const CALL_BYTES: usize = 1536;
 
 /// The callback that passes a finished batch to Raft.
 pub type Propose = Box<dyn Fn(CommandBatch)>;
@@ -79,6 +83,8 @@ struct Batches {
     backlog: Backlog<2>,
     /// The bytes of `open` and `full`.
     waiting_bytes: usize,
+    /// The memory of `full`, together with that of the other net threads.
+    memory: Arc<Budget>,
     in_flight: VecDeque<InFlight>,
     distance: Distance,
     next_number: u64,
@@ -100,6 +106,8 @@ struct Batch {
     since: Option<Instant>,
     /// Set if a command is traced.
     clock: Option<Arc<BatchClock>>,
+    /// Its memory, once it is closed.
+    share: Option<Share>,
 }
 
 /// A proposed batch without an answer.
@@ -147,7 +155,7 @@ impl Batch {
     fn take(&mut self) -> Self {
         let bytes = Vec::with_capacity(self.bytes.len().min(COMMAND_BATCH_RESERVED_BYTES_MAX));
         let callers = Vec::with_capacity(self.callers.len());
-        std::mem::replace(self, Self { bytes, callers, keys: 0, since: None, clock: None })
+        std::mem::replace(self, Self { bytes, callers, ..Self::default() })
     }
 
     /// Removes the commands of the callers that are not wanted, and returns those callers.
@@ -182,6 +190,12 @@ impl Batcher {
         }
     }
 
+    /// Refuses commands while the batches that wait have used up `memory`.
+    pub fn within(mut self, memory: Arc<Budget>) -> Self {
+        self.state.get_mut().memory = memory;
+        self
+    }
+
     /// Sets whether lease revocations have priority under overload. If so, they have a higher limit on queued bytes,
     /// and are still accepted when other commands fail with `TooManyRequests`.
     pub fn with_revokes_first(self, revokes_first: bool) -> Self {
@@ -202,6 +216,11 @@ impl Batcher {
     /// Sets how long the network delays the commit of a batch.
     pub fn set_distance(&self, delay: Duration) {
         self.state.borrow_mut().distance.set(delay);
+    }
+
+    /// Sets how many syncs the log has made so far, and how long they took together.
+    pub fn set_syncs(&self, syncs: (u64, Duration)) {
+        self.state.borrow_mut().distance.set_syncs(syncs);
     }
 
     /// Sets whether the cluster has no leader. Call this whenever the leader may have changed. Without a leader,
@@ -273,13 +292,12 @@ impl Batcher {
     ) -> Result<Submitted, Error> {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
-        let revokes = matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpire);
-        let waiting_bytes_max = match self.revokes_first && revokes {
-            true => limits::REVOKES_WAITING_BYTES_MAX,
-            false => limits::COMMANDS_WAITING_BYTES_MAX,
-        };
-        if state.waiting_bytes > waiting_bytes_max {
-            return Err(Error::TooManyRequests);
+        if !state.full.is_empty() {
+            // The keys of a disconnected client remain until its lease is revoked.
+            let has_priority = self.revokes_first && matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpire);
+            if state.memory.used() / if has_priority { 2 } else { 1 } > state.memory.bytes_max() {
+                return Err(Error::TooManyRequests);
+            }
         }
         let since = *state.turn.get_or_insert_with(|| {
             self.work.notify_one();
@@ -406,13 +424,19 @@ impl Batcher {
 
 impl Batches {
     fn close_open(&mut self) {
-        let batch = self.open.take();
+        let mut batch = self.open.take();
+        batch.share.insert(self.memory.share()).grow_unchecked(batch.bytes.len() + batch.callers.len() * CALL_BYTES);
         self.full.push_back(batch);
     }
 
     /// Whether another batch may be in flight.
     fn has_room(&self) -> bool {
-        let is_on_time = || self.distance.allows_more(self.in_flight.len(), self.in_flight[0].proposed);
+        let is_on_time = || {
+            let oldest = self.in_flight[0].proposed;
+            let is_large = self.full.front().is_some_and(|batch| batch.bytes.len() >= limits::COMMAND_BATCH_BYTES_MAX);
+            self.distance.allows_more(self.in_flight.len(), oldest)
+                || (is_large && self.distance.allows_large(self.in_flight.len(), oldest))
+        };
         !self.is_leaderless && (self.in_flight.len() < COMMAND_BATCHES_IN_FLIGHT_MAX || is_on_time())
     }
 

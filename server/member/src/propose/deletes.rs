@@ -20,9 +20,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::LeaseExpire;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::memory::Use;
+use daymark_core::messages::all_ops;
 use daymark_core::request::Request;
 use daymark_state::apply::state::{bookmarks, lease};
 use daymark_state::published::Published;
@@ -36,6 +39,7 @@ use tokio::sync::Notify;
 
 use super::COMMAND_BATCH_COUNT_MAX;
 use super::Proposer;
+use super::batcher::COMMAND_BATCHES_IN_FLIGHT_MAX;
 use crate::config::requests::Settings;
 use crate::pool::Payer;
 use crate::pool::Pool;
@@ -117,8 +121,8 @@ impl Capacity {
 #[derive(Default)]
 pub struct Reserved {
     totals: Mutex<Totals>,
-    /// Notified when an estimated reservation ends.
-    estimate_done: Notify,
+    /// Notified when a reservation ends.
+    released: Notify,
 }
 
 #[derive(Default)]
@@ -150,9 +154,7 @@ impl Drop for Reservation {
         let total = if self.is_estimate { &mut totals.estimated } else { &mut totals.measured };
         *total = total.minus(self.size);
         drop(totals);
-        if self.is_estimate {
-            self.reserved.estimate_done.notify_waiters();
-        }
+        self.reserved.released.notify_waiters();
     }
 }
 
@@ -226,6 +228,29 @@ impl Deletes {
             ranges = query::replaced_ranges(request, true);
         }
         Box::pin(self.measure(Deleted::Ranges(ranges))).await.map(Some)
+    }
+
+    /// As how many keys a request counts in its batch because it returns or rewrites stored values. Such a request is
+    /// small, but apply holds the values of a whole batch at once. So if the store has large values, fewer share a batch.
+    #[inline]
+    pub fn weight_of_old_values(&self, request: &Request) -> usize {
+        let reads_value = |op: &&Op| match op {
+            Op::RequestPut(put) => put.prev_kv || put.ignore_value,
+            Op::RequestDeleteRange(delete) => delete.prev_kv,
+            Op::RequestRange(_) | Op::RequestTxn(_) => false,
+        };
+        let values = match request {
+            Request::Put(put) => usize::from(put.prev_kv || put.ignore_value),
+            Request::DeleteRange(delete) => usize::from(delete.prev_kv),
+            Request::Txn(txn) => all_ops(txn).filter(reads_value).count(),
+            _ => 0,
+        };
+        if values == 0 {
+            return 0;
+        }
+        let batches = (COMMAND_BATCHES_IN_FLIGHT_MAX + 1) * self.published.threads.len();
+        let bytes = values * self.published.keyspace.largest_record_bytes() as usize;
+        (bytes * self.proposer.batcher.keys_max()).div_ceil(Use::WriteReplies.bytes() / batches)
     }
 
     /// The most journals that contain one key of a request. It deletes `ranges`, and writes `keys` single keys, which
@@ -318,13 +343,22 @@ impl Deletes {
 
     /// Reads the keys on another thread to get their exact size, and reserves what deleting them needs. Fails with
     /// `NoSpace` if the disk is too full, with `DeleteTooLarge` if the delete exceeds the memory limit, and with
-    /// `TooManyRequests` if other deletes are using that memory at the moment.
+    /// `TooManyRequests` if other deletes keep that memory for the whole request timeout.
     pub async fn measure(&self, deleted: Deleted) -> Result<Reservation, Error> {
         let (keyspace, capacity) = (self.published.keyspace.clone(), self.capacity());
         let journals = self.published.journals.load_full();
         let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, capacity, caller);
         let size = self.pool.run(work).await?;
-        self.reserve(size).await
+        let deadline = tokio::time::Instant::now() + self.settings.request_timeout();
+        loop {
+            // It gets the notifications from here on.
+            let released = self.reserved.released.notified();
+            match self.reserve(size).await {
+                Err(Error::TooManyRequests) => {}
+                result => return result,
+            }
+            tokio::time::timeout_at(deadline, released).await.map_err(|_| Error::TooManyRequests)?;
+        }
     }
 
     /// Measures the keys of the expired leases in `due`. Returns the next step in revoking them, and the reservation
@@ -360,7 +394,7 @@ impl Deletes {
             Reservation { reserved: self.reserved.clone(), size, is_estimate: false }
         };
         loop {
-            let mut done = pin!(self.reserved.estimate_done.notified());
+            let mut done = pin!(self.reserved.released.notified());
             // From here on, no notification is missed.
             done.as_mut().enable();
             if self.reserved.totals.lock().fit(self.capacity()) {

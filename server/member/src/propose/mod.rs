@@ -49,7 +49,8 @@ impl Proposer {
             shared.activity.note();
         });
         let batcher = Batcher::new(mailbox, settings.request_timeout(), propose);
-        let batcher = Rc::new(batcher.with_revokes_first(settings.revokes_first));
+        let batcher =
+            Rc::new(batcher.within(published.waiting_writes.clone()).with_revokes_first(settings.revokes_first));
         Self { batcher, tenant: published.tenant_id(), published, raft, settings }
     }
 

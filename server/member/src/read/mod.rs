@@ -11,6 +11,7 @@
 
 pub mod rehearsal;
 pub mod scan;
+mod shortage;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -20,6 +21,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::backlog::Caller;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -34,6 +36,7 @@ use tokio::time::Instant;
 use crate::config::requests::Settings;
 use crate::pool::{Payer, Pool};
 use scan::{Long, Short};
+use shortage::ShortageQueue;
 
 /// A read barrier that takes longer is logged and counted, as in etcd.
 pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
@@ -50,6 +53,7 @@ pub struct Reader {
     settings: Arc<Settings>,
     /// The memory limit for responses, shared with the other net threads.
     answers: Arc<Budget>,
+    shortage: ShortageQueue,
     /// Where long reads run.
     pool: Pool,
     thread: usize,
@@ -67,13 +71,31 @@ impl Reader {
         pool: Pool,
         thread: usize,
     ) -> Self {
-        Self { published, raft, settings, answers, pool, thread, waiting: Rc::default() }
+        Self {
+            published,
+            raft,
+            settings,
+            answers,
+            shortage: ShortageQueue::default(),
+            pool,
+            thread,
+            waiting: Rc::default(),
+        }
     }
 
     /// Creates the reader of the tenant of `published`, on the same thread.
     pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<Budget>, pool: Pool) -> Self {
         let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
-        Self { published, raft, settings, answers, pool, thread: self.thread, waiting }
+        Self {
+            published,
+            raft,
+            settings,
+            answers,
+            shortage: ShortageQueue::default(),
+            pool,
+            thread: self.thread,
+            waiting,
+        }
     }
 
     /// The keyspace of this member.
@@ -206,7 +228,7 @@ impl Reader {
             // the data, they would miss the changes in between.
             let current = now.revision();
             let view = self.view_at(now, request.revision)?;
-            let short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
+            let mut short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
                 Some(result) => result,
                 None => {
                     self.pool.admit_cold()?;
@@ -214,6 +236,14 @@ impl Reader {
                     Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
                 }
             };
+            // A short read returns its last value however large it is. Only on the pool can it wait for memory.
+            let is_large = |response: &pb::RangeResponse| {
+                response.kvs.last().is_some_and(|kv| kv.value.len() > limits::RANGE_INLINE_BYTES_MAX)
+            };
+            let is_tight = || self.answers.whole().used() > self.answers.bytes_max() / 2;
+            if short.as_ref().is_ok_and(is_large) && is_tight() {
+                short = Err(Error::ReadTooLong);
+            }
             let response = match short {
                 Err(Error::ReadTooLong) => {
                     let request = request.clone();
@@ -292,13 +322,32 @@ impl Reader {
     /// Runs a long read on the pool, with bounds on its answer.
     async fn read_on_pool<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&mut Long<'_>) -> Result<T, Error> + Send + 'static,
+        read: impl Fn(&mut Long<'_>) -> Result<T, Error> + Clone + Send + 'static,
     ) -> Result<T, Error> {
         self.pool.admit()?;
-        let share = if Payer::current().is_host { self.answers.whole() } else { &self.answers }.share();
+        let budget = if Payer::current().is_host { self.answers.whole() } else { &self.answers };
         // The rest of the message is small.
         let bytes_max = self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES;
-        self.pool.run(move |caller| read(&mut Long { caller, share, bytes: 0, bytes_max })).await
+        let attempt = async || {
+            let read = read.clone();
+            let share = budget.share();
+            let reading = self.pool.run(move |caller| {
+                let mut bounds = Long { caller, share, bytes: 0, bytes_max };
+                Ok((read(&mut bounds)?, bounds.share))
+            });
+            // The share ends on this thread, right before the transport takes its own.
+            reading.await.map(|(response, _share)| response)
+        };
+        let result = Box::pin(attempt()).await;
+        if !matches!(result, Err(Error::AnswersTooLarge(_))) {
+            return result;
+        }
+        // As in the other queues, a call waits for half of its time. So its client learns why it has failed.
+        let now = Instant::now();
+        let deadline = Caller::current().and_then(|caller| caller.deadline);
+        let wait =
+            deadline.map_or(self.settings.request_timeout(), |it| it.saturating_duration_since(now.into_std()) / 2);
+        Box::pin(self.shortage.repeat(budget.whole(), now + wait, attempt)).await
     }
 }
 

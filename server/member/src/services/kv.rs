@@ -85,6 +85,7 @@ impl Kv {
         }
         let keys = query::written_keys(&request);
         let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
+        let keys = keys.max(self.deletes.weight_of_old_values(&request));
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
         let submitted = match *request {
             Request::Put(put) => self.proposer.submit(Kind::Put, keys, identity, &put, reserved),

@@ -21,6 +21,7 @@ use daymark_api::etcdserverpb::response_op::Response;
 use daymark_api::etcdserverpb::watch_create_request::FilterType;
 use daymark_api::mvccpb;
 use daymark_core::error::Error;
+use daymark_core::memory::Use;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_state::watch::Engine;
 use daymark_storage::backend::at_once;
@@ -35,10 +36,6 @@ use crate::access::{Access, context_of_user};
 use crate::config::requests::Settings;
 use crate::read::Reader;
 
-/// When the caller of a lock or election disconnects, the member deletes the caller's key. Without a leader, the member
-/// retries the deletion. This is a net thread's memory for such callers, enough for some 16,000. For further callers,
-/// the deletion is tried once.
-pub const WITHDRAWALS_BYTES_MAX: usize = 32 << 20;
 /// The memory of one such disconnected caller, without its key and token.
 pub const WITHDRAWAL_BYTES: usize = 2048;
 /// The pause between two attempts to delete the key of a disconnected caller, or to read the keys of the callers that
@@ -313,7 +310,7 @@ impl Queues {
             engine,
             requests,
             waiting: Waiting::default(),
-            withdrawals: Semaphore::new(WITHDRAWALS_BYTES_MAX),
+            withdrawals: Semaphore::new(Use::Withdrawals.bytes()),
             this: this.clone(),
         })
     }

@@ -14,7 +14,7 @@ use aws_lc_rs::digest;
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
-use daymark_core::limits;
+use daymark_core::memory::Use;
 use daymark_core::request::{MessageParts, Sink};
 use daymark_core::version::CLUSTER_VERSION;
 use daymark_state::apply::registry::Registry;
@@ -110,7 +110,7 @@ impl Maintenance {
         let (begun, (pieces, made)) = (Instant::now(), mpsc::channel(1));
         let is_guest = self.published.tenant.is_some() && !is_host;
         let turns = if is_guest { &self.snapshots.of_tenants } else { &self.snapshots.of_host };
-        let memory_bytes = if is_guest { limits::EXPORT_SORT_BYTES / 4 } else { limits::EXPORT_SORT_BYTES };
+        let memory_bytes = Use::SnapshotSort.bytes() / if is_guest { 4 } else { 1 };
         let maker =
             SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), memory_bytes, pieces };
         let preparing = async {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
+use daymark_core::memory::Use;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_core::rpc::{Scope, Writes};
 use daymark_state::auth::table::ITEM_BYTES;
@@ -30,8 +31,6 @@ const USERS_BYTES_MAX: u64 = 8 << 20;
 const WINDOW_WRITE_BYTES: usize = 2 << 10;
 /// The bytes of a tenant's writes that may wait for its window. Each counts at least [`WINDOW_WRITE_BYTES`].
 const WAITING_BYTES_MAX: usize = 32 << 20;
-/// A quarter of the streams of a thread.
-const STREAMS_MAX: usize = daymark_net::STREAMS_OF_THREAD_MAX / 4;
 
 /// Whether several tenants write on one net thread.
 #[derive(Default)]
@@ -158,18 +157,22 @@ impl Guest {
 
     /// Counts a stream for as long as the result is held.
     pub fn open_stream(&self) -> Result<Counted<'_>, Error> {
-        Counted::within(&self.streams, 1, STREAMS_MAX)
+        let streams_max = daymark_net::streams_of_thread_max(self.hosted.shared.published.threads.len()) / 4;
+        Counted::within(&self.streams, 1, streams_max)
             .ok_or_else(|| self.hosted.gate.refuse(Error::TooManyStreams, "streams"))
     }
 
     async fn turn_to_write(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Error> {
         let gate = &self.hosted.gate;
         let weight = || gate.tenancy.setting(|settings| settings.weight.max(1) as u32);
-        let size = WINDOW_WRITES * if self.writers.has_rivals(gate.tenancy.id) { weight() } else { WEIGHT_ALONE };
+        let has_rivals = self.writers.has_rivals(gate.tenancy.id);
+        let size = WINDOW_WRITES * if has_rivals { weight() } else { WEIGHT_ALONE };
         if self.window.borrow().0 != size {
             self.window.replace((size, Arc::new(Semaphore::new(size as usize))));
         }
-        let waiting = Counted::within(&self.waiting_bytes, bytes.max(WINDOW_WRITE_BYTES), WAITING_BYTES_MAX);
+        // Flow control bounds the bytes of all tenants together. Only beside others must this one leave them room.
+        let counted = if has_rivals { bytes.max(WINDOW_WRITE_BYTES) } else { WINDOW_WRITE_BYTES };
+        let waiting = Counted::within(&self.waiting_bytes, counted, WAITING_BYTES_MAX.min(Use::WaitingWrites.bytes()));
         let _waiting = waiting.ok_or_else(|| gate.refuse(Error::TooManyRequests, "weight"))?;
         let (places, window) = (size.min(1 + (bytes / WINDOW_WRITE_BYTES) as u32), self.window.borrow().1.clone());
         match window.clone().try_acquire_many_owned(places) {

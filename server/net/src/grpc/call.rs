@@ -31,7 +31,6 @@ use super::framing::PREFIX_BYTES;
 use super::kept_keys::KeptKeys;
 use super::status::Status;
 use super::{health, methods, txn_size};
-use crate::STREAMS_OF_THREAD_MAX;
 use crate::handler::{Handler, Served};
 use crate::http2::Rest;
 use crate::partial_requests::Received;
@@ -323,7 +322,7 @@ impl<D: Handler> Call<D> {
             };
         }
         let request = self.request(message)?;
-        // A large request keeps its memory reservation until it is answered, unless it may wait for days, as a request
+        // A request keeps its memory reservation until it is answered, unless it may wait for days, as a request
         // for a lock does.
         let mut memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
@@ -371,7 +370,7 @@ impl<D: Handler> Call<D> {
         if self.is_late() {
             return Err(self.refuse(Error::DeadlineExceeded));
         }
-        if self.thread.streams.get() >= STREAMS_OF_THREAD_MAX {
+        if self.thread.streams.get() >= crate::streams_of_thread_max(self.thread.options.threads) {
             return Err(self.refuse(Error::TooManyStreams));
         }
         let (rpc, counters) = (self.rpc, self.thread.counters.clone());

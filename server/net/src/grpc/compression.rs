@@ -10,12 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
+use daymark_core::memory::Use;
 use flate2::Compression;
 use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::INFLATED_BYTES_MAX;
 
 /// The value of the `grpc-encoding` header for gzip.
 pub(crate) const GZIP: &str = "gzip";
@@ -58,15 +57,21 @@ pub(crate) struct Inflater {
     turn: Arc<Semaphore>,
     /// The free memory for large messages, in bytes.
     memory: Arc<Semaphore>,
+    memory_bytes: usize,
 }
 
 impl Default for Inflater {
     fn default() -> Self {
-        Self { turn: Arc::new(Semaphore::new(1)), memory: Arc::new(Semaphore::new(INFLATED_BYTES_MAX)) }
+        Self::new(Use::InflatedRequests.bytes())
     }
 }
 
 impl Inflater {
+    /// Creates an inflater whose large messages take at most `memory_bytes` together.
+    pub fn new(memory_bytes: usize) -> Self {
+        Self { turn: Arc::new(Semaphore::new(1)), memory: Arc::new(Semaphore::new(memory_bytes)), memory_bytes }
+    }
+
     /// Decompresses a message. Fails in the same cases as the free function [`inflate()`]. For a large message, this
     /// method first waits until the memory limit leaves room for the result.
     pub async fn inflate(self, compressed: Bytes, bytes_max: usize) -> Result<Bytes, Error> {
@@ -77,10 +82,10 @@ impl Inflater {
                 inflated => return inflated,
             }
         }
-        let Self { turn, memory } = self;
+        let Self { turn, memory, memory_bytes } = self;
         // The semaphores are never closed. A message first waits for memory and then for its turn, so that it does not
         // delay others while it waits for memory.
-        let permit = memory.acquire_many_owned(bytes_max.min(INFLATED_BYTES_MAX) as u32).await;
+        let permit = memory.acquire_many_owned(bytes_max.min(memory_bytes) as u32).await;
         let mut permit = permit.map_err(|_| Error::Stopped)?;
         let turn = turn.acquire_owned().await.map_err(|_| Error::Stopped)?;
         let work = daymark_core::threads::spawn_blocking(move || -> Result<Bytes, Error> {
@@ -134,7 +139,7 @@ mod tests {
     #[tokio::test]
     async fn large_messages_are_counted_until_nobody_has_them() {
         let inflater = Inflater::default();
-        let taken = || INFLATED_BYTES_MAX - inflater.memory.available_permits();
+        let taken = || inflater.memory_bytes - inflater.memory.available_permits();
         for (bytes, counted) in [(1000, 0), (200_000, 200_000)] {
             let message = vec![7; bytes];
             let compressed = deflate(&message).expect("compressed");

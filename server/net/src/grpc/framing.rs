@@ -17,7 +17,9 @@ use prost::{DecodeError, Message};
 
 use super::compression::{self, Inflater};
 use crate::http2::{RecvStream, STREAM_WINDOW_BYTES};
-use crate::partial_requests::{PARTIAL_REQUEST_OVERHEAD_BYTES, PartialRequest, PartialRequests, Received};
+use crate::partial_requests::{
+    PARTIAL_REQUEST_OVERHEAD_BYTES, PartialRequest, PartialRequests, Received, SMALL_BYTES_MAX,
+};
 
 /// The length of the prefix before each message.
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -129,19 +131,27 @@ impl MessageReader {
         }
     }
 
-    /// Opens the window for a large message once there is memory for it. Returns false until then.
+    /// Opens the window for a message once it is its turn. Returns false while a large one has no memory.
     fn ask_for_memory(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
         let Some((_, length)) = self.prefix()? else { return Ok(true) };
         let window = STREAM_WINDOW_BYTES as usize;
         let body_bytes = PREFIX_BYTES + length;
-        if self.single_message_bytes.is_none() || body_bytes <= window || self.request.has_memory() {
+        if self.single_message_bytes.is_none() || self.request.has_memory() {
             return Ok(true);
         }
-        let Poll::Ready(memory) = self.request.poll_memory(body_bytes, cx) else {
+        if body_bytes <= window {
+            // Without a turn it is read all the same, as far as it arrives.
+            let needs_turn = body_bytes > SMALL_BYTES_MAX.max(self.buffer.len());
+            if !needs_turn || self.request.poll_turn(body_bytes, cx).is_ready() {
+                self.body.exempt_from_pace();
+            }
+            return Ok(true);
+        }
+        if self.request.poll_memory(body_bytes, cx).is_pending() {
             self.body.withdraw_advance();
             return Ok(false);
-        };
-        memory?;
+        }
+        self.body.exempt_from_pace();
         self.body.open_window(body_bytes - window);
         // All space is reserved at once, because a buffer that grows is copied.
         self.buffer.reserve(body_bytes - self.buffer.len().min(body_bytes));
@@ -170,6 +180,7 @@ impl MessageReader {
         let none = "cardinality violation: received no request message from non-client-streaming RPC";
         let several = "cardinality violation: received multiple request messages for non-client-streaming RPC";
         self.single_message_bytes = Some(0);
+        self.request.join(self.body.connection_requests());
         self.body.fix_window();
         Box::pin(async move {
             let received = poll_fn(|cx| self.poll_received(cx)).await;
@@ -203,7 +214,9 @@ impl MessageReader {
                     poll_fn(|cx| inflating.poll(&mut self.request, cx)).await?
                 }
             };
-            Ok(Received { message, memory: self.request.end() })
+            // The bytes are counted as a request now, and must not also hold the window of the connection.
+            drop(self.body);
+            self.request.admit(message).await
         })
     }
 

@@ -82,11 +82,11 @@ pub(crate) fn begin<D: Handler>(
         tokio::task::spawn_local(stream::serve(call, messages(rpc, reader(body)), is_gzip, send));
         return None;
     }
-    let is_whole = body.whole().is_some_and(|body| framing::is_whole_message(body, message_bytes_max));
-    let message = if is_whole {
+    let whole = body.whole().filter(|body| framing::is_whole_message(body, message_bytes_max));
+    let message = if let Some(memory) = whole.and_then(|body| thread.partial_requests.try_admit(body.len())) {
         let mut message: Bytes = body.take();
         message.advance(PREFIX_BYTES);
-        Either::Left(ready(Ok(message.into())))
+        Either::Left(ready(Ok(Received { message, memory })))
     } else {
         Either::Right(reader(body.receive()).only_message())
     };

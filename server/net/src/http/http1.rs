@@ -158,12 +158,21 @@ struct SocketState {
     /// The timer that runs while a response must be read and the client reads nothing.
     unread: Option<Pin<Box<Sleep>>>,
     unread_timeout: Duration,
+    /// The bytes that were written since the connection last let others run.
+    turn_bytes: usize,
 }
 
 impl Http1Socket {
     fn new(socket: Socket, received: Bytes) -> Self {
         let unread_timeout = limits::ANSWER_CHECK_INTERVAL;
-        Self(Rc::new(RefCell::new(SocketState { socket, received, must_be_read: false, unread: None, unread_timeout })))
+        Self(Rc::new(RefCell::new(SocketState {
+            socket,
+            received,
+            must_be_read: false,
+            unread: None,
+            unread_timeout,
+            turn_bytes: 0,
+        })))
     }
 
     /// Sets whether the next response takes memory that others need. If so, the connection ends when the client reads
@@ -190,6 +199,21 @@ impl Http1Socket {
             Poll::Ready(_) => true,
             Poll::Pending => false,
         }
+    }
+
+    /// As [`Self::poll_write_by`], for data. Lets other connections and Raft run between the pieces of a large response.
+    fn poll_write_data(
+        &self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Socket>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if self.0.borrow().turn_bytes >= limits::TURN_WRITE_BYTES_MAX {
+            self.0.borrow_mut().turn_bytes = 0;
+            std::task::ready!(std::pin::pin!(daymark_core::threads::yield_turn()).poll(cx));
+        }
+        let written = std::task::ready!(self.poll_write_by(cx, write))?;
+        self.0.borrow_mut().turn_bytes += written;
+        Poll::Ready(Ok(written))
     }
 
     /// Calls `write`. Fails if the client has read nothing for too long.
@@ -223,7 +247,7 @@ impl AsyncRead for Http1Socket {
 
 impl AsyncWrite for Http1Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_by(cx, |socket, cx| socket.poll_write(cx, bytes))
+        self.poll_write_data(cx, |socket, cx| socket.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -231,7 +255,7 @@ impl AsyncWrite for Http1Socket {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_by(cx, |socket, cx| socket.poll_write_vectored(cx, parts))
+        self.poll_write_data(cx, |socket, cx| socket.poll_write_vectored(cx, parts))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -27,15 +27,16 @@ use tokio::sync::watch;
 use super::frame::Reason;
 use super::head::Head;
 use super::lag::Lag;
+use super::pacing::Pacer;
 use super::pings::{self, PingPolicy, Probes, TOO_MANY_PINGS};
 use super::receive::Receiver;
 use super::send::{Fields, WRITE_BUFFER_BYTES};
 use super::service::{Answer, Body, Service};
 use super::stream::{ConnectionHandle, ServedBy};
-use super::streams::{Event, Streams};
-use crate::UNREAD_BYTES_MAX;
+use super::streams::{CONNECTION_WINDOW_BYTES, Event, SHARED_CONNECTION_WINDOW_BYTES, Streams};
 use crate::listen::socket::{CLOSE_TIMEOUT, Socket, close};
 use crate::options::TransportOptions;
+use crate::partial_requests::PartialRequests;
 
 /// After a hang-up, the calls under way have this long to end.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
@@ -46,7 +47,7 @@ const READ_BYTES_MIN: usize = 8 * 1024;
 const READS_PER_TURN: usize = 2;
 /// Events between two checks of the time. Most events take a microsecond, some a millisecond.
 const EVENTS_PER_CHECK: u32 = 16;
-/// When a net thread has more than `UNREAD_BYTES_MAX` of received data that no service has read, each
+/// When a net thread has more than its limit of received data that no service has read, each
 /// connection with more unread bytes than this resets the streams that have most. One turn receives less than this, so
 /// a connection whose services keep reading is not affected.
 const UNREAD_BYTES_OF_CONNECTION: usize = 256 << 10;
@@ -64,6 +65,8 @@ pub(crate) struct ThreadContext {
     pub(super) answer_check_interval: Duration,
     /// The number of request bytes that the thread's connections have received but that no `Service` has read yet.
     pub(super) unread_bytes: Cell<usize>,
+    unread_bytes_max: usize,
+    requests: Rc<PartialRequests>,
     started: Instant,
     /// Buffers for the connection whose turn it is. An idle connection has none.
     read_buffer: Cell<BytesMut>,
@@ -73,13 +76,22 @@ pub(crate) struct ThreadContext {
 impl ThreadContext {
     /// Creates the context of one thread. `answers` limits the memory of responses that wait to be sent. When
     /// `stopping` turns true, the connections shut down gracefully.
-    pub fn new(transport: TransportOptions, answers: Arc<Budget>, stopping: watch::Receiver<bool>) -> Self {
+    pub fn new(
+        transport: TransportOptions,
+        answers: Arc<Budget>,
+        requests: Rc<PartialRequests>,
+        unread_bytes_max: usize,
+        stopping: watch::Receiver<bool>,
+    ) -> Self {
         Self {
             transport,
             answers,
             stopping,
             answer_check_interval: limits::ANSWER_CHECK_INTERVAL,
             unread_bytes: Cell::new(0),
+            // One client that keeps to its window loses no stream.
+            unread_bytes_max: unread_bytes_max.max(CONNECTION_WINDOW_BYTES as usize),
+            requests,
             started: Instant::now(),
             read_buffer: Cell::default(),
             write_buffer: Cell::default(),
@@ -141,6 +153,7 @@ pub(super) struct Connection<S> {
     pings: Option<PingPolicy>,
     probes: Probes,
     lag: Lag,
+    pacer: Pacer,
     /// Unary calls with their streams. The client may cancel them.
     calls: FuturesUnordered<Abortable<LocalBoxFuture<'static, (u32, Answer)>>>,
     /// Bytes that were read but not handled yet. Unless `has_unhandled` is set, they are less than a whole frame.
@@ -164,12 +177,18 @@ pub(super) struct Connection<S> {
 struct Turn {
     started: Instant,
     events: u32,
+    written_bytes: usize,
     is_over: bool,
 }
 
 impl Turn {
     fn start() -> Self {
-        Self { started: Instant::now(), events: 0, is_over: false }
+        Self { started: Instant::now(), events: 0, written_bytes: 0, is_over: false }
+    }
+
+    /// Whether queued responses have to wait for the next turn.
+    fn has_written_enough(&self) -> bool {
+        self.written_bytes >= limits::TURN_WRITE_BYTES_MAX
     }
 
     fn count_event(&mut self) {
@@ -189,16 +208,20 @@ impl<S: Service> Connection<S> {
         received: Vec<u8>,
         pings: Option<PingPolicy>,
     ) -> Self {
-        let streams_max = thread.transport.max_concurrent_streams as usize;
+        let mut streams = Streams::new(thread.transport.max_concurrent_streams as usize);
+        if service.carries_many_clients() {
+            streams.widen_connection(SHARED_CONNECTION_WINDOW_BYTES);
+        }
         Self {
             receiver: Receiver::new(thread.started.elapsed().as_secs()).shared(service.carries_many_clients()),
             service,
             thread,
-            handle: ConnectionHandle::new(Streams::new(streams_max)),
+            handle: ConnectionHandle::new(streams),
             socket,
             pings,
             probes: Probes::default(),
             lag: Lag::default(),
+            pacer: Pacer::default(),
             calls: FuturesUnordered::new(),
             received,
             has_unhandled: true,
@@ -234,7 +257,8 @@ impl<S: Service> Connection<S> {
             }
             // While the client does not read its answers, no further requests are read.
             let is_full = self.unwritten() >= WRITE_BUFFER_BYTES;
-            let read = if is_full || self.has_failed { Poll::Pending } else { self.poll_read(cx) };
+            let may_read = self.pacer.may_read(&self.handle, &self.thread.requests, cx);
+            let read = if is_full || self.has_failed || !may_read { Poll::Pending } else { self.poll_read(cx) };
             match read {
                 Poll::Ready(true) => {}
                 Poll::Ready(false) => return Poll::Ready(End::Lost),
@@ -255,12 +279,12 @@ impl<S: Service> Connection<S> {
             if self.poll_write(cx).is_err() {
                 return Poll::Ready(End::Lost);
             }
-            // After a busy turn, this lets the runtime check all sockets and run Raft before the next turn.
-            if self.turn.is_over || self.turn.events >= EVENTS_PER_CHECK {
-                let _ = pin!(daymark_core::threads::yield_turn()).poll(cx);
-            } else {
-                cx.waker().wake_by_ref();
-            }
+        }
+        // After a busy turn, this lets the runtime check all sockets and run Raft before the next turn.
+        if self.turn.has_written_enough() || (has_more && (self.turn.is_over || self.turn.events >= EVENTS_PER_CHECK)) {
+            let _ = pin!(daymark_core::threads::yield_turn()).poll(cx);
+        } else if has_more {
+            cx.waker().wake_by_ref();
         }
         let mut streams = self.handle.streams.borrow_mut();
         streams.trim();
@@ -423,7 +447,7 @@ impl<S: Service> Connection<S> {
         }
         let has_much = streams.held() > UNREAD_BYTES_OF_CONNECTION;
         drop(streams);
-        if has_much && self.thread.unread_bytes.get() > UNREAD_BYTES_MAX {
+        if has_much && self.thread.unread_bytes.get() > self.thread.unread_bytes_max {
             self.reset_heaviest();
         }
     }
@@ -505,14 +529,16 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Writes what is queued. True if nothing is left.
+    /// Writes what is queued, as far as the turn allows. True if the buffers are empty.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
         loop {
             if self.written == self.writing.len() {
                 self.thread.give_back_write_buffer(std::mem::take(&mut self.writing));
                 self.written = 0;
                 let mut streams = self.handle.streams.borrow_mut();
-                streams.send_queued();
+                if !self.turn.has_written_enough() {
+                    streams.send_queued();
+                }
                 if streams.out.len() == 0 {
                     break;
                 }
@@ -520,7 +546,10 @@ impl<S: Service> Connection<S> {
             }
             match Pin::new(&mut self.socket).poll_write(cx, &self.writing[self.written..]) {
                 Poll::Ready(Ok(0)) => return Err(std::io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(bytes)) => self.written += bytes,
+                Poll::Ready(Ok(bytes)) => {
+                    self.written += bytes;
+                    self.turn.written_bytes += bytes;
+                }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => return Ok(false),
             }
@@ -550,6 +579,7 @@ impl<S: Service> Connection<S> {
         let closed = self.handle.streams.borrow_mut().close_all();
         closed.into_iter().for_each(ServedBy::cancel);
         self.calls.clear();
+        self.pacer = Pacer::default();
         self.count_unread(0);
     }
 }

@@ -18,6 +18,7 @@ mod head;
 mod hpack;
 mod huffman;
 mod lag;
+mod pacing;
 mod pings;
 mod receive;
 mod send;
@@ -34,7 +35,7 @@ pub(crate) use receive::PREFACE;
 pub(crate) use send::Rest;
 pub(crate) use service::{Answer, Body, Service};
 pub(crate) use stream::{RecvStream, SendStream};
-pub(crate) use streams::{LARGE_CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+pub(crate) use streams::STREAM_WINDOW_BYTES;
 
 #[cfg(test)]
 mod tests;

@@ -448,6 +448,7 @@ impl Receiver {
             return Err(ConnectionError::protocol("SETTINGS on a stream"));
         }
         if head.has(frame::ACK) {
+            streams.advance.on_acknowledged();
             return if payload.is_empty() {
                 Ok(())
             } else {

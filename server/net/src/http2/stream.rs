@@ -22,6 +22,7 @@ use super::head::Head;
 use super::hpack::put_field;
 use super::streams::{Owner, Streams};
 use crate::listen::socket::REFUSED_BODY_BYTES_MAX;
+use crate::partial_requests::{ADVANCE_BYTES, ConnectionRequests};
 
 /// After a request has been answered, its stream is reset if the client sends nothing for this long.
 const REFUSED_BODY_SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -94,6 +95,7 @@ pub(crate) struct ConnectionHandle {
     pub answer_waits: Notify,
     /// Notified when the answer to a PING is held back.
     pub pong_held: Notify,
+    pub requests: Rc<ConnectionRequests>,
 }
 
 impl ConnectionHandle {
@@ -105,6 +107,7 @@ impl ConnectionHandle {
             pong: Notify::new(),
             answer_waits: Notify::new(),
             pong_held: Notify::new(),
+            requests: Rc::default(),
         })
     }
 }
@@ -174,16 +177,17 @@ impl Pipe {
     /// Releases the piece that was taken last.
     fn release(&self) {
         let unreleased_bytes = std::mem::take(&mut self.state.borrow_mut().unreleased_bytes);
-        if unreleased_bytes == 0 {
-            return;
+        if unreleased_bytes > 0 {
+            self.change_windows(|streams| streams.release(self.stream, unreleased_bytes));
         }
-        let opens_window = {
-            let mut streams = self.connection.streams.borrow_mut();
-            let before = streams.out.len();
-            streams.release(self.stream, unreleased_bytes);
-            streams.out.len() > before
-        };
-        if opens_window {
+    }
+
+    /// Runs `change`, and wakes the connection if that has written a frame.
+    fn change_windows(&self, change: impl FnOnce(&mut Streams<ServedBy>)) {
+        let mut streams = self.connection.streams.borrow_mut();
+        let before = streams.out.len();
+        change(&mut streams);
+        if streams.out.len() > before {
             self.connection.task.borrow().wake_by_ref();
         }
     }
@@ -243,12 +247,26 @@ impl RecvStream {
 
     /// Lets later requests of the connection send a body of `body_bytes` without waiting for [`Self::open_window`].
     pub fn advance_windows(&self, body_bytes: usize, grant: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
-        self.0.send(|streams| streams.advance_windows(body_bytes, grant));
+        self.0.send(|streams| {
+            if streams.advance.grow(body_bytes, grant, &mut streams.out.bytes) {
+                streams.widen_connection(ADVANCE_BYTES as u32);
+            }
+        });
     }
 
     /// Undoes [`Self::advance_windows`].
     pub fn withdraw_advance(&self) {
         self.0.send(|streams| streams.advance.withdraw(&mut streams.out.bytes));
+    }
+
+    /// Lets the client use the whole initial window of this stream, even if the connection is paced.
+    pub fn exempt_from_pace(&self) {
+        self.0.change_windows(|streams| super::pacing::exempt(streams, self.0.stream));
+    }
+
+    /// The requests of this stream's connection that wait.
+    pub fn connection_requests(&self) -> Rc<ConnectionRequests> {
+        self.0.connection.requests.clone()
     }
 
     /// Whether the service has read the whole body.

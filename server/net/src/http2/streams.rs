@@ -10,7 +10,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::advance::Advance;
 use super::frame::{self, ConnectionError, PAYLOAD_BYTES_MAX, Reason, WINDOW_DEFAULT, WINDOW_MAX, WINDOW_TOO_LARGE};
@@ -24,9 +23,9 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
 /// The receive window of a connection, which all of its streams share.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The receive window of a connection that has had an advance: 12 MB a second at a round trip of 500 ms. It bounds what
-/// the client can send before it sees that the advance is withdrawn.
-pub(crate) const LARGE_CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// The receive window of a proxy's connection. Streams that wait, as those of a tenant at its rate do, must never fill it.
+/// Their own windows, which do not grow, and the thread's limit on unread requests bound what they hold.
+pub(super) const SHARED_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 /// The server remembers the ids of the streams that it has reset, up to this many. It ignores frames for these streams,
 /// because the client may have sent them before it saw the reset.
@@ -62,6 +61,16 @@ pub(crate) enum Event<T> {
     Pong([u8; 8]),
 }
 
+/// What the pace of its connection means for a stream.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Pace {
+    Applies,
+    /// It gets back what a pace takes from its window.
+    Exempt,
+    /// It has got that. It keeps it, so this also holds for later paces.
+    Compensated,
+}
+
 /// The state of one open stream. Windows count bytes. They are signed numbers, because new settings may make a window
 /// negative.
 pub(super) struct Stream<T> {
@@ -76,6 +85,7 @@ pub(super) struct Stream<T> {
     pub window_bytes: i64,
     /// Half of the first window has been read.
     has_read_half_window: bool,
+    pub pace: Pace,
     /// Bytes that were received and not released. They count against the connection's window until they are released or
     /// the stream is closed.
     pub held: i64,
@@ -291,6 +301,7 @@ impl<T: Owner> Streams<T> {
             receive_window: i64::from(STREAM_WINDOW_BYTES),
             window_bytes: i64::from(STREAM_WINDOW_BYTES),
             has_read_half_window: false,
+            pace: Pace::Applies,
             held: 0,
             released: 0,
             receives: !ends,
@@ -344,7 +355,8 @@ impl<T: Owner> Streams<T> {
                 // connection. So its window grows only when the reader continues after that.
                 let goes_on =
                     std::mem::replace(&mut state.has_read_half_window, true) || !state.receives_after_response;
-                let window = if goes_on { i64::from(READ_WINDOW_BYTES) } else { state.window_bytes };
+                let grows = goes_on && self.window_bytes < SHARED_CONNECTION_WINDOW_BYTES;
+                let window = if grows { i64::from(READ_WINDOW_BYTES) } else { state.window_bytes };
                 let larger_by = window - std::mem::replace(&mut state.window_bytes, window);
                 let more = std::mem::take(&mut state.released) + larger_by;
                 self.open_window(stream, more as usize);
@@ -372,13 +384,10 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    /// Lets the client send further requests of `body_bytes` at once; see [`Advance::grow`].
-    pub fn advance_windows(&mut self, body_bytes: usize, grant: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
-        if !self.advance.grow(body_bytes, grant, &mut self.out.bytes) {
-            return;
-        }
-        let more =
-            LARGE_CONNECTION_WINDOW_BYTES - std::mem::replace(&mut self.window_bytes, LARGE_CONNECTION_WINDOW_BYTES);
+    /// Raises the full size of the connection's receive window to at least `window_bytes`.
+    pub fn widen_connection(&mut self, window_bytes: u32) {
+        let more = window_bytes.saturating_sub(self.window_bytes);
+        self.window_bytes += more;
         if more > 0 {
             self.receive_window += i64::from(more);
             frame::put_number(&mut self.out.bytes, frame::WINDOW_UPDATE, 0, more);

@@ -43,7 +43,7 @@ impl EvictionQueue {
         Arc::new(Self { weight_max, tasks: Mutex::default() })
     }
 
-    #[cfg(test)]
+    /// The total weight of the tasks that wait.
     pub fn weight(&self) -> usize {
         self.tasks.lock().weight
     }

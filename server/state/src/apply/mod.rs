@@ -29,8 +29,8 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::budget::Budget;
 use daymark_core::command::{self, Command, Identity};
 use daymark_core::error::Error;
-use daymark_core::limits;
-use daymark_core::machine::{self, unix_secs};
+use daymark_core::machine::unix_secs;
+use daymark_core::memory::Use;
 use daymark_core::request::Reply;
 use daymark_raft::{Applied, AppliedProgress, Committed, EntryBody, Waiter};
 use daymark_storage::backend::CopyMode;
@@ -50,10 +50,7 @@ use state::ReplicatedState;
 use tenants::Tenants;
 pub use thread::{ApplyQueue, start};
 
-/// A write batch is committed once it has this many bytes, or fewer on a small machine. It is copied twice, and each of
-/// three memtables may exceed its size by one.
-const WRITE_BATCH_BYTES_MAX: usize = 8 << 20;
-/// A write batch is also committed once count-only range reads have looked at this many of its changes. Each such read
+/// A write batch is committed once count-only range reads have looked at this many of its changes. Each such read
 /// may look at all changes, so a larger batch would make them slow.
 const COUNTED_CHANGES_MAX: usize = 1 << 16;
 
@@ -76,6 +73,7 @@ pub struct Applier {
     /// A write batch that takes longer is logged and counted as slow.
     slow_after: Duration,
     batch_bytes_max: usize,
+    previous_bytes_max: usize,
     /// The store outside the tenants. Its writer commits for all.
     zero: Space,
     tenants: Tenants,
@@ -114,7 +112,8 @@ impl Applier {
             published,
             progress,
             slow_after: Duration::MAX,
-            batch_bytes_max: limits::queue_bytes(WRITE_BATCH_BYTES_MAX, machine::memory_bytes()),
+            batch_bytes_max: Use::WriteBatch.bytes(),
+            previous_bytes_max: Use::PreviousValues.bytes(),
             clock: Clock::open(zero.writer.keyspace())?,
             zero,
             tenants,
@@ -220,7 +219,8 @@ impl Applier {
         let (mut entries, mut warmed) = (Vec::from_iter(entries).into_iter(), 0_usize);
         while let Some(entry) = entries.next() {
             if warmed == 0 && self.zero.writer.are_reads_slow() {
-                let is_watched = self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events());
+                let is_watched =
+                    |key: &[u8]| self.published.mailboxes.iter().any(|mailbox| mailbox.wants_previous(key));
                 let next = std::iter::once(&entry).chain(entries.as_slice());
                 warmed = warm::entries(&*self.zero.writer.keyspace().backend(), next, is_watched);
             }
@@ -236,6 +236,7 @@ impl Applier {
             if writer.batch_bytes() + tenants.batch_bytes >= self.batch_bytes_max
                 || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
                 || writer.has_values_to_separate()
+                || self.zero.state.previous_bytes_left.min(tenants.previous_bytes_left) <= self.previous_bytes_max / 2
                 || tenants.ends_batch()
                 || self.zero.state.has_news()
             {
@@ -381,6 +382,8 @@ impl Applier {
         self.opened = Instant::now();
         self.commands = 0;
         self.command_bytes = 0;
+        self.zero.state.previous_bytes_left = self.previous_bytes_max;
+        self.tenants.previous_bytes_left = self.previous_bytes_max;
         self.zero.begin_batch();
     }
 

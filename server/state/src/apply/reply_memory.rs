@@ -11,18 +11,17 @@ use daymark_api::mvccpb;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::memory::Use;
 use daymark_core::request::Reply;
 
 use crate::published::mailbox::{Answer, CommandResult};
 
-/// Memory for all large replies that their callers have not taken yet.
-const REPLIES_BYTES_MAX: usize = 4 * limits::TXN_ANSWER_BYTES_MAX;
 /// A reply whose key-value pairs take at most this many bytes is not charged to the budget.
 const UNCOUNTED_REPLY_BYTES: usize = 16 << 10;
 
 /// Creates the budget that all large replies to writes share on one member.
 pub(super) fn budget() -> Arc<Budget> {
-    Budget::new(REPLIES_BYTES_MAX, REPLIES_BYTES_MAX)
+    Budget::new(Use::WriteReplies.bytes(), usize::MAX)
 }
 
 /// Charges a large reply to `budget`. The charge lasts until the field `share` of the returned [`Answer`] is dropped.
@@ -35,7 +34,7 @@ pub(super) fn reserve(result: CommandResult, budget: &Arc<Budget>) -> Answer {
             let mut share = budget.share();
             // The overhead of very many small pairs may exceed the whole budget. Such a reply still fits if it is
             // alone: otherwise its write would report a lost reply every time.
-            match share.grow(bytes.min(REPLIES_BYTES_MAX)) {
+            match share.grow(bytes.min(budget.bytes_max())) {
                 Ok(()) => Answer { result: Ok(reply), share: Some(share) },
                 Err(_) => Err(Error::AnswerLost).into(),
             }
@@ -48,6 +47,7 @@ pub(super) fn reserve(result: CommandResult, budget: &Arc<Budget>) -> Answer {
 fn pairs_bytes(reply: &Reply) -> usize {
     match reply {
         Reply::DeleteRange(response) => response.prev_kvs.iter().map(pair_bytes).sum(),
+        Reply::Put(response) => response.prev_kv.as_ref().map_or(0, pair_bytes),
         Reply::Txn(response) => pairs_bytes_in(response),
         _ => 0,
     }

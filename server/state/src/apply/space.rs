@@ -12,7 +12,7 @@ use super::state::ReplicatedState;
 use super::state::auth::TokenChange;
 use crate::published::Published;
 use crate::published::leases::LeaseChange;
-use crate::published::mailbox::AppliedBatch;
+use crate::published::mailbox::{AppliedBatch, Compaction};
 
 /// The keys and tables of one tenant.
 pub(super) struct Space {
@@ -37,6 +37,7 @@ impl Space {
     /// net thread that gets its first watcher later reads the events from history.
     pub fn begin_batch(&mut self) {
         self.base_revision = self.writer.latest_revision();
+        self.state.mailboxes.get_or_insert_with(|| self.published.mailboxes.clone());
         self.state.set_wants_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
     }
 
@@ -58,6 +59,10 @@ impl Space {
         }
         if let Some(table) = effects.auth {
             published.publish_auth(table);
+        }
+        if let Some((from, to)) = effects.compacted.filter(|(from, _)| *from == published.keyspace.compact_revision()) {
+            let compaction = Compaction { from, to, pin: Arc::new(published.keyspace.pin()) };
+            published.mailboxes.iter().for_each(|mailbox| mailbox.push_compaction(&compaction));
         }
         self.writer.publish();
         if let Some(tenant) = published.tenant.as_ref().filter(|_| !effects.leases.is_empty())
@@ -96,7 +101,7 @@ impl Space {
             }
             published.leases.push(change);
         }
-        if effects.are_events_left_out { Vec::new() } else { effects.events }
+        effects.events
     }
 
     /// Publishes all tables of the tenant but users and roles. Asks the lessor, which keeps the deadlines of leases, to
@@ -130,10 +135,14 @@ impl Space {
     /// thread that has to be woken. The events keep `entry_bytes` of log entries in memory.
     pub fn send_events(&self, events: Vec<Event>, entry_bytes: usize, mut wake: impl FnMut(usize)) {
         let last_revision = self.writer.latest_revision();
-        let batch = (!events.is_empty()).then(|| {
+        let budget = self.published.tenant.as_ref().map(|_| &self.published.tenant_events);
+        let has_room = || budget.is_none_or(|budget| budget.used() < budget.bytes_max());
+        let batch = (!events.is_empty() && has_room()).then(|| {
             let events_bytes: usize = events.iter().map(|event| event.byte_len() + size_of::<Event>()).sum();
             let bytes = events_bytes.max(entry_bytes);
-            Arc::new(AppliedBatch { first_revision: self.base_revision + 1, last_revision, events, bytes })
+            let mut share = budget.map(|budget| budget.share());
+            share.iter_mut().for_each(|share| share.grow_unchecked(bytes));
+            Arc::new(AppliedBatch { first_revision: self.base_revision + 1, last_revision, events, bytes, share })
         });
         let has_changed = last_revision > self.base_revision;
         for (thread, mailbox) in self.published.mailboxes.iter().enumerate() {

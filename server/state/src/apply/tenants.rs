@@ -39,6 +39,8 @@ pub(super) struct Tenants {
     /// What they have added to it, and how many changes their counts have looked through.
     pub batch_bytes: usize,
     pub counted_changes: usize,
+    /// How many more bytes of previous values their events may get in it.
+    pub previous_bytes_left: usize,
     /// Whether one of them [has news](super::state::ReplicatedState::has_news).
     has_news: bool,
     busiest: Busiest,
@@ -53,8 +55,18 @@ impl Tenants {
         let (registry, directory) = (Arc::new(Registry::new(zero.published.clone())), Directory::default());
         let cache_bytes = mvcc::tenants::cache_bytes(&zero.published.keyspace);
         let (touched, batch_bytes, counted_changes, has_news, busiest, cached) = Default::default();
-        let mut tenants =
-            Self { registry, directory, touched, batch_bytes, counted_changes, has_news, busiest, cached, cache_bytes };
+        let mut tenants = Self {
+            registry,
+            directory,
+            touched,
+            batch_bytes,
+            counted_changes,
+            has_news,
+            busiest,
+            cached,
+            cache_bytes,
+            previous_bytes_left: 0,
+        };
         tenants.reopen(zero)?;
         Ok(tenants)
     }
@@ -137,7 +149,9 @@ impl Tenants {
         let slot = self.touch(id)?;
         let space = &mut *slot.space()?;
         let (bytes, counted) = (space.writer.batch_bytes(), space.writer.counted_changes());
+        space.state.previous_bytes_left = self.previous_bytes_left;
         let result = change(space);
+        self.previous_bytes_left = space.state.previous_bytes_left;
         self.batch_bytes += space.writer.batch_bytes() - bytes;
         self.counted_changes += space.writer.counted_changes() - counted;
         self.has_news |= space.state.has_news();

@@ -14,11 +14,11 @@ use daymark_storage::mvcc::warm::{self, Wanted};
 const KEYS: usize = 512;
 
 /// Warms the keys of the first of `entries`, and returns how many entries that were. `is_watched` tells whether the
-/// events outside the tenants need the replaced values.
+/// events outside the tenants need the replaced value of a key.
 pub(super) fn entries<'a>(
     backend: &dyn Backend,
     entries: impl Iterator<Item = &'a Committed>,
-    is_watched: bool,
+    is_watched: impl Fn(&[u8]) -> bool,
 ) -> usize {
     let (mut keys, mut count) = (Vec::new(), 0);
     for entry in entries {
@@ -29,8 +29,8 @@ pub(super) fn entries<'a>(
                     Command::InTenant(id, command) => (Some(*id), &**command),
                     command => (None, command),
                 };
-                let is_watched = is_watched || tenant.is_some();
-                visit_keys(command, |key, is_read| keys.push((tenant, key.clone(), is_read || is_watched)));
+                let is_watched = |key: &[u8]| tenant.is_some() || is_watched(key);
+                visit_keys(command, |key, is_read| keys.push((tenant, key.clone(), is_read || is_watched(key))));
             }
         }
         if keys.len() >= KEYS {

@@ -44,6 +44,11 @@ impl Diagnosis {
         self.log.get_or_init(|| log);
     }
 
+    /// The number of the log's syncs so far, and the time that they have taken.
+    pub fn log_syncs(&self) -> (u64, Duration) {
+        self.log.get().map(Wal::stats).map(|stats| (stats.sync_count, stats.sync_total)).unwrap_or_default()
+    }
+
     /// Looks at the log. A stall counts from the first look that has met it, so it takes two looks to find one.
     pub fn log_health(&self, now: Instant) -> LogHealth {
         let Some(log) = self.log.get() else { return LogHealth::default() };

@@ -5,8 +5,8 @@
 //! The queues are lock-free, so the apply thread never waits. After each write to the database (a write batch), the
 //! apply thread adds all replies and events and then wakes the net thread once.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 
 use crossbeam_queue::SegQueue;
 use daymark_core::budget::Share;
@@ -14,7 +14,7 @@ use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_core::timeline::BatchClock;
 use daymark_raft::{Observer, ProposeError, Stage, Waiter};
-use daymark_storage::mvcc::{Event, KeyRange};
+use daymark_storage::mvcc::{Event, KeyRange, KeyValue, Pin};
 use tokio::sync::Notify;
 
 use super::watched::WatchedKeys;
@@ -26,7 +26,7 @@ pub const UNWANTED_REVISIONS_MAX: i64 = 2048;
 
 /// An applied batch: the events of one write batch. That write batch has created the revisions
 /// `first_revision..=last_revision`. The events are in order. Each event includes the previous key-value pair if there
-/// was one.
+/// was one, unless it [`lacks_previous`].
 #[derive(Debug)]
 pub struct AppliedBatch {
     pub first_revision: i64,
@@ -34,6 +34,27 @@ pub struct AppliedBatch {
     pub events: Vec<Event>,
     /// Approximate memory that the events keep in use.
     pub bytes: usize,
+    /// For a tenant: these bytes in the budget of all tenants.
+    pub share: Option<Share>,
+}
+
+/// Replaces the previous pair of `event` by a mark that tells watchers to read it from history.
+pub fn leave_out_previous(event: &mut Event) {
+    event.prev = Some(KeyValue::default());
+}
+
+/// Whether `event` has the mark of [`leave_out_previous`]. No real pair has an empty key.
+#[inline]
+pub fn lacks_previous(event: &Event) -> bool {
+    event.prev.as_ref().is_some_and(|previous| previous.key.is_empty())
+}
+
+/// A rise of the compact revision, with a pin of the history that it gives up.
+#[derive(Clone)]
+pub struct Compaction {
+    pub from: i64,
+    pub to: i64,
+    pub pin: Arc<Pin>,
 }
 
 /// The result of applying one command (a replicated write request). The header of the reply has only the revision; the
@@ -112,6 +133,11 @@ pub struct Mailbox {
     wants_events: AtomicBool,
     /// The ranges of these watchers. Without them, every event wakes the thread.
     watched: Option<Box<WatchedKeys>>,
+    /// The number of watchers with `prev_kv`, and their ranges.
+    previous_watchers: AtomicUsize,
+    previous_watched: Option<Box<WatchedKeys>>,
+    /// Allocated at the first compaction, because most tenants are idle.
+    compactions: OnceLock<Box<SegQueue<Compaction>>>,
     /// The last revision for whose events the thread was woken.
     woken_at: AtomicI64,
     /// Whether reads of the thread wait for an applied index.
@@ -142,6 +168,9 @@ impl Mailbox {
             left_out: AtomicI64::new(0),
             last_allowed: AtomicI64::new(i64::MAX),
             wants_events: AtomicBool::new(false),
+            previous_watchers: AtomicUsize::new(0),
+            previous_watched: watched.is_some().then(Box::default),
+            compactions: OnceLock::new(),
             watched,
             woken_at: AtomicI64::new(0),
             wants_applied: AtomicBool::new(false),
@@ -184,7 +213,11 @@ impl Mailbox {
     }
 
     /// Called by the net thread for each new watcher: from now on, changes in `range` wake the thread.
-    pub fn watch(&self, range: &KeyRange) {
+    pub fn watch(&self, range: &KeyRange, prev_kv: bool) {
+        if prev_kv {
+            self.previous_watchers.fetch_add(1, Ordering::Relaxed);
+            self.previous_watched.iter().for_each(|watched| watched.insert(range));
+        }
         self.watched.iter().for_each(|watched| watched.insert(range));
         fence(Ordering::SeqCst);
         if self.has_applied() {
@@ -193,7 +226,11 @@ impl Mailbox {
     }
 
     /// Called by the net thread when a watcher ends: takes back [`Self::watch`].
-    pub fn unwatch(&self, range: &KeyRange) {
+    pub fn unwatch(&self, range: &KeyRange, prev_kv: bool) {
+        if prev_kv {
+            self.previous_watchers.fetch_sub(1, Ordering::Relaxed);
+            self.previous_watched.iter().for_each(|watched| watched.remove(range));
+        }
         self.watched.iter().for_each(|watched| watched.remove(range));
     }
 
@@ -206,6 +243,32 @@ impl Mailbox {
         }
         self.left_out.store(last_revision, Ordering::Release);
         true
+    }
+
+    /// Called by the apply thread: whether a watcher may want the previous value of `key`. A watcher that is created
+    /// just now may be missed, and then reads the value from history.
+    pub fn wants_previous(&self, key: &[u8]) -> bool {
+        self.previous_watchers.load(Ordering::Relaxed) > 0
+            && self.previous_watched.as_ref().is_none_or(|watched| watched.may_contain(key))
+    }
+
+    /// Called by the apply thread before it publishes `compaction`, for the watchers that have not got that far.
+    pub fn push_compaction(&self, compaction: &Compaction) {
+        if self.wants_events() {
+            self.compactions.get_or_init(Box::default).push(compaction.clone());
+            self.wake();
+        }
+    }
+
+    /// Called by the net thread: whether there is a compaction to take.
+    #[inline]
+    pub fn has_compaction(&self) -> bool {
+        self.compactions.get().is_some_and(|compactions| !compactions.is_empty())
+    }
+
+    /// Called by the net thread: takes the oldest compaction.
+    pub fn pop_compaction(&self) -> Option<Compaction> {
+        self.compactions.get()?.pop()
     }
 
     /// Called by the apply thread: whether the net thread has watchers.

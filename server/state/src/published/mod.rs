@@ -27,7 +27,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use daymark_core::budget::Budget;
 use daymark_core::limits;
+use daymark_core::memory::Use;
 use daymark_core::metrics::{AppliedCounters, FailureCounters, MemberDurations, PromotionCounters};
 use daymark_storage::LogId;
 use daymark_storage::mvcc::Keyspace;
@@ -109,6 +111,10 @@ pub struct Published {
 pub struct MemberState {
     /// One [`Mailbox`] for each net thread, by number. It gets all replies, and the events of tenant zero.
     pub threads: Vec<Arc<Mailbox>>,
+    /// The memory of the writes that wait to be proposed, on all net threads.
+    pub waiting_writes: Arc<Budget>,
+    /// The memory of the applied batches of all tenants.
+    pub tenant_events: Arc<Budget>,
     /// The id of this member.
     pub member_id: u64,
     /// The log index up to which `keyspace`, `leases`, `alarms`, `members` and `auth` are current.
@@ -158,9 +164,6 @@ impl std::ops::Deref for Published {
     }
 }
 
-/// Bytes of a tenant's events that wait for one net thread. Further ones are read from history.
-const TENANT_EVENTS_BYTES_MAX: usize = 4 << 20;
-
 impl Published {
     /// Creates the state for a keyspace that was just opened, with default settings for tokens. The applied index is 0
     /// and the tables are empty until the apply thread publishes them.
@@ -179,6 +182,8 @@ impl Published {
     ) -> Arc<Self> {
         let member = Arc::new(MemberState {
             threads: mailboxes.clone(),
+            waiting_writes: Budget::new(Use::WaitingWrites.bytes_of_threads(mailboxes.len()), usize::MAX),
+            tenant_events: Budget::new(Use::AppliedEvents.bytes_of_threads(mailboxes.len()), usize::MAX),
             member_id,
             applied_index: AtomicU64::new(0),
             applied_term: AtomicU64::new(0),
@@ -205,7 +210,7 @@ impl Published {
     /// Creates the state of a tenant beside this one, which must be that of tenant zero.
     pub fn for_tenant(&self, tenant: Arc<Tenancy>, keyspace: Arc<Keyspace>) -> Arc<Self> {
         let cluster_id = tenancy::cluster_id(self.cluster_id, &tenant.record());
-        let mailboxes = self.threads.iter().map(|_| Mailbox::of_tenant(TENANT_EVENTS_BYTES_MAX)).collect();
+        let mailboxes = self.threads.iter().map(|_| Mailbox::of_tenant(Use::AppliedEvents.bytes() / 8)).collect();
         Self::of(Some(tenant), self.member.clone(), keyspace, cluster_id, mailboxes, self.tokens.for_tenant(cluster_id))
     }
 

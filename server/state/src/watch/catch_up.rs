@@ -17,20 +17,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
 use daymark_core::request::Backlog;
 use daymark_storage::StorageError;
-use daymark_storage::mvcc::{Event, Keyspace, ReadError};
+use daymark_storage::mvcc::{Event, ReadError};
 use hashbrown::{HashMap, HashSet};
 use prost::Message;
 
-use super::chunk::{Chunk, Interests, MATCHES_MAX, Source};
+use super::chunk::{Chunk, History, Interests, MATCHES_MAX, Shortage, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::payload_cache::{self, PayloadCache};
 use super::watcher::{Flags, WatcherState};
 use super::{Engine, SlotKey};
-use crate::published::mailbox::Mailbox;
+use crate::published::mailbox::{Mailbox, lacks_previous};
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
 mod bounds {
@@ -53,6 +54,9 @@ mod bounds {
     /// No further revision is added to a response if the response would then exceed this size.
     pub const RESPONSE_BYTES: usize = 256 << 10;
 }
+
+/// Why a watcher is cancelled although its history is not compacted. Clients treat both alike: they list again.
+const TOO_LARGE: &str = "daymark: the previous values of one revision exceed the memory of this member";
 
 /// A thread pool for jobs that may wait for a disk. Such jobs must not run on the thread that serves connections.
 pub trait BlockingPool {
@@ -102,6 +106,9 @@ pub struct CatchUp {
     continues_round: bool,
     /// Encoded events that other watchers of the same group will probably need soon.
     payload_cache: PayloadCache,
+    /// The memory for large revisions, and the watchers that ask for it again at the next tick.
+    pub(super) memory: Arc<Budget>,
+    deferred: Vec<SlotKey>,
 }
 
 /// One read of history.
@@ -132,7 +139,7 @@ impl Scan {
 }
 
 impl CatchUp {
-    pub(super) fn new(pool: Rc<dyn BlockingPool>) -> Self {
+    pub(super) fn new(pool: Rc<dyn BlockingPool>, memory: Arc<Budget>) -> Self {
         Self {
             pool,
             queue: BTreeSet::new(),
@@ -147,6 +154,8 @@ impl CatchUp {
             scanned_to: 0,
             continues_round: false,
             payload_cache: PayloadCache::default(),
+            memory,
+            deferred: Vec::new(),
         }
     }
 
@@ -173,12 +182,13 @@ impl CatchUp {
     }
 
     /// Called periodically. Drops the chunk of the last scan if no watcher has used it since the previous call. Does
-    /// the same for the cache of encoded events.
-    pub(super) fn on_tick(&mut self) {
+    /// the same for the cache of encoded events. Returns the watchers that have waited for memory.
+    pub(super) fn on_tick(&mut self) -> Vec<SlotKey> {
         self.payload_cache.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
             self.chunk = Chunk::default();
         }
+        mem::take(&mut self.deferred)
     }
 
     /// Delivers `chunk` from now on, first to `watchers`. Returns the watchers that still waited
@@ -226,14 +236,18 @@ impl CatchUp {
     }
 
     /// Starts a read of history up to `to`.
-    fn run_scan(&mut self, scan: Scan, keyspace: Arc<Keyspace>, mailbox: Arc<Mailbox>, to: i64) {
+    fn run_scan(&mut self, scan: Scan, history: History, mailbox: Arc<Mailbox>, to: i64) {
         if self.continues_round {
             self.scanned_to = scan.from;
         }
         self.continues_round = !self.continues_round;
         self.is_scanning = true;
+        if !self.chunk.encoded.is_empty() && self.served.is_empty() {
+            // This scan may need its memory.
+            self.chunk = Chunk::default();
+        }
         let job = ScanJob { scan: Some(scan), results: self.results.clone(), mailbox };
-        self.pool.run(Box::new(move || job.read(&keyspace, to)));
+        self.pool.run(Box::new(move || job.read(history, to)));
     }
 
     /// The lowest revision that a queued watcher needs and the ring has. `ring` is its span.
@@ -295,7 +309,7 @@ impl Engine {
 
     /// Sends a watcher the responses that were built for others of its group, as far as its stream has credit.
     fn send_cached(&mut self, key: SlotKey) {
-        let (watcher, compact_revision) = (&mut self.watchers[key], self.keyspace.compact_revision());
+        let (watcher, compact_revision) = (&mut self.watchers[key], self.kept.floor(&self.keyspace, &self.mailbox));
         let sink = &self.streams[watcher.stream].sink;
         let fragment_bytes = self.groups.fragment_bytes(watcher.group, &self.options);
         while !watcher.flags.has(Flags::BOOKMARK)
@@ -343,13 +357,19 @@ impl Engine {
         let matches_max = if self.backlog.room() == 0 { bounds::WATCHERS_MAX } else { MATCHES_MAX };
         let (matches, covered) = interests.match_events(&events, matches_max);
         let up_to = events.get(covered).map_or(up_to, |event| event.kv.mod_revision - 1);
-        self.send_matches(&watchers, &events, &matches, up_to);
+        let needs_history = |(group, index): &&(SlotKey, u32)| {
+            lacks_previous(events[*index as usize]) && self.groups.rows[*group].interest.flags.has(Flags::PREV_KV)
+        };
+        match matches.iter().find(needs_history) {
+            Some((_, index)) => self.ring.remove_through(events[*index as usize].kv.mod_revision),
+            None => self.send_matches(&watchers, (&events, &[]), &matches, up_to),
+        }
         watchers.into_iter().for_each(|key| self.update_state(key));
     }
 
     /// Takes watchers that are in no list, and returns those that can be served. The others are parked or cancelled.
     fn start_serving(&mut self, watchers: Vec<SlotKey>) -> Vec<SlotKey> {
-        let compact_revision = self.keyspace.compact_revision();
+        let compact_revision = self.kept.floor(&self.keyspace, &self.mailbox);
         let mut servable = Vec::with_capacity(watchers.len());
         for key in watchers {
             let watcher = &mut self.watchers[key];
@@ -377,6 +397,7 @@ impl Engine {
                 let watcher = &self.watchers[key];
                 scan.from = scan.from.min(watcher.next_revision);
                 scan.interests.add(watcher.group, &self.groups.rows[watcher.group].interest);
+                scan.interests.need(watcher.group, watcher.next_revision);
                 scan.may_read_by_key &= !watcher.flags.has(Flags::SCANS);
                 scan.watchers.push_back(key);
             }
@@ -385,7 +406,9 @@ impl Engine {
                 return;
             }
             if !scan.watchers.is_empty() {
-                self.catch_up.run_scan(scan, self.keyspace.clone(), self.mailbox.clone(), self.cursor);
+                let pin = self.kept.pin(&self.keyspace, &self.mailbox);
+                let history = History { keyspace: self.keyspace.clone(), pin, memory: self.catch_up.memory.clone() };
+                self.catch_up.run_scan(scan, history, self.mailbox.clone(), self.cursor);
             }
         }
     }
@@ -417,6 +440,18 @@ impl Engine {
                 }
                 true
             });
+            left_out.retain(|key| {
+                let watcher = &self.watchers[*key];
+                match chunk.unserved.get(&watcher.group).filter(|_| watcher.next_revision == from) {
+                    Some(Shortage::ForNow) => self.catch_up.deferred.push(*key),
+                    Some(Shortage::ForGood) => {
+                        tracing::warn!(revision = from, reason = TOO_LARGE, "cancelled a watcher");
+                        self.cancel_compacted(*key, from + 1, TOO_LARGE);
+                    }
+                    None => return true,
+                }
+                false
+            });
             for key in self.catch_up.adopt(chunk, watchers).into_iter().chain(left_out) {
                 if self.watchers.get(key).is_some() {
                     self.update_state(key);
@@ -446,7 +481,8 @@ impl Engine {
         let watchers: Vec<SlotKey> = served.drain(..count).filter(|key| self.watchers.get(*key).is_some()).collect();
         let watchers = self.start_serving(watchers);
         let chunk = mem::take(&mut self.catch_up.chunk);
-        self.send_matches(&watchers, &chunk.events.iter().collect::<Vec<_>>(), &chunk.matches, chunk.next_revision - 1);
+        let events: Vec<_> = chunk.events.iter().collect();
+        self.send_matches(&watchers, (&events, &chunk.encoded), &chunk.matches, chunk.next_revision - 1);
         self.catch_up.chunk = chunk;
         watchers.into_iter().for_each(|key| self.update_state(key));
     }
@@ -473,10 +509,16 @@ impl Engine {
 
     /// Delivers to each watcher the events that `matches` lists for it, from its next revision up to
     /// `up_to`, as far as its stream has credit.
-    fn send_matches(&mut self, watchers: &[SlotKey], events: &[&Event], matches: &[(SlotKey, u32)], up_to: i64) {
+    fn send_matches(
+        &mut self,
+        watchers: &[SlotKey],
+        (events, ready): (&[&Event], &[Bytes]),
+        matches: &[(SlotKey, u32)],
+        up_to: i64,
+    ) {
         let backlog = self.backlog.clone();
-        let prev_floor = self.keyspace.compact_revision();
-        let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded: HashMap::new() };
+        let prev_floor = self.kept.floor(&self.keyspace, &self.mailbox);
+        let mut responses = Responses { events, ready, backlog: &backlog, prev_floor, encoded: HashMap::new() };
         let mut prefixes = self.headers.prefixes(self.keyspace.current_revision());
         let needs = |key: &SlotKey| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
         let mut needs: Vec<(SlotKey, i64, SlotKey)> = watchers.iter().map(needs).collect();
@@ -547,6 +589,8 @@ impl Engine {
 /// Builds responses from events. An event is encoded once, when the first watcher gets it.
 struct Responses<'a> {
     events: &'a [&'a Event],
+    /// See [`Chunk::encoded`].
+    ready: &'a [Bytes],
     backlog: &'a Arc<Backlog>,
     /// Previous values of revisions at or below this one are left out.
     prev_floor: i64,
@@ -577,6 +621,9 @@ impl Responses<'_> {
     }
 
     fn encode(&mut self, index: u32, with_prev: bool) -> Bytes {
+        if let Some(ready) = self.ready.get(index as usize) {
+            return ready.clone();
+        }
         let (event, backlog) = (self.events[index as usize], self.backlog);
         let bytes = self.encoded.entry(index).or_insert_with(|| EventBytes::new(event, backlog));
         bytes.get(with_prev && event.kv.mod_revision > self.prev_floor)
@@ -592,11 +639,11 @@ struct ScanJob {
 }
 
 impl ScanJob {
-    fn read(mut self, keyspace: &Keyspace, to: i64) {
+    fn read(mut self, history: History, to: i64) {
         if let Some(scan) = &mut self.scan {
             let interests = mem::take(&mut scan.interests);
             let revisions = (scan.from, to);
-            scan.result = Chunk::read(keyspace, revisions, &interests, scan.may_read_by_key, bounds::EVENT_BYTES_MAX);
+            scan.result = Chunk::read(&history, revisions, &interests, scan.may_read_by_key, bounds::EVENT_BYTES_MAX);
         }
     }
 }

@@ -3,12 +3,19 @@
 //! events, and tells which group wants which of them. A *group* is the set of all watchers with the same key range and
 //! options, and is identified by a [`SlotKey`].
 
-use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, ReadError};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use daymark_core::budget::{Budget, Share};
+use daymark_core::memory::Use;
+use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, Pin, ReadError};
 use hashbrown::HashMap;
 
 use super::SlotKey;
 use super::watcher::{Flags, Interest};
 use crate::matcher::Matcher;
+use crate::query::encode_event;
 
 /// A sorted list of *matches*. A match is a pair of a group and the index of an event that the group wants.
 pub type Matches = Vec<(SlotKey, u32)>;
@@ -21,11 +28,18 @@ pub const MATCHES_MAX: usize = 1 << 16;
 const BY_KEY_REVISIONS_MIN: usize = 4096;
 /// A change that is looked up by key costs about as much as this many in a scan.
 const LOOK_UP_COST: usize = 4;
-/// Ranges are read by key together until their events take about this many bytes. The more there are, the more of them
-/// lie in the same block of history.
-const BY_KEY_BYTES: usize = 12 << 20;
-/// Most bytes of the events that are read by key. Those of a range are read at once, because they come in no order.
-const BY_KEY_BYTES_MAX: usize = 16 << 20;
+/// A revision is *large* if watchers want more bytes of its previous values than this. It needs a reservation.
+const LARGE_REVISION_BYTES: usize = 2 << 20;
+/// Before a scan, the lengths of about so many previous values are checked.
+const CHECKED_CHANGES_MAX: usize = 8192;
+
+/// Where chunks are read from.
+pub struct History {
+    pub keyspace: Arc<Keyspace>,
+    pub pin: Arc<Pin>,
+    /// The memory for the previous values of large revisions.
+    pub memory: Arc<Budget>,
+}
 
 /// The key ranges and filters of the groups that are served together.
 #[derive(Default)]
@@ -34,6 +48,8 @@ pub struct Interests {
     matcher: Matcher<SlotKey>,
     /// Whether some group wants previous values.
     with_prev: bool,
+    /// The lowest revision that is needed, and the groups that need it.
+    first: Option<(i64, Vec<SlotKey>)>,
 }
 
 impl Interests {
@@ -44,6 +60,15 @@ impl Interests {
             self.with_prev |= interest.flags.has(Flags::PREV_KV);
             interest.clone()
         });
+    }
+
+    /// Notes that a watcher of `group` needs the events from `revision` on.
+    pub fn need(&mut self, group: SlotKey, revision: i64) {
+        match &mut self.first {
+            Some((first, groups)) if *first == revision => groups.push(group),
+            Some((first, _)) if *first < revision => {}
+            _ => self.first = Some((revision, vec![group])),
+        }
     }
 
     /// Finds which groups want which of `events`, which must be in revision order. Stops after the revision that brings
@@ -88,6 +113,31 @@ pub struct Chunk {
     /// Which group wants which element of `events`.
     pub matches: Matches,
     pub source: Source,
+    /// For a large revision: the first of `events`, encoded with their previous values, which only these bytes have.
+    pub encoded: Vec<Bytes>,
+    /// For a large revision: the groups that were left out for lack of memory.
+    pub unserved: HashMap<SlotKey, Shortage>,
+}
+
+/// Why a group does not get a large revision.
+#[derive(Copy, Clone)]
+pub enum Shortage {
+    /// Other watchers hold the memory.
+    ForNow,
+    /// The previous values exceed all of the memory.
+    ForGood,
+}
+
+/// An encoded event that keeps the reservation of its revision until all streams have sent it.
+struct ReservedEvent {
+    bytes: Vec<u8>,
+    _share: Arc<Share>,
+}
+
+impl AsRef<[u8]> for ReservedEvent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 /// How a chunk was read.
@@ -98,8 +148,8 @@ pub enum Source {
     Scan,
     /// Like `Scan`, because a read by key (see `Keys`) has exceeded its bounds.
     ScanInstead,
-    /// By key, that is, by looking up the history of each watched key. The chunk covers only these groups. Beside each
-    /// are the bytes of its events.
+    /// By key, that is, by looking up the history of each watched key, or as one large revision. The chunk covers only
+    /// these groups. Beside each are the bytes of its events.
     Keys(HashMap<SlotKey, usize>),
 }
 
@@ -110,16 +160,17 @@ impl Chunk {
     /// A scan stops at about `bytes_max` bytes of events, so its chunk may end before `to`. A chunk that was read by key
     /// may omit groups instead, see [`Source::Keys`].
     pub fn read(
-        keyspace: &Keyspace,
+        history: &History,
         (from, to): (i64, i64),
         interests: &Interests,
         may_read_by_key: bool,
         bytes_max: usize,
     ) -> Result<Self, ReadError> {
+        let keyspace = &*history.keyspace;
         let revisions = (to + 1 - from).max(0) as usize;
         // At the compact revision only a scan finds the deletes. The next chunk may be read by key.
         if !may_read_by_key || revisions < BY_KEY_REVISIONS_MIN || from <= keyspace.compact_revision() {
-            return Self::scan(keyspace, from, to, interests, bytes_max);
+            return Self::scan(history, from, to, interests, bytes_max);
         }
         // All groups together may cost as much as the scan that they would share.
         let share = revisions / interests.groups.len().max(1);
@@ -127,14 +178,19 @@ impl Chunk {
         let bounds = KeyHistoryBounds {
             unchanged_keys_max: share,
             changes_max,
-            bytes_wanted: BY_KEY_BYTES,
-            bytes_max: BY_KEY_BYTES_MAX,
+            // The more ranges are read together, the more of them lie in the same block of history.
+            bytes_wanted: Use::HistoryChunk.bytes() / 4 * 3,
+            bytes_max: Use::HistoryChunk.bytes(),
         };
         // Neighbouring ranges share blocks of the backend.
         let mut groups: Vec<_> = interests.groups.iter().collect();
         groups.sort_unstable_by_key(|(_, interest)| *interest);
         let ranges = groups.iter().map(|(_, interest)| (interest.range(), interest.flags.has(Flags::PREV_KV)));
         let found = keyspace.history_by_key(ranges, from..=to, bounds)?;
+        // A compaction may have come in between, and have taken previous values that the pin still has.
+        if from <= keyspace.compact_revision() {
+            return Self::scan(history, from, to, interests, bytes_max);
+        }
         let events = Vec::with_capacity(found.iter().map(Vec::len).sum());
         let (mut chunk, mut read) = (Self { from, next_revision: to + 1, events, ..Self::default() }, HashMap::new());
         for ((group, interest), events) in groups.into_iter().zip(found) {
@@ -146,22 +202,108 @@ impl Chunk {
             }
         }
         if read.is_empty() {
-            return Ok(Self { source: Source::ScanInstead, ..Self::scan(keyspace, from, to, interests, bytes_max)? });
+            let chunk = Self::scan(history, from, to, interests, bytes_max)?;
+            return Ok(if let Source::Scan = chunk.source {
+                Self { source: Source::ScanInstead, ..chunk }
+            } else {
+                chunk
+            });
         }
         chunk.matches.sort_unstable();
         Ok(Self { source: Source::Keys(read), ..chunk })
     }
 
-    /// Scans up to revision `to`, or as far as `bytes_max` allows, see [`Keyspace::history_where`].
+    /// Scans up to revision `to`, or as far as `bytes_max` allows. A large revision gets a chunk of its own.
     fn scan(
-        keyspace: &Keyspace,
+        history: &History,
         from: i64,
-        to: i64,
+        mut to: i64,
+        interests: &Interests,
+        bytes_max: usize,
+    ) -> Result<Self, ReadError> {
+        if interests.with_prev {
+            let (mut current, mut changes, mut bytes, mut bytes_before) = (from, 0, 0, 0);
+            history.pin.previous_lengths(from..=to, |revision, key, length| {
+                let is_next = std::mem::replace(&mut current, revision) != revision;
+                if is_next {
+                    bytes_before = bytes;
+                }
+                changes += 1;
+                if length > 0 && interests.wants(key) {
+                    bytes += length;
+                }
+                let has_enough = is_next && (bytes_before >= bytes_max || changes > CHECKED_CHANGES_MAX);
+                if has_enough || bytes - bytes_before > LARGE_REVISION_BYTES {
+                    to = revision - 1;
+                    return ControlFlow::Break(());
+                }
+                ControlFlow::Continue(())
+            })?;
+            if to < from {
+                return Self::large_revision(history, from, interests);
+            }
+        }
+        Self::scan_unchecked(history, (from, to), interests, bytes_max)
+    }
+
+    /// Reads one revision for the groups that need it next, as far as there is memory for their previous values.
+    fn large_revision(history: &History, revision: i64, interests: &Interests) -> Result<Self, ReadError> {
+        let mut sizes = HashMap::<SlotKey, usize>::new();
+        history.pin.previous_lengths(revision..=revision, |_, key, length| {
+            interests.matcher.find(key, |group| {
+                let interest = &interests.groups[&group];
+                if interest.flags.has(Flags::PREV_KV) && interest.contains(key) {
+                    *sizes.entry(group).or_default() += length;
+                }
+            });
+            ControlFlow::Continue(())
+        })?;
+        let mut groups = interests.first.clone().unwrap_or_default().1;
+        groups.sort_unstable();
+        groups.dedup();
+        let mut share = history.memory.share();
+        let [mut plain, mut with_prev] = [(); 2].map(|()| Interests::default());
+        let mut unserved = HashMap::new();
+        for group in &groups {
+            let interest = &interests.groups[group];
+            let bytes = sizes.get(group).copied().unwrap_or(0);
+            if !interest.flags.has(Flags::PREV_KV) {
+                plain.add(*group, interest);
+            } else if bytes > history.memory.bytes_max() {
+                unserved.insert(*group, Shortage::ForGood);
+            } else if share.grow(bytes).is_ok() {
+                with_prev.add(*group, interest);
+            } else {
+                unserved.insert(*group, Shortage::ForNow);
+            }
+        }
+        let mut chunk = Self::scan_unchecked(history, (revision, revision), &with_prev, usize::MAX)?;
+        let share = Arc::new(share);
+        for event in &mut chunk.events {
+            // Each value is freed once it is encoded, so the revision is in memory only once.
+            let previous = event.prev.take();
+            let bytes = encode_event(event, previous.as_ref());
+            chunk.encoded.push(Bytes::from_owner(ReservedEvent { bytes, _share: share.clone() }));
+        }
+        let plain = Self::scan_unchecked(history, (revision, revision), &plain, usize::MAX)?;
+        let offset = chunk.events.len() as u32;
+        chunk.matches.extend(plain.matches.into_iter().map(|(group, index)| (group, offset + index)));
+        chunk.matches.sort_unstable();
+        chunk.events.extend(plain.events);
+        let served = groups.into_iter().filter(|group| !unserved.contains_key(group)).map(|group| (group, 0));
+        Ok(Self { source: Source::Keys(served.collect()), unserved, ..chunk })
+    }
+
+    /// Scans whole revisions however large they are, see [`Keyspace::history_where`].
+    fn scan_unchecked(
+        history: &History,
+        (from, to): (i64, i64),
         interests: &Interests,
         bytes_max: usize,
     ) -> Result<Self, ReadError> {
         let wants = |key: &[u8]| interests.wants(key);
-        let history = keyspace.history_where(from, to, &wants, interests.with_prev, bytes_max)?;
+        let history =
+            history.pin.history_where(&history.keyspace, from..=to, &wants, interests.with_prev, bytes_max)?;
         let mut next_revision = history.next_revision;
         let mut events: Vec<Event> = history.events_by_revision.into_iter().flat_map(|(_, events)| events).collect();
         let (matches, covered) = interests.match_events(&events.iter().collect::<Vec<_>>(), MATCHES_MAX);
@@ -169,7 +311,7 @@ impl Chunk {
             next_revision = event.kv.mod_revision;
             events.truncate(covered);
         }
-        Ok(Self { from, next_revision, events, matches, source: Source::Scan })
+        Ok(Self { from, next_revision, events, matches, ..Self::default() })
     }
 
     /// The bytes of the events that only `group` gets. That is 0 after a scan, whose events are few and shared.

@@ -16,12 +16,14 @@ use slotmap::SlotMap;
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::watcher::{Flags, Groups, Watcher, WatcherState};
 use super::{Engine, SlotKey};
-use crate::published::mailbox::AppliedBatch;
+use crate::published::mailbox::{AppliedBatch, lacks_previous};
 
 impl Engine {
     /// Delivers the revisions of `batch` above the cursor to live watchers, in one response per revision and watcher.
     pub(super) fn deliver(&mut self, batch: &AppliedBatch) {
         let mut touched: Vec<(SlotKey, Payload)> = Vec::new();
+        // Watchers that need a previous value which apply has not read. They get the whole revision from history.
+        let mut behind = Vec::new();
         for events in batch.events.chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
             debug_assert!((batch.first_revision..=batch.last_revision).contains(&revision));
@@ -39,6 +41,9 @@ impl Engine {
                     if group.live.is_empty() || !group.interest.wants(event) {
                         return;
                     }
+                    if lacks_previous(event) && group.interest.flags.has(Flags::PREV_KV) {
+                        return behind.extend(mem::take(&mut group.live));
+                    }
                     let position = *group.payload.get_or_insert_with(|| {
                         touched.push((key, Payload::default()));
                         NonZeroU32::new(touched.len() as u32).expect("the list is not empty")
@@ -52,6 +57,12 @@ impl Engine {
                 for (group, payload) in touched.drain(..) {
                     self.deliver_to_group(group, payload, revision, &mut prefixes);
                 }
+            }
+            while let Some(key) = behind.pop() {
+                self.cursor = revision;
+                self.groups.live -= 1;
+                self.watchers[key].next_revision = revision;
+                self.update_state(key);
             }
         }
     }

@@ -14,6 +14,7 @@ pub mod chunk;
 pub mod deliver;
 pub mod encode;
 pub mod gauges;
+pub mod kept_history;
 pub mod load;
 pub mod moving;
 mod payload_cache;
@@ -30,13 +31,15 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
+use daymark_core::budget::{Budget, Share};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
+use daymark_core::memory::Use;
 use daymark_core::request::{Backlog, Context, Sink};
 use daymark_storage::mvcc::Keyspace;
 use hashbrown::HashMap;
@@ -48,6 +51,7 @@ use crate::published::mailbox::{AppliedBatch, Mailbox, UNWANTED_REVISIONS_MAX};
 
 use catch_up::{BlockingPool, CatchUp};
 use encode::Headers;
+use kept_history::KeptHistory;
 use load::OnEvents;
 use progress::Readers;
 use ring::Ring;
@@ -63,6 +67,10 @@ pub const WATCHERS_OF_STREAM_BYTES_MAX: usize = 256 << 20;
 /// Memory for the watchers of all streams of one net thread. It is enough for about a million, or 200 for each of 5,000
 /// nodes.
 pub const WATCHERS_OF_THREAD_BYTES_MAX: usize = 1 << 30;
+
+/// What all engines of the process share: the memory of their watchers, and that of large revisions.
+static WATCHERS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(Use::Watchers.bytes(), usize::MAX));
+static LARGE_REVISIONS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(Use::LargeRevisions.bytes(), usize::MAX));
 
 /// The methods with which the event loop of a net thread drives the [`Engine`].
 ///
@@ -176,13 +184,14 @@ pub struct Engine {
     /// become live once it comes next.
     future: BTreeSet<(i64, SlotKey)>,
     catch_up: CatchUp,
+    kept: KeptHistory,
     readers: Readers,
     /// Streams that have credit again and still have parked watchers.
     unparking: VecDeque<SlotKey>,
     /// A published revision above the cursor whose batch has not arrived, and for how many ticks.
     missing: Option<(i64, u32)>,
     /// Memory of all watchers, as `limits` counts it.
-    watchers_bytes: usize,
+    watchers_memory: Share,
     /// Events handed to streams, counted once per watcher.
     events_sent: u64,
     // Shared with the callbacks of the sinks, on the same thread.
@@ -256,11 +265,12 @@ impl Engine {
             watchers: SlotMap::default(),
             groups: Groups::default(),
             future: BTreeSet::new(),
-            catch_up: CatchUp::new(pool),
+            catch_up: CatchUp::new(pool, LARGE_REVISIONS.clone()),
+            kept: KeptHistory::default(),
             readers: Readers::default(),
             unparking: VecDeque::new(),
             missing: None,
-            watchers_bytes: 0,
+            watchers_memory: WATCHERS.share(),
             events_sent: 0,
             signals: Rc::new(Signals { mailbox: mailbox.clone(), streams: RefCell::default() }),
             keyspace,
@@ -392,7 +402,8 @@ impl Engine {
         };
         let bytes = interest.bytes();
         if state.watchers_bytes + bytes > WATCHERS_OF_STREAM_BYTES_MAX
-            || self.watchers_bytes + bytes > WATCHERS_OF_THREAD_BYTES_MAX
+            || self.watchers_memory.bytes() + bytes > WATCHERS_OF_THREAD_BYTES_MAX
+            || WATCHERS.used() + bytes > WATCHERS.bytes_max()
         {
             let error = Error::TooManyWatchers;
             return self.refuse(stream, format!("rpc error: code = {:?} desc = {error}", error.code()));
@@ -400,6 +411,7 @@ impl Engine {
         // Events that nobody wanted may still wait in the mailbox. For the new watcher they are the past.
         if create.start_revision != 0 {
             self.take_applied();
+            kept_history::release_passed(self);
         }
         self.subscribe();
         let current = self.keyspace.current_revision();
@@ -419,7 +431,7 @@ impl Engine {
         let next_revision = if create.start_revision == 0 { current + 1 } else { create.start_revision };
         let watcher = self.add_watcher(stream.0, watch_id, interest, next_revision, flags);
         if next_revision < self.keyspace.compact_revision() {
-            self.cancel_compacted(watcher);
+            self.cancel_compacted(watcher, self.keyspace.compact_revision(), "");
         } else {
             self.update_state(watcher);
         }
@@ -440,9 +452,9 @@ impl Engine {
     ) -> SlotKey {
         let (state, bytes) = (&mut self.streams[stream], interest.bytes());
         state.watchers_bytes += bytes;
-        self.watchers_bytes += bytes;
+        self.watchers_memory.grow_unchecked(bytes);
         let reader = self.readers.of_watcher(state.peer, flags, &interest);
-        self.mailbox.watch(&interest.range());
+        self.mailbox.watch(&interest.range(), interest.flags.has(Flags::PREV_KV));
         let group = self.groups.join(interest);
         // `Parked` is a placeholder: it is a state that the watcher can leave without being removed from a list.
         let key = self.watchers.insert(Watcher {
@@ -473,14 +485,15 @@ impl Engine {
 
     /// Tells a watcher that the history it needs is compacted. As in etcd, its id stays taken until
     /// the client cancels it. The watcher must be in no list.
-    fn cancel_compacted(&mut self, key: SlotKey) {
+    fn cancel_compacted(&mut self, key: SlotKey, compact_revision: i64, reason: &str) {
         let watcher = &mut self.watchers[key];
         watcher.state = WatcherState::Compacted;
         let response = pb::WatchResponse {
             header: Some(self.headers.at(0)),
             watch_id: watcher.watch_id,
             canceled: true,
-            compact_revision: self.keyspace.compact_revision(),
+            compact_revision,
+            cancel_reason: reason.into(),
             ..Default::default()
         };
         let stream = watcher.stream;
@@ -526,8 +539,8 @@ impl Engine {
         } else if stream.sink.credit() == 0 {
             watcher.state = WatcherState::Parked;
             stream.parked.push_back(key);
-        } else if watcher.next_revision < self.keyspace.compact_revision() {
-            self.cancel_compacted(key);
+        } else if watcher.next_revision < self.kept.floor(&self.keyspace, &self.mailbox) {
+            self.cancel_compacted(key, self.keyspace.compact_revision(), "");
         } else {
             watcher.state = self.catch_up.enqueue(watcher.next_revision, watcher.group, key);
         }
@@ -569,12 +582,12 @@ impl Engine {
         }
         let watcher = self.watchers.remove(key).expect("it was there");
         let (interest, stream) = (&self.groups.rows[watcher.group].interest, &mut self.streams[watcher.stream]);
-        self.watchers_bytes -= interest.bytes();
+        self.watchers_memory.shrink(interest.bytes());
         stream.watchers_bytes -= interest.bytes();
         if let Some(reader) = self.readers.of_watcher(stream.peer, watcher.flags, interest) {
             self.readers.watchers.remove(&(reader, key));
         }
-        self.mailbox.unwatch(&interest.range());
+        self.mailbox.unwatch(&interest.range(), interest.flags.has(Flags::PREV_KV));
         self.groups.leave(watcher.group);
         if self.watchers.is_empty() {
             self.mailbox.set_wants_events(false);
@@ -634,13 +647,19 @@ impl WatchTurn for Engine {
         self.detect_gap();
         self.handle_scans();
         self.catch_up();
+        kept_history::release_passed(self);
     }
 
     fn on_tick(&mut self) {
         if let Some((_, ticks)) = &mut self.missing {
             *ticks += 1;
         }
-        self.catch_up.on_tick();
+        for key in self.catch_up.on_tick() {
+            if self.watchers.contains_key(key) {
+                self.update_state(key);
+            }
+        }
+        kept_history::on_tick(self);
     }
 }
 

@@ -36,6 +36,13 @@ impl Ring {
         }
     }
 
+    /// Removes the batch that contains `revision`, and all earlier ones.
+    pub fn remove_through(&mut self, revision: i64) {
+        while let Some(oldest) = self.batches.pop_front_if(|batch| batch.first_revision <= revision) {
+            self.bytes -= oldest.bytes;
+        }
+    }
+
     /// Removes everything.
     pub fn clear(&mut self) {
         self.batches.clear();

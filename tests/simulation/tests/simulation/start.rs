@@ -19,7 +19,7 @@ use daymark_member::config::requests::Settings;
 use daymark_member::frontend::{Frontend, Shared, SharedWork};
 use daymark_member::jobs::supervisor::Supervisor;
 use daymark_member::jobs::upkeep::StoreUpkeep;
-use daymark_member::member::{APPLIED_BYTES_MAX, DISK_SPACE_INTERVAL, PUBLISH_RETRY_PAUSE, WATCH_BACKLOG_BYTES_MAX};
+use daymark_member::member::{DISK_SPACE_INTERVAL, PUBLISH_RETRY_PAUSE};
 use daymark_member::peers;
 use daymark_member::services::snapshot::Snapshots;
 use daymark_member::tenants::router::Router;
@@ -111,7 +111,7 @@ impl Start {
 
         let place = snapshot::recover(&*disk, Path::new(DIR))?;
         let (keyspace, writer) = Keyspace::open(Rows::open_to_write(&disk, &place.dir, &process.fault.rot)?)?;
-        let mailboxes = vec![Mailbox::new(APPLIED_BYTES_MAX)];
+        let mailboxes = vec![Mailbox::new(32 << 20)];
         let tokens = Tokens::new(setup.tokens.clone(), Duration::ZERO);
         let published = Published::with_tokens(keyspace.clone(), CLUSTER, id, mailboxes, tokens);
         let progress = AppliedProgress::default();
@@ -210,7 +210,7 @@ impl Start {
         let watching = WatchOptions {
             ring_bytes_max: 1 << 20,
             fragment_bytes: 2 << 20,
-            backlog_bytes_max: WATCH_BACKLOG_BYTES_MAX,
+            backlog_bytes_max: 64 << 20,
             progress_interval: Duration::from_secs(600),
         };
         let frontend = Frontend::new(Arc::new(shared), 0, watching, Rc::new(SomeTime));

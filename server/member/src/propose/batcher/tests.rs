@@ -343,7 +343,7 @@ fn on_a_slow_disk_batches_are_not_closed_faster_than_they_are_taken() {
 
 #[test]
 fn too_many_waiting_bytes_are_refused() {
-    let (batcher, _mailbox, _sent) = batcher();
+    let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(Budget::new(8 << 20, 8 << 20));
     let mut callers = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
     let refused = loop {
@@ -361,7 +361,9 @@ fn too_many_waiting_bytes_are_refused() {
 
 #[test]
 fn revokes_are_taken_when_others_are_refused_if_the_member_says_so_but_not_for_ever() {
-    let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).with_revokes_first(true);
+    let memory = Budget::new(8 << 20, 8 << 20);
+    let batcher =
+        Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(memory.clone()).with_revokes_first(true);
     let mut callers = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
     while let Ok(caller) = batcher.submit(Kind::Put, 1, None, &put, None) {
@@ -372,7 +374,8 @@ fn revokes_are_taken_when_others_are_refused_if_the_member_says_so_but_not_for_e
     let first = batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None);
     assert!(first.is_ok(), "a revoke passes");
     assert!(batcher.submit(Kind::Put, 1, None, &put, None).is_err(), "nothing else does");
-    batcher.state.borrow_mut().waiting_bytes += limits::REVOKES_WAITING_BYTES_MAX;
+    let mut of_other_thread = memory.share();
+    of_other_thread.grow_unchecked(8 << 20);
     assert!(batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None).is_err(), "bounded as well");
 }
 

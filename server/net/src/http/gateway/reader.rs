@@ -3,7 +3,7 @@
 //! messages.
 //!
 //! The reader limits the size of each document. Its buffered bytes also count against a shared memory limit,
-//! [`PartialRequests`]. That limit covers all request bodies that are still arriving on the connections of one thread.
+//! [`PartialRequests`]. That limit covers all request bodies that are still arriving.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -70,7 +70,7 @@ impl Reader {
                 break;
             }
         }
-        Ok(Received { message, memory: self.request.end() })
+        Ok(self.request.admit(message).await?)
     }
 
     /// Returns the request messages of a bidirectional call as a stream. As in etcd's gateway, a malformed document
@@ -117,7 +117,11 @@ impl Reader {
         // A large request must first reserve memory. Nothing is read while it waits, so flow control stops the client.
         if self.own_bytes.is_some() && waiting > STREAM_WINDOW_BYTES as usize && !self.request.has_memory() {
             let bytes_max = document_bytes_max(self.message_bytes_max);
-            poll_fn(|cx| self.request.poll_memory(bytes_max, cx)).await?;
+            let memory = poll_fn(|cx| match self.request.poll_memory(bytes_max, cx) {
+                Poll::Ready(()) => Poll::Ready(Ok(())),
+                Poll::Pending => self.request.poll_wait(waiting, cx).map(Err),
+            });
+            memory.await?;
         }
         let chunk = poll_fn(|cx| match self.body.poll_next_unpin(cx) {
             Poll::Pending => self.request.poll_wait(waiting, cx).map(|error| Some(Err(error))),
@@ -153,9 +157,8 @@ mod tests {
     use futures_util::{FutureExt, poll};
 
     use super::*;
-    use crate::PARTIAL_REQUESTS_BYTES_MAX;
     use crate::grpc::schema;
-    use daymark_core::limits;
+    use daymark_core::memory::Use;
 
     fn message(name: &str) -> MessageDescriptor {
         schema::pool().get_message_by_name(&format!("etcdserverpb.{name}")).expect("a message")
@@ -224,7 +227,7 @@ mod tests {
             assert_eq!(all.bytes(), PARTIAL_REQUEST_OVERHEAD_BYTES + 1);
             let mut other = PartialRequest::new(all.clone());
             let mut cx = Context::from_waker(Waker::noop());
-            assert!(other.poll_wait(PARTIAL_REQUESTS_BYTES_MAX, &mut cx).is_pending());
+            assert!(other.poll_wait(Use::PartialRequests.bytes(), &mut cx).is_pending());
             assert_eq!(slow.await.expect_err("it has to go"), Error::BodyStalled.into());
             assert!(reader(vec![Ok("{\"ID\":"), Ok("5}")], &all).only().await.is_ok());
         });
@@ -235,7 +238,7 @@ mod tests {
         run(async {
             let all = Rc::<PartialRequests>::default();
             let mut others = PartialRequest::new(all.clone());
-            poll_fn(|cx| others.poll_memory(limits::LARGE_REQUESTS_BYTES_MAX, cx)).await.expect("nobody waits");
+            poll_fn(|cx| others.poll_memory(Use::LargeRequests.bytes(), cx)).await;
             let value = "A".repeat(STREAM_WINDOW_BYTES as usize);
             let pieces = [format!("{{\"value\":\"{value}"), "\"}".to_owned()].map(|piece| Ok(Bytes::from(piece)));
             let body = stream::iter(pieces).boxed_local();

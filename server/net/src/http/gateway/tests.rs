@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use daymark_api::etcdserverpb::WatchResponse;
+use daymark_core::memory::Use;
 use daymark_test_support::{HANG_TIMEOUT, in_time};
 use prost::Message as _;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -14,7 +15,6 @@ use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
 
-use crate::PARTIAL_REQUESTS_BYTES_MAX;
 use crate::listen::socket::CLOSE_TIMEOUT;
 use crate::tests::Server;
 
@@ -340,7 +340,8 @@ fn websockets_are_closed_as_both_ends_should() {
 #[test]
 fn half_messages_of_websockets_have_a_bound_together() {
     const SOCKETS: usize = 100;
-    let server = Server::start();
+    let options = crate::NetOptions { threads: 1, ..Server::options(Server::transport()) };
+    let server = Server::start_as(options, &["http://127.0.0.1:0"]);
     let mut sockets: Vec<_> = (0..SOCKETS).map(|_| websocket(&server, "/v3/lease/keepalive", None)).collect();
     // The first half of one large frame; the rest is never sent. The mask is zero.
     let mut half = [&[0x82, 0xff][..], &4_000_000_u64.to_be_bytes(), &[0; 4], b"{\"ID\":\""].concat();
@@ -355,8 +356,7 @@ fn half_messages_of_websockets_have_a_bound_together() {
         close_frames += usize::from(frame[0] == 0x88);
         read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    // The server has two net threads, each with its own bound.
-    let open_max = 2 * PARTIAL_REQUESTS_BYTES_MAX / half.len();
+    let open_max = Use::PartialRequests.bytes() / half.len();
     let begun = Instant::now();
     loop {
         // A refused client receives one close frame. The server then waits some time for its answer.

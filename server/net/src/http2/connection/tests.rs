@@ -8,6 +8,7 @@ use std::task::{Wake, Waker};
 use bytes::BytesMut;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Code;
+use daymark_core::memory::Use;
 use daymark_core::metrics::Metrics;
 use daymark_core::rpc::Rpc;
 use tokio::io::AsyncWriteExt;
@@ -21,14 +22,13 @@ use crate::grpc::framing::{self, MessageReader};
 use crate::http2::frame::{self, FRAME_HEADER_BYTES, FrameHeader};
 use crate::http2::receive::PREFACE;
 use crate::http2::stream::Pipe;
-use crate::http2::{RecvStream, SendStream, put_field};
+use crate::http2::{RecvStream, SendStream, pacing, put_field};
 use crate::listen::caller::Caller;
 use crate::listen::eviction::EvictionQueue;
 use crate::listen::listener::Role;
 use crate::partial_requests::PartialRequest;
 use crate::tests::{FakeHandler, Seen, Server};
 use crate::thread::NetThread;
-use crate::{PARTIAL_REQUESTS_BYTES_MAX, STREAMS_OF_THREAD_MAX, UNREAD_BYTES_MAX};
 
 /// A net thread.
 struct Net {
@@ -38,11 +38,12 @@ struct Net {
 }
 
 impl Net {
-    fn with(options: NetOptions) -> Self {
+    fn with(options: NetOptions, requests: PartialRequests) -> Self {
         let (stop, stopping) = watch::channel(false);
         let (metrics, seen) = (Metrics::new(1, false, Arc::new(|_, _| {})), Arc::<Seen>::default());
         let handler = Rc::new(FakeHandler { seen: seen.clone() });
-        let mut thread = NetThread::new(handler, Arc::new(options), metrics, 0, stopping, EvictionQueue::new(1));
+        let mut thread =
+            NetThread::new(handler, Arc::new(options), metrics, 0, stopping, EvictionQueue::new(1), requests);
         let http2 = Rc::get_mut(&mut thread.http2).expect("nobody has it yet");
         http2.answer_check_interval = Duration::from_millis(20);
         Self { thread: Rc::new(thread), seen, _stop: stop }
@@ -64,7 +65,11 @@ impl Net {
 }
 
 /// Like [`serve`], but checks the connection after each turn.
-async fn drive(thread: Rc<NetThread<FakeHandler>>, socket: UnixStream, waited: Rc<Cell<usize>>) {
+async fn drive(
+    thread: Rc<NetThread<FakeHandler>>,
+    socket: impl tokio::io::AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    waited: Rc<Cell<usize>>,
+) {
     type Streams = ClientStreams<FakeHandler>;
     let caller =
         Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None, routes: Default::default() };
@@ -92,7 +97,9 @@ fn run<F: Future<Output = ()>>(test: impl FnOnce(Net) -> F) {
 fn run_with<F: Future<Output = ()>>(options: NetOptions, test: impl FnOnce(Net) -> F) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     LocalSet::new().block_on(&runtime, async {
-        tokio::time::timeout(Duration::from_secs(60), test(Net::with(options))).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(60), test(Net::with(options, PartialRequests::default())))
+            .await
+            .expect("in time");
     });
 }
 
@@ -302,7 +309,7 @@ fn calls_without_their_bodies_make_room_for_others() {
         }
         let mut other = PartialRequest::new(net.thread.partial_requests.clone());
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(other.poll_wait(PARTIAL_REQUESTS_BYTES_MAX, &mut cx).is_pending());
+        assert!(other.poll_wait(Use::PartialRequests.bytes(), &mut cx).is_pending());
         let (head, _) = next(&mut client, frame::HEADERS).await;
         assert!(head.stream == 1 && head.has(frame::END_STREAM), "a status alone");
     });
@@ -312,7 +319,8 @@ fn calls_without_their_bodies_make_room_for_others() {
 fn the_streams_of_a_thread_are_bounded() {
     run(async |net| {
         let watch = call(1, "/etcdserverpb.Watch/Watch", &pb::WatchRequest::default());
-        for (others, is_refused) in [(STREAMS_OF_THREAD_MAX, true), (STREAMS_OF_THREAD_MAX - 1, false)] {
+        let streams_max = crate::streams_of_thread_max(net.thread.options.threads);
+        for (others, is_refused) in [(streams_max, true), (streams_max - 1, false)] {
             net.thread.streams.set(others);
             let (mut client, _) = net.serve(&watch);
             let (head, _) = next(&mut client, frame::HEADERS).await;
@@ -355,12 +363,12 @@ fn unread_requests_are_bounded() {
             tokio::task::yield_now().await;
         }
         // Other connections already hold as much as is allowed.
-        unread.set(UNREAD_BYTES_MAX + sent);
+        unread.set(net.thread.http2.unread_bytes_max + sent);
         client.write_all(watch_request).await.expect("there is a window for it");
         let (head, reason) = next(&mut client, frame::RST_STREAM).await;
         assert!(STREAMS.contains(&head.stream), "not the watch");
         assert_eq!(reason, Reason::ENHANCE_YOUR_CALM.0.to_be_bytes());
-        assert!(unread.get() <= UNREAD_BYTES_MAX + watch_request.len());
+        assert!(unread.get() <= net.thread.http2.unread_bytes_max + watch_request.len());
     });
 }
 
@@ -438,5 +446,104 @@ fn the_answer_to_a_put_waits_for_its_window() {
         client.write_all(&frame(frame::SETTINGS, 0, 0, &window(100))).await.expect("it is read");
         assert_eq!(next(&mut client, frame::DATA).await.0.stream, 1);
         assert_eq!(net.seen.calls.load(Ordering::SeqCst), 1);
+    });
+}
+
+/// Opens an HTTP/2 client on a new connection to `net`. Its library sends one frame of each request in turn.
+async fn connect(net: &Net) -> h2::client::SendRequest<Bytes> {
+    let (client, mut server) = UnixStream::pair().expect("sockets");
+    let (send, connection) = h2::client::handshake(client).await.expect("a handshake");
+    spawn_local(connection);
+    server.read_exact(&mut [0; PREFACE.len()]).await.expect("the preface");
+    spawn_local(drive(net.thread.clone(), server, Rc::default()));
+    send
+}
+
+/// Whether a put of so many bytes is served.
+async fn is_served(send: &h2::client::SendRequest<Bytes>, bytes: usize) -> bool {
+    let head = ::http::Request::post("http://x/etcdserverpb.KV/Put").header("content-type", "application/grpc");
+    let mut send = send.clone().ready().await.expect("ready");
+    let (response, mut body) = send.send_request(head.body(()).expect("a head"), false).expect("sent");
+    let put = pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
+    body.send_data(framing::encode(&put), true).expect("sent");
+    !response.await.expect("a response").headers().contains_key("grpc-status")
+}
+
+#[test]
+fn a_burst_waits_at_its_clients_while_memory_is_in_use() {
+    for (connections, puts, bytes) in [(1, 200, 60_000), (1, 500, 15_000), (1, 200, 70_000), (8, 30, 60_000)] {
+        run(async |_| {
+            let net = Net::with(Server::options(Server::transport()), PartialRequests::new(6 << 20, 1 << 18, 1 << 18));
+            let all = &net.thread.partial_requests;
+            let mut large = PartialRequest::new(all.clone());
+            poll_fn(|cx| large.poll_memory(1 << 18, cx)).await;
+            let medium = all.try_admit(1 << 18).expect("all of it");
+            let clients = futures_util::future::join_all((0..connections).map(|_| connect(&net))).await;
+            let burst = clients.iter().cycle().take(connections * puts).map(|client| is_served(client, bytes));
+            let release = async {
+                // Waits until the clients get no further.
+                let mut before = 0;
+                while !all.is_short() || std::mem::replace(&mut before, all.bytes()) != all.bytes() {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                assert!(is_served(&connect(&net).await, 100).await, "small requests pass");
+                drop((large, medium));
+            };
+            let (served, ()) = tokio::join!(futures_util::future::join_all(burst), release);
+            assert!(!served.contains(&false), "{connections} times {puts} of {bytes} bytes");
+            assert_eq!(all.bytes(), 0);
+        });
+    }
+}
+
+#[test]
+fn a_pace_leaves_streaming_calls_their_windows() {
+    let mut streams = Streams::<()>::new(10);
+    [1, 3].into_iter().for_each(|stream| streams.open_stream(stream, false, None));
+    pacing::exempt(&mut streams, 1);
+    streams.out.bytes.clear();
+    [true, false, true].into_iter().for_each(|is_paced| pacing::set_paced(&mut streams, is_paced));
+    pacing::exempt(&mut streams, 3);
+    let setting = |window: u32| frame(frame::SETTINGS, 0, 0, &[&[0, 4][..], &window.to_be_bytes()].concat());
+    let update = |stream| frame(frame::WINDOW_UPDATE, 0, stream, &(62_u32 << 10).to_be_bytes());
+    assert_eq!(streams.out.bytes, [setting(2048), update(1), setting(65_536), setting(2048), update(3)].concat());
+}
+
+#[test]
+fn waiting_streams_do_not_fill_the_window_of_a_proxy() {
+    let mut streams = Streams::<()>::new(1000);
+    streams.widen_connection(SHARED_CONNECTION_WINDOW_BYTES);
+    let mut read = BytesMut::from(&[PREFACE, &frame(frame::SETTINGS, 0, 0, &[])].concat()[..]);
+    for stream in (1..200).step_by(2) {
+        let call = put(stream, "k");
+        read.extend_from_slice(&call[..FRAME_HEADER_BYTES + FrameHeader::read(&call).expect("a head").length]);
+        read.extend_from_slice(&frame(frame::DATA, 0, stream, &[0; 16 << 10]).repeat(4));
+    }
+    let mut receiver = Receiver::new(0);
+    while receiver.next(&mut streams, &mut read, 0).expect("there is a window for it").is_some() {}
+    assert_eq!(streams.held(), 100 * (64 << 10));
+}
+
+#[test]
+fn a_large_response_is_written_in_many_turns() {
+    const BYTES: usize = 1_500_000;
+    run(async |net| {
+        let (mut client, server) = tokio::io::duplex(2 * BYTES);
+        let window = (1_u32 << 30).to_be_bytes();
+        let range = pb::RangeRequest { key: "k".into(), limit: BYTES as i64, ..Default::default() };
+        let said = [
+            frame(frame::SETTINGS, 0, 0, &[&[0, 4][..], &window].concat()),
+            frame(frame::WINDOW_UPDATE, 0, 0, &window),
+            call(1, "/etcdserverpb.KV/Range", &range),
+        ];
+        client.write_all(&said.concat()).await.expect("it fits in");
+        let mut serving = pin!(drive(net.thread.clone(), server, Rc::default()));
+        let mut received = Vec::with_capacity(2 * BYTES);
+        while received.len() < BYTES {
+            assert!(futures_util::poll!(&mut serving).is_pending());
+            let bytes = client.read_buf(&mut received).now_or_never().map_or(0, |read| read.expect("it stands"));
+            assert!(bytes < 2 * limits::TURN_WRITE_BYTES_MAX, "{bytes} bytes in one turn");
+            tokio::task::yield_now().await;
+        }
     });
 }

@@ -45,7 +45,7 @@ use crate::auth::authorize;
 use crate::auth::table::AuthTable;
 use crate::published::journals::JournalRanges;
 use crate::published::leases::{LeaseChange, LeaseRecord};
-use crate::published::mailbox::CommandResult;
+use crate::published::mailbox::{self, CommandResult, Mailbox};
 use crate::published::members::MemberList;
 use crate::query;
 
@@ -74,9 +74,8 @@ pub(super) type Outcome<T> = std::result::Result<T, Failure>;
 pub struct Effects {
     /// Changes of keys, in order. Empty unless [`ReplicatedState::set_wants_events`] asked for them.
     pub events: Vec<Event>,
-    /// Whether `events` is incomplete, because reading the previous values would have delayed other writes. Watchers must
-    /// then read the whole write batch from history.
-    pub are_events_left_out: bool,
+    /// The compact revision before and after the last compactions, if nothing else has raised it between them.
+    pub compacted: Option<(i64, i64)>,
     /// Bytes of keys and values that were put.
     pub put_bytes: u64,
     /// The number of keys that were deleted because their lease ended.
@@ -118,6 +117,10 @@ pub struct ReplicatedState {
     times: Times,
     effects: Effects,
     wants_events: bool,
+    /// Their watchers decide which previous values the events get. With `None`, they get all.
+    pub(super) mailboxes: Option<Vec<Arc<Mailbox>>>,
+    /// How many more bytes of separate values the events may get. The caller sets it for each write batch.
+    pub(super) previous_bytes_left: usize,
     /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
     moves: Vec<LeaseMove>,
     lease_permissions: LeasePermissions,
@@ -149,6 +152,8 @@ impl ReplicatedState {
             times: Times::open(keyspace)?,
             effects: Effects::default(),
             wants_events: true,
+            mailboxes: None,
+            previous_bytes_left: usize::MAX,
             moves: Vec::new(),
             lease_permissions: LeasePermissions::default(),
             limits: None,
@@ -282,7 +287,10 @@ impl ReplicatedState {
                 Ok(Reply::Txn(response))
             }
             Command::Compact(compact) => {
+                let before = writer.latest_compact_revision();
                 writer.compact(compact.revision)?;
+                let from = self.effects.compacted.filter(|(_, to)| *to == before).map_or(before, |(from, _)| from);
+                self.effects.compacted = Some((from, compact.revision));
                 Ok(Reply::Compact(pb::CompactionResponse { header: header(writer.latest_revision()) }))
             }
             Command::LeaseGrant(grant) => self.lease_grant(writer, &grant),
@@ -401,8 +409,11 @@ impl ReplicatedState {
         write: impl FnOnce(&mut WriteTxn<'_>, &LeaseTable, &mut Vec<LeaseMove>) -> Outcome<T>,
     ) -> Outcome<(T, i64)> {
         let has_journals = self.bookmarks.wants_events();
+        let wants_previous = |key: &[u8]| wants_previous(self.mailboxes.as_deref(), key);
         let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
+        txn.limit_previous(&wants_previous, self.previous_bytes_left);
         let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
+        self.previous_bytes_left = txn.previous_bytes_left();
         let (has_changed, mut changes) = (txn.changed(), txn.finish());
         if has_changed {
             self.times.note(writer, self.unix_secs);
@@ -413,8 +424,8 @@ impl ReplicatedState {
         if has_journals {
             self.bookmarks.append(writer, &mut changes)?;
         }
-        self.effects.are_events_left_out |= !changes.unread.is_empty();
-        if self.wants_events && !self.effects.are_events_left_out {
+        if self.wants_events {
+            changes.unread.iter().for_each(|unread| mailbox::leave_out_previous(&mut changes.events[unread.event]));
             self.effects.events.extend(changes.events);
         }
         self.effects.put_bytes += changes.put_bytes;
@@ -490,7 +501,7 @@ impl ReplicatedState {
         self.effects.leases.push(change);
         if !keys.is_empty() {
             self.effects.keys_revoked += keys.len() as u64;
-            writer.warm(&keys, self.wants_events);
+            writer.warm(&keys, self.previous_bytes_left > 0 && wants_previous(self.mailboxes.as_deref(), &keys[0]));
             self.write(writer, |txn, _, moves| writes::delete_attached(txn, &keys, id, moves))?;
         }
         Ok(())
@@ -540,6 +551,10 @@ impl ReplicatedState {
         self.effects.members = Some(list.clone());
         list.members.clone()
     }
+}
+
+fn wants_previous(mailboxes: Option<&[Arc<Mailbox>]>, key: &[u8]) -> bool {
+    mailboxes.is_none_or(|mailboxes| mailboxes.iter().any(|mailbox| mailbox.wants_previous(key)))
 }
 
 fn format_step(writer: &mut Writer, step: FormatStep) -> Outcome<Reply> {

@@ -2,6 +2,7 @@
 //! random sequences. No threads, no sleeps.
 
 mod model;
+mod pressure;
 mod resume;
 mod rules;
 mod slow;

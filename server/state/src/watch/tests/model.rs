@@ -142,8 +142,10 @@ impl Run {
         let before = self.world.keyspace.current_revision();
         assert_eq!(before, self.current());
         self.announce_held();
-        let batch = self.world.commit(&txns.iter().map(|txn| &txn[..]).collect::<Vec<_>>());
+        let mut batch = self.world.commit(&txns.iter().map(|txn| &txn[..]).collect::<Vec<_>>());
         let events = batch.events.clone();
+        let unread = batch.events.iter_mut().filter(|event| event.prev.is_some() && self.rng.random_bool(0.1));
+        unread.for_each(crate::published::mailbox::leave_out_previous);
         match self.rng.random_range(0..10) {
             0..2 => self.held = Some(batch),
             // Apply may have begun the batch while nobody wanted events. It may report that or not.
@@ -270,7 +272,10 @@ impl Run {
         let (least, current) = (self.compact_revision.max(0) + 1, self.current());
         if least <= current {
             self.compact_revision = self.rng.random_range(least..=current);
-            self.world.compact(self.compact_revision);
+            match self.rng.random_bool(0.5) {
+                true => self.world.compact(self.compact_revision),
+                false => self.world.compact_and_keep(self.compact_revision),
+            }
         }
     }
 

@@ -702,6 +702,7 @@ fn the_end_of_a_stream_leaves_nothing_behind() {
     let stats = world.engine.borrow().stats();
     assert_eq!((stats.streams, stats.watchers, stats.groups, stats.behind), (0, 0, 0, 0));
     assert!(!world.mailbox.push_applied(&std::sync::Arc::new(crate::published::mailbox::AppliedBatch {
+        share: None,
         first_revision: 3,
         last_revision: 3,
         events: Vec::new(),

@@ -19,8 +19,8 @@ use daymark_storage::mvcc::{Event, Keyspace, Writer};
 use futures_util::FutureExt;
 use prost::Message;
 
-use crate::published::mailbox::AppliedBatch;
 use crate::published::mailbox::Mailbox;
+use crate::published::mailbox::{AppliedBatch, Compaction};
 use crate::watch::catch_up::BlockingPool;
 use crate::watch::{Engine, Options, StreamId, WatchTurn};
 
@@ -122,7 +122,7 @@ impl World {
         }
         self.publish();
         let bytes = events.iter().map(|event| event.byte_len() + 64).sum();
-        AppliedBatch { first_revision, last_revision: self.writer.latest_revision(), events, bytes }
+        AppliedBatch { first_revision, last_revision: self.writer.latest_revision(), events, bytes, share: None }
     }
 
     /// The second half.
@@ -146,6 +146,13 @@ impl World {
         self.writer.compact(revision).expect("a revision that can be compacted");
         self.publish();
         self.keyspace.drop_history().expect("history is dropped");
+    }
+
+    /// Compacts as apply does, which lets existing watchers finish the history.
+    pub fn compact_and_keep(&mut self, to: i64) {
+        let from = self.keyspace.compact_revision();
+        self.mailbox.push_compaction(&Compaction { from, to, pin: Arc::new(self.keyspace.pin()) });
+        self.compact(to);
     }
 
     /// Replaces the state by a snapshot of `later`, which has the same history.

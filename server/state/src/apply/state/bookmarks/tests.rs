@@ -423,8 +423,9 @@ fn a_journal_gets_all_previous_values_of_a_large_delete() {
     raise_format(&mut member);
     (0..12).for_each(|number| drop(member.apply(put(&format!("a{number}"), 1 << 20)).unwrap()));
     member.apply(create(pb::CreateRequest { prev_kv: true, ..request("one", "a", "b") })).unwrap();
+    member.state.previous_bytes_left = 8 << 20;
     member.apply(delete_range("a", "b")).unwrap();
-    assert!(member.state.take_effects().are_events_left_out);
+    assert!(member.state.take_effects().events.iter().any(crate::published::mailbox::lacks_previous));
     let record = member.listing().records.remove(0);
     let events = etcd::WatchResponse::decode(&read_pages(&member.keyspace, &record, usize::MAX)[..]).unwrap().events;
     assert!(events.len() == 12 && events.iter().all(|event| event.prev_kv.as_ref().unwrap().value == vec![7; 1 << 20]));
