@@ -55,7 +55,7 @@ check_go() {
     unformatted=$(sources '*.go' | xargs "$("$go" env GOROOT)/bin/gofmt" -l)
     [ -z "$unformatted" ] || fail "run gofmt -w on ${unformatted//$'\n'/ }"
     # Those for Kubernetes are compiled in a copy of its module, where vet would go through most of Kubernetes.
-    for module in tests/clients/go tests/tools/robustness; do
+    for module in tests/clients/go tests/tools/mixes tests/tools/robustness; do
         # Compiled as the tests need it, so that it is compiled once.
         (cd "$module" && "$go" vet -mod=readonly -trimpath ./...)
     done

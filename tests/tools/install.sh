@@ -8,6 +8,7 @@
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
 #   measuring      these and etcd's load generator, for benches/scripts/compare.py and the guard
+#   mixes          the generator of loads under a memory limit, with etcd and strace
 #   client-crate   the load generator of that name, fully optimised
 #   api-server     kube-apiserver
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
@@ -77,6 +78,14 @@ install_etcd_3_7() {
         build_go "$source" go.etcd.io/etcd/etcdutl/v3 "$new_dir/etcdutl" || fail "etcd 3.7.1 could not be built"
     is_version "$new_dir/etcd" 3.7.1
     stamp "$source"/go.* >"$new_dir/built-from"
+}
+
+install_mixes() {
+    local source="$here/tests/tools/mixes" dir="$tools_dir/mixes"
+    is_built "$dir" "$source"/* && return 0
+    say "building the generator of mixes"
+    build_go "$source" . "$dir/mixes" || fail "the generator of mixes could not be built"
+    stamp "$source"/* >"$dir/built-from"
 }
 
 # etcd's own load generator.
@@ -376,6 +385,7 @@ for group; do
     traces) install_go; install_collector ;;
     etcd) install_go; install_etcd_3_7 ;;
     measuring) install_go; install_etcd_3_7; install_benchmark ;;
+    mixes) install_packages strace; install_go; install_etcd_3_7; install_mixes ;;
     client-crate) install_rust_load ;;
     api-server) install_packages openssl; install_api_server ;;
     console)

@@ -1,0 +1,159 @@
+// Mixes generates loads for members whose memory the kernel limits, and exits with 1 if Daymark has a fault:
+//
+//   - a member ends, for example because the kernel kills it;
+//   - a watcher gets wrong events;
+//   - a call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit. The documented
+//     limit on the size of one delete is counted separately.
+//
+// etcd runs only for the mixes in which something has failed. The program needs strace, and the right to create control
+// groups below its own. With cgroup v2, it must be alone in its group: start it by `systemd-run --scope -p Delegate=yes`.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/signal"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+)
+
+var (
+	daymark = flag.String("daymark", "", "the program under test")
+	etcd    = flag.String("etcd", "etcd", "the judge")
+	seed    = flag.Uint64("seed", 1, "the seed of the first mix; the others have the following ones")
+	count   = flag.Uint64("mixes", 200, "the number of mixes")
+	jobs    = flag.Int("jobs", 2, "the number of mixes at a time")
+	list    = flag.Bool("list", false, "only print the mixes")
+)
+
+// The mixes in which only the documented limit on one delete has refused what etcd serves.
+var largeDeletes atomic.Uint64
+
+// A mix is a cluster and a load. Its seed decides everything but the timing.
+type mix struct {
+	seed                                      uint64
+	limitMiB, members, netThreads, syncMillis int
+	inTenant                                  bool
+	valueBytes, keys, connections, atOnce     int
+	watchers, steps                           []string
+}
+
+func pick[T any](random *rand.Rand, choices ...T) T {
+	return choices[random.IntN(len(choices))]
+}
+
+func generate(seed uint64) mix {
+	random := rand.New(rand.NewPCG(seed, 0))
+	m := mix{
+		seed:        seed,
+		limitMiB:    pick(random, 192, 192, 512, 2048),
+		members:     pick(random, 1, 1, 1, 3),
+		netThreads:  pick(random, 1, 2, 4),
+		syncMillis:  pick(random, 0, 0, 0, 10, 100),
+		inTenant:    random.IntN(5) == 0,
+		connections: pick(random, 1, 1, 4, 40),
+		atOnce:      pick(random, 30, 400, 1000, 4000),
+		valueBytes:  pick(random, 10, 500, 5000, 50_000, 1_000_000),
+	}
+	if random.IntN(2) == 0 {
+		// Separate values and small requests; frames and large values; short reads; windows; stream queues; batches.
+		m.valueBytes = pick(random, 2, 16, 32, 64, 256, 1024)<<10 + pick(random, -200, -1, 0, 200)
+	}
+	megabytes := pick(random, 12, 25, 60, 250)
+	if m.members > 1 || m.syncMillis > 10 {
+		megabytes = min(megabytes, 60)
+	}
+	m.keys = min(4000, megabytes*1_000_000/m.valueBytes)
+	for range random.IntN(4) {
+		m.watchers = append(m.watchers, pick(random, "other-key", "plain", "prev-kv", "prev-kv", "unread"))
+	}
+	m.steps = []string{pick(random, "fill", "puts")}
+	if megabytes < 250 {
+		m.steps = append(m.steps, pick(random, "updates", "swaps", "gets", "lists", "updates+lists"))
+	}
+	m.steps = append(m.steps, pick(random, "deletes", "takes", "txn-deletes", "range-delete", "revokes", "expiry"))
+	return m
+}
+
+// judge runs a mix, and says what has happened and whether that is a fault.
+func judge(ctx context.Context, groups *groups, m mix) (string, bool) {
+	ours := run(ctx, groups, m, *daymark, len(m.steps))
+	usage := fmt.Sprintf("%d MiB", ours.peakMiB)
+	switch {
+	case ours.err == nil:
+		return usage, false
+	case errors.Is(ours.err, errBroken) || errors.Is(ours.err, errSetup):
+		return fmt.Sprintf("%s; %v", usage, ours.err), true
+	case ours.fatal != nil:
+		return fmt.Sprintf("%s; %v", usage, ours.fatal), true
+	}
+	m.inTenant, m.netThreads = false, 0
+	theirs := run(ctx, groups, m, *etcd, ours.step+1)
+	if theirs.err == nil && strings.Contains(ours.err.Error(), "what is deleted or replaced needs more than") {
+		largeDeletes.Add(1)
+		return fmt.Sprintf("%s; DOCUMENTED LIMIT, which etcd does not have: %v", usage, ours.err), false
+	}
+	if theirs.err == nil {
+		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB", usage, ours.err, theirs.peakMiB), true
+	}
+	return fmt.Sprintf("%s; %v; etcd fails, too: %.100v", usage, ours.err, theirs.err), errors.Is(theirs.err, errSetup)
+}
+
+func runAll() error {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	groups, err := openGroups()
+	if err != nil {
+		return err
+	}
+	defer groups.close()
+	var next, faults atomic.Uint64
+	var workers sync.WaitGroup
+	for range *jobs {
+		workers.Go(func() {
+			for number := next.Add(1); number <= *count && ctx.Err() == nil; number = next.Add(1) {
+				m := generate(*seed + number - 1)
+				text, isFault := judge(ctx, groups, m)
+				if ctx.Err() != nil {
+					return
+				}
+				verdict := "ok"
+				if isFault {
+					verdict = "FAULT"
+					faults.Add(1)
+				}
+				fmt.Printf("%s %+v\n    %s\n", verdict, m, text)
+			}
+		})
+	}
+	workers.Wait()
+	if faults.Load() > 0 {
+		return fmt.Errorf("%d of %d mixes have faults; repeat one with -mixes 1 -seed SEED", faults.Load(), *count)
+	}
+	return ctx.Err()
+}
+
+func main() {
+	flag.Parse()
+	if *list {
+		for number := range *count {
+			fmt.Printf("%+v\n", generate(*seed+number))
+		}
+		return
+	}
+	if *daymark == "" || *jobs < 1 {
+		flag.Usage()
+		os.Exit(2)
+	}
+	if err := runAll(); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+	fmt.Printf("%d mixes have no fault; %d have reached the limit on one delete\n", *count, largeDeletes.Load())
+}
