@@ -80,7 +80,7 @@ pub fn start(
             expose(out);
         }),
     );
-    let streams_max = daymark_net::STREAMS_OF_THREAD_MAX;
+    let streams_max = daymark_net::streams_of_thread_max(net.threads);
     let answers = net.answers.clone();
     NetThreads::start(net, metrics, move |thread| {
         let forwarder = Forwarder::new(table.clone(), options.tls.clone(), answers.clone(), streams_max);

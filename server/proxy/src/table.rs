@@ -9,7 +9,7 @@ use daymark_core::error::Error;
 use daymark_core::memory::Use;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::request::{Backlog, Route};
-use daymark_core::tenant_settings;
+use daymark_core::{limits, machine, tenant_settings};
 use hashbrown::HashMap;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Semaphore};
@@ -145,7 +145,7 @@ impl Table {
     pub(crate) fn new(directory: Directory) -> Arc<Self> {
         let backlog = Backlog::new(Use::ProxyBacklog.bytes());
         let (entries, is_following) = Default::default();
-        // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
+        // More than the large requests that the transport admits at once, so that it slows their clients down first.
         let requests = Resource::new((machine::memory_bytes() / 8) as usize);
         let responses = Resource::new(limits::answer_budget(machine::memory_bytes()).0);
         let memory = Memory { backlog, requests, responses };

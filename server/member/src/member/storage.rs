@@ -3,8 +3,8 @@
 //! snapshots for other members, and the snapshots that clients download.
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 use std::sync::{Arc, mpsc};
+use std::time::Instant;
 
 use daymark_core::failure::{Failure, OnFatal};
 use daymark_core::limits::{self, MemorySplit};

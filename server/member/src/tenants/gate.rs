@@ -176,6 +176,7 @@ impl Seat {
             }
             let secs = secs.clamp(0.001, LOOK_SECS_MAX);
             *self.held.lock() = Some(Instant::now());
+            daymark_net::handler::note_throttled();
             tokio::time::sleep(Duration::from_secs_f64(secs)).await;
             self.gate.waited_micros.fetch_add((secs * 1e6) as u64, Ordering::Relaxed);
             secs_left -= secs;

@@ -74,6 +74,10 @@ impl Handler for FakeHandler {
                 b"error" => Err(Error::EmptyKey),
                 b"missing lease" => Err(Error::LeaseNotFound),
                 b"odd" => Err(Error::internal("50% ünderway\n")),
+                b"throttled" => {
+                    crate::handler::note_throttled();
+                    std::future::pending().await
+                }
                 b"never" => std::future::pending().await,
                 // The thread pool has work that ignores the end.
                 b"deaf" => {

@@ -547,3 +547,16 @@ fn a_large_response_is_written_in_many_turns() {
         }
     });
 }
+
+#[test]
+fn calls_that_wait_for_their_rate_leave_the_memory_to_others() {
+    run(async |_| {
+        let net = Net::with(Server::options(Server::transport()), PartialRequests::new(1 << 20, 10_000, 1 << 20));
+        let put = |stream, key: &'static str| {
+            let put = pb::PutRequest { key: key.into(), value: vec![7; 5000].into(), ..Default::default() };
+            call(stream, "/etcdserverpb.KV/Put", &put)
+        };
+        let (mut client, _) = net.serve(&[put(1, "throttled"), put(3, "k")].concat());
+        assert_eq!(next(&mut client, frame::DATA).await.0.stream, 3);
+    });
+}
