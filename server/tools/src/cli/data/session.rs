@@ -175,7 +175,7 @@ impl Session {
         let flags = self.flags.with_endpoints(endpoints.clone()).with_tenant(Some(tenant));
         let config = Config { endpoints, ..self.config.clone() };
         let client = new_client(config.clone(), Caller { token: self.token.as_deref(), tenant: Some(tenant) })?;
-        Ok(Self { client: client.aware_of_parts(), config, flags, token: self.token.clone(), ..*self })
+        Ok(Self { client: client.as_host().aware_of_parts(), config, flags, token: self.token.clone(), ..*self })
     }
 
     /// A session with the same flags that calls only the member at `endpoint`.

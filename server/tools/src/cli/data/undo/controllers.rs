@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use bytes::Bytes;
 use daymark_api::mvccpb::KeyValue;
-use daymark_client::Refusal;
 use daymark_core::text;
 
 use super::objects::{Phase, Relations};
@@ -133,7 +132,8 @@ async fn read(stores: &[Store], key: &Bytes) -> anyhow::Result<Option<Option<Key
     let Some(store) = stores.iter().find(|store| store.owns(key)) else { return Ok(None) };
     match changes::read(&store.session, key, 0).await {
         Ok(mut found) => Ok(Some(found.kvs.pop())),
-        Err(error) if error.refusal() == Some(Refusal::PermissionDenied) => Ok(None),
+        // The user has no right to it, or a split has taken it.
+        Err(error) if !error.is_retryable() => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
