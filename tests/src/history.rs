@@ -139,7 +139,7 @@ async fn write(endpoint: String, n: usize, state: Arc<Mutex<State>>, stop: Arc<A
         };
         match outcome {
             Ok(()) => {}
-            Err(ClientError::Unreachable(_)) => return,
+            Err(error) if error.is_transient() => return,
             Err(error) if error.outcome_unknown() => return,
             Err(error) => return state.lock().await.refusals.push(format!("client {n} was refused: {error}")),
         }

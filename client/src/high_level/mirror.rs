@@ -363,7 +363,8 @@ impl Mirror {
             let events = watch.advance().await?;
             if checked_epoch.replace(watch.epoch()) != Some(watch.epoch()) {
                 let seen = Position { revision: position, fingerprint: Some(original.summarized()), has_parts: false };
-                if self.recognise(&seen).await?.is_err() {
+                // On a narrow link, the reads wait behind events. A new watch would only send those again.
+                if self.source.caller.persist(|| self.recognise(&seen)).await?.is_err() {
                     return Ok(());
                 }
             }
