@@ -40,7 +40,7 @@ pub enum TransferError {
     /// The target is a learner or unknown.
     #[error("member {member_id:x} has no vote")]
     NotVoter { member_id: u64 },
-    /// This member is the only voter, or is stopping and has no connection to another one.
+    /// This member is the only voter, or is stopping and has no connections to a quorum.
     #[error("there is no other voter")]
     NoTarget,
     /// The target did not take over in time. This member or another one may lead now.
@@ -55,8 +55,9 @@ pub enum TransferError {
 pub(crate) async fn transfer(raft: DaymarkRaft, shared: Arc<Shared>, to: Option<u64>) -> Result<u64, TransferError> {
     let view = shared.leadership.view();
     match to {
-        _ if !view.is_leader => return Err(TransferError::NotLeader),
-        Some(to) if to == shared.member_id => return Ok(to),
+        // Not `is_leader`: the lease of an overloaded leader lapses again and again, which is a reason for a transfer.
+        _ if !view.is_elected => return Err(TransferError::NotLeader),
+        Some(to) if to == shared.member_id => return view.is_leader.then_some(to).ok_or(TransferError::NotLeader),
         Some(to) if !view.voters.contains(&to) => return Err(TransferError::NotVoter { member_id: to }),
         None if view.is_sole_voter => return Err(TransferError::NoTarget),
         _ => {}
@@ -85,10 +86,10 @@ pub(crate) async fn retire(peers: Arc<Peers>) -> Duration {
     let shared = &peers.context.shared;
     shared.campaign.retire();
     let view = shared.leadership.view();
-    let Some(raft) = peers.raft().filter(|_| view.is_leader && !view.is_sole_voter) else { return Duration::ZERO };
-    // The last member of a cluster that is being stopped would otherwise wait for the whole timeout.
-    let all_have_gone = async {
-        while peers.traffic().iter().any(|peer| peer.open > 0 && view.voters.contains(&peer.member_id)) {
+    let Some(raft) = peers.raft().filter(|_| view.is_elected && !view.is_sole_voter) else { return Duration::ZERO };
+    // The last members of a cluster that is being stopped would otherwise wait for the whole timeout.
+    let quorum_has_gone = async {
+        while is_quorum(shared, |id| peers.member(id).is_some_and(|peer| peer.stats.lock().open > 0)) {
             runtime::sleep(CHECK_INTERVAL).await;
         }
     };
@@ -96,7 +97,7 @@ pub(crate) async fn retire(peers: Arc<Peers>) -> Duration {
     let outcome = tokio::select! {
         biased;
         outcome = transfer(raft, shared.clone(), None) => outcome,
-        () = all_have_gone => Err(TransferError::NoTarget),
+        () = quorum_has_gone => Err(TransferError::NoTarget),
     };
     match outcome {
         Ok(leader) => {
@@ -112,6 +113,8 @@ pub(crate) async fn retire(peers: Arc<Peers>) -> Duration {
 
 /// Waits until `to`, or else any other voter, has answered a new heartbeat and has the log up to `index` on its disk.
 /// Returns that voter. An earlier answer would not do, because the voter with the most entries may have just ended.
+/// A quorum has to answer, too, or the target could not win.
+///
 /// Fails with `NotLeader` as soon as this member's leadership in `term` is ending.
 async fn wait_for_target(
     raft: &DaymarkRaft,
@@ -133,11 +136,18 @@ async fn wait_for_target(
         let has_answered = |id| answers.get(&id).is_some_and(|at| at.is_some_and(|at| at.elapsed() <= begun.elapsed()));
         if let Some(target) = most_advanced(raft, shared, |id| to.is_none_or(|to| to == id) && has_answered(id))
             && acknowledged(raft, target).map(|last| last.index) >= index()
+            && is_quorum(shared, has_answered)
         {
             return Ok(target);
         }
     }
     Err(TransferError::TimedOut)
+}
+
+/// Whether this member and the other voters that `counts` accepts are a quorum.
+fn is_quorum(shared: &Shared, counts: impl Fn(u64) -> bool) -> bool {
+    let view = shared.leadership.view();
+    view.voters.iter().filter(|id| **id == shared.member_id || counts(**id)).count() > view.voters.len() / 2
 }
 
 /// The last step of a transfer: tells `to` to campaign, and returns the id of the next leader. openraft stops this

@@ -113,8 +113,12 @@ impl Campaign {
 
     /// Whether this member must not ask for pre-votes.
     pub(crate) fn abstains(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed)
-            || self.abstains_until.lock().is_some_and(|until| runtime::now() < until)
+        self.is_retired.load(Ordering::Relaxed) || self.awaits_target()
+    }
+
+    /// Whether the period of [`Self::abstain_for`] is running.
+    pub(crate) fn awaits_target(&self) -> bool {
+        self.abstains_until.lock().is_some_and(|until| runtime::now() < until)
     }
 
     /// Called by the log store before and after it makes a vote durable.

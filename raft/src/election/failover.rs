@@ -186,8 +186,9 @@ pub(crate) async fn vote(
     Ok(answer)
 }
 
-/// Returns a refusal for a pre-vote in three cases:
+/// Returns a refusal for a pre-vote in four cases:
 ///
+/// - This member has just told a voter with the whole log to take over, which may still be saving its own vote.
 /// - The last election may still be won, by this member or by the one that it has just voted for, and the other
 ///   member's log is not ahead of its own.
 /// - The disk is saving a vote, which may take seconds. openraft would answer the pre-vote after the sync but before it
@@ -207,7 +208,8 @@ fn refuse_pre_vote(
     let candidate = request.vote.leader_id.voted_for;
     let is_passed_over = shared.doubt.was_unreachable(candidate, PASSED_OVER_ELECTIONS * shared.election)
         && peers.peer(candidate).stats.lock().open == 0;
-    (has_to_wait || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
+    let has_successor = shared.leadership.holds_proposals() && shared.campaign.awaits_target();
+    (has_successor || has_to_wait || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
 }
 
 /// Whether the process of a member has ended: connections are refused, or end before the handshake.

@@ -151,7 +151,8 @@ impl Maintenance {
     pub async fn move_leader(&self, request: &pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, Error> {
         let handle = &self.raft;
         let raft = handle.status();
-        if !raft.is_leader {
+        // Without a known leader, this member may be one whose lease has lapsed for a moment. Raft decides that.
+        if !raft.is_leader && (raft.leader.is_some() || request.target_id == raft.member_id) {
             return Err(Error::NotLeader);
         }
         if request.target_id != raft.member_id {

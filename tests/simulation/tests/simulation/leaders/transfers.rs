@@ -23,8 +23,20 @@ fn leadership_moves_under_writes_on_slow_disks() {
 fn leadership_moves_to_the_only_member_with_a_slow_disk() {
     on_every_seed(async |trio| {
         let Roles { leader, followers: [target, _], .. } = trio.settle().await;
-        trio.slow_disks(&[target], 2 * SLOW_SYNC);
+        trio.slow_disks(&[target], 5 * SLOW_SYNC);
         assert_eq!(trio.raft(leader).transfer_leader(Some(target)).await, Ok(target));
+    });
+}
+
+/// The answers to its heartbeats are late, as on an overloaded machine.
+#[test]
+fn a_leader_whose_lease_has_lapsed_can_hand_over() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers, .. } = trio.settle().await;
+        followers.into_iter().for_each(|id| trio.net.delay(id, leader, ELECTION / 2));
+        let raft = trio.raft(leader);
+        eventually("its lease lapses", || !raft.status().is_leader).await;
+        assert_eq!(raft.transfer_leader(Some(followers[0])).await, Ok(followers[0]));
     });
 }
 
