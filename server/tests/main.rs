@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests use real files and real time")]
 
+mod admin;
 mod process;
 mod quota;
 mod reference;

@@ -33,7 +33,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/config", &["client", "core", "net", "state"]),
     ("server/member", &["api", "raft", "storage", "tls", "client", "core", "net", "state", "diagnostics", "config"]),
     ("server/proxy", &["api", "client", "core", "net"]),
-    ("server/admin", &["api", "storage", "tls", "client", "core", "state", "diagnostics"]),
+    ("server/admin", &["api", "storage", "tls", "client", "core", "state", "diagnostics", "proxy"]),
     (
         "server/tools",
         &[

@@ -4,6 +4,7 @@ use std::fmt::{self, Display};
 
 use daymark_client::ClientError;
 use daymark_core::error::{Code, Error as ServerError};
+use daymark_proxy::directory::DirectoryError;
 
 /// Returns an [`Error`] with the given [`ErrorKind`] and a formatted message.
 #[doc(hidden)]
@@ -48,6 +49,16 @@ pub enum ErrorKind {
     Conflict,
     /// A cluster did not respond, or cannot serve now. Retry later.
     Unavailable,
+    /// Somebody else has ended the transfer, or removed one of its stores.
+    Canceled,
+    /// The target of a transfer is no longer a copy of its source. Remove it, and start again.
+    Diverged,
+    /// A take-back would lose changes that only the target has.
+    TargetChanged,
+    /// The store is only the home or a part of a split tenant.
+    TenantSplit,
+    /// The proxies of the fleet cannot use a cell.
+    UnreachableByProxies,
     /// A file or a stored record is damaged.
     Corrupt,
     /// A local failure, such as a full disk.
@@ -56,18 +67,39 @@ pub enum ErrorKind {
     Internal,
 }
 
+/// What the caller can do about an error. Each command words it with its own flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Remedy {
+    /// Run the operation again, so that it resumes.
+    Rerun,
+    /// Do not claim that the target exists.
+    DoNotResume,
+    /// Choose another name for the target.
+    Rename,
+    /// Choose another name, or state that the existing tenant is the copy.
+    RenameOrResume,
+    /// If the target is gone for good, take the transfer back without it.
+    DeclareLost,
+    /// Give the target a higher quota.
+    RaiseQuota,
+    /// Allow the target more leases.
+    RaiseMaxLeases,
+}
+
 /// The failure of an operation. Its text includes all causes.
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
     message: String,
     client: Option<ClientError>,
+    remedy: Option<Remedy>,
 }
 
 impl Error {
     /// Creates an error that no failed call has caused.
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
-        Self { kind, message: message.to_string(), client: None }
+        Self { kind, message: message.to_string(), client: None, remedy: None }
     }
 
     /// Why the operation failed.
@@ -96,6 +128,15 @@ impl Error {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
+    /// What the caller can do, if that does not follow from the kind.
+    pub fn remedy(&self) -> Option<Remedy> {
+        self.remedy
+    }
+
+    pub(crate) fn with_remedy(self, remedy: Remedy) -> Self {
+        Self { remedy: Some(remedy), ..self }
+    }
+
     /// Replaces the kind, where the caller knows better what a failure means.
     #[must_use]
     pub fn with_kind(self, kind: ErrorKind) -> Self {
@@ -117,13 +158,12 @@ impl From<ClientError> for Error {
         let kind = match &error {
             ClientError::Config(_) => ErrorKind::InvalidArgument,
             ClientError::Local(_) => ErrorKind::Io,
-            ClientError::Unreachable(_) => ErrorKind::Unavailable,
-            _ if error.outcome_unknown() => ErrorKind::Unavailable,
+            _ if error.is_retryable() || error.outcome_unknown() => ErrorKind::Unavailable,
             _ if daymark_client::tenant::is_unknown(&error) || has_code(Code::NotFound) => ErrorKind::NotFound,
             _ if has_code(Code::PermissionDenied) || has_code(Code::Unauthenticated) => ErrorKind::PermissionDenied,
             _ => ErrorKind::FailedPrecondition,
         };
-        Self { kind, message: error.to_string(), client: Some(error) }
+        Self { kind, message: error.to_string(), client: Some(error), remedy: None }
     }
 }
 
@@ -138,6 +178,16 @@ impl From<daymark_storage::StorageError> for Error {
         use daymark_storage::StorageError::{Corrupt, Format};
         let is_damage = matches!(error, Corrupt { .. } | Format { .. });
         Self::new(if is_damage { ErrorKind::Corrupt } else { ErrorKind::Io }, error)
+    }
+}
+
+impl From<DirectoryError> for Error {
+    fn from(error: DirectoryError) -> Self {
+        match error {
+            DirectoryError::Call(cause) => Self::from(cause).context("the fleet directory"),
+            DirectoryError::Damaged(_) => Self::new(ErrorKind::Corrupt, error),
+            DirectoryError::Refused(_) => Self::new(ErrorKind::FailedPrecondition, error),
+        }
     }
 }
 

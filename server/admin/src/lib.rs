@@ -13,11 +13,13 @@ mod error;
 
 mod access;
 pub mod cluster;
+pub mod fleet;
 mod progress;
 pub mod snapshot;
 pub mod source;
 pub mod tenants;
+pub mod transfer;
 
 pub use access::{Access, Caller, new_client};
-pub use error::{Context, Error, ErrorKind, Result, server_error};
+pub use error::{Context, Error, ErrorKind, Remedy, Result, server_error};
 pub use progress::Progress;

@@ -53,7 +53,7 @@ pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
 pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     match client.auth().status().await {
         Ok(status) => Ok(Some(auth_version_of(status.auth_revision, status.enabled))),
-        Err(error) if says(&error, "unknown method") => Ok(None),
+        Err(error) if error.refusal() == Some(daymark_client::Refusal::Unimplemented) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -107,7 +107,7 @@ pub fn leases_of<'a>(events: impl IntoIterator<Item = &'a Event>) -> impl Iterat
 
 /// Returns `(lease id, granted TTL in seconds)` for each of `ids`, in any order. The TTL is 0 if the lease has ended.
 pub async fn granted_ttls(client: &Client, ids: BTreeSet<i64>) -> Result<Vec<(i64, i64)>, ClientError> {
-    let ask = async |id| {
+    let ask = |id| async move {
         let granted = client.lease().time_to_live(id, false).await?.granted_ttl;
         Ok((id, granted.max(0)))
     };

@@ -418,12 +418,6 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
-    /// The tenant `tenant` at `endpoints`, with the credentials of the source.
-    pub fn new(endpoints: Vec<String>, tenant: &str) -> Self {
-        let to_tenant = Some(tenant.to_owned());
-        Self { to: endpoints, to_tenant, to_cacert: None, to_cert: None, to_key: None, to_user: None }
-    }
-
     /// Returns the value of `--to-tenant`, if it is given.
     pub fn tenant(&self) -> Option<&str> {
         self.to_tenant.as_deref()

@@ -1,6 +1,6 @@
 //! The operator's tools, which are the sub-commands of the program `daymark`: status and maintenance ([`cli`]),
-//! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]),
-//! on which the moves and splits of a fleet are built.
+//! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]).
+//! The operations behind the commands are in `daymark-admin`.
 //!
 //! The modules that parse backups and snapshots are public only for the fuzzers, and hidden from these pages.
 
@@ -19,9 +19,7 @@ pub mod cli;
 pub mod client_flags;
 mod connection;
 pub mod etcd_snapshot;
-#[allow(clippy::disallowed_methods, reason = "it waits for cells")]
 mod fleet;
-#[allow(clippy::disallowed_methods, reason = "it waits for two clusters")]
 pub mod migrate;
 pub mod saved_text;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]

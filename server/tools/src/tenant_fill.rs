@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use anyhow::anyhow;
 use daymark_admin::snapshot::{EtcdFile, Numbering};
 use daymark_admin::tenants::{self, Event};
-pub(crate) use daymark_admin::tenants::{Destination, check_client_names, check_protection, shared_names};
+pub(crate) use daymark_admin::tenants::{Destination, check_protection, shared_names};
 use daymark_client::tenant::Tenant;
 use daymark_client::{Client, ClientError, Refusal};
 use daymark_core::error::Error as ServerError;

@@ -249,3 +249,45 @@ fn a_copy_that_the_operator_has_restored_is_known_again() {
         assert!(takes_writes(&old).await && !takes_writes(&new).await);
     });
 }
+
+#[test]
+fn a_take_back_reverts_no_change_of_access_or_settings() {
+    runtime().block_on(async {
+        let (old, new) = hosts().await;
+        old.run("user add alice:leaked --tenant blue").await;
+        let line = |flag: &str| moving(&new, &format!("--max-leases 7 {flag}"));
+        old.run(&line("--switch")).await;
+        for (change, revert, aspect) in [
+            ("--remove-client-name blue-apiserver", "--client-name blue-apiserver", "other client names"),
+            ("--max-leases 8", "--max-leases 7", "other settings"),
+        ] {
+            new.run(&format!("tenant update blue {change}")).await;
+            old.refuses(&line("--take-back"), aspect).await;
+            new.run(&format!("tenant update blue {revert}")).await;
+        }
+        // The command of --then would fail.
+        old.run(&line("--take-back --then false")).await;
+
+        old.run(&line("--switch")).await;
+        new.tenant("blue").auth().user_change_password("alice", "secret").await.expect("changed");
+        old.refuses(&line("--take-back"), "other users").await;
+        assert!(takes_writes(&new).await && !takes_writes(&old).await);
+    });
+}
+
+#[test]
+fn a_whole_cluster_is_taken_back_unless_users_have_changed() {
+    let oracle = etcd::oracle_or_skip("a_whole_cluster_is_taken_back_unless_users_have_changed");
+    for program in oracle.into_iter().chain([Program::daymark()]) {
+        runtime().block_on(async {
+            let old = Host::start(&program, "old").await;
+            let new = Host::start(&Program::daymark(), "new").await;
+            old.run(&moving(&new, "--from-cluster --switch")).await;
+            new.run("role add later --tenant blue").await;
+            old.refuses(&moving(&new, "--from-cluster --take-back"), "other users").await;
+            new.run("role delete later --tenant blue").await;
+            old.run(&moving(&new, "--from-cluster --take-back")).await;
+            old.run("put k again").await;
+        });
+    }
+}

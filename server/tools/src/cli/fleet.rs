@@ -5,17 +5,16 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use daymark_admin::fleet::cells::NewCell;
+use daymark_admin::fleet::rebalance::{Pace, Plan};
+use daymark_admin::fleet::transfer::Outcome;
+use daymark_admin::fleet::{Fleet, resource};
 use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::output::{self, Form};
 use crate::blocking::Background;
 use crate::client_flags::{self, ClientFlags};
-use crate::fleet::cells::NewCell;
-use crate::fleet::rebalance::{Pace, Plan};
-use crate::fleet::survey::Survey;
-use crate::fleet::transfer::Outcome;
-use crate::fleet::{Fleet, resource};
 use crate::tenant_fill;
 
 /// `status` prints at most so many findings as text. A restored cell has one for each tenant.
@@ -63,7 +62,7 @@ enum Command {
         name: String,
         #[arg(long, value_name = "CELL")]
         to: String,
-        /// Also if clients reach it without a proxy. They lose it.
+        /// Move it even if some clients bypass the proxies, or some proxies do not reach the cell. Those clients lose access.
         #[arg(long)]
         force: bool,
     },
@@ -97,7 +96,7 @@ enum Command {
         #[command(flatten)]
         moves: MoveFlags,
     },
-    /// End what a killed move or split has left: complete it if it has switched, and otherwise take it back.
+    /// Finish or roll back an interrupted move or split.
     Settle { name: String },
 }
 
@@ -125,9 +124,9 @@ impl FleetArgs {
     pub fn run(&self) -> anyhow::Result<ExitCode> {
         ensure!(self.reach.tenant().is_none() && self.reach.cell().is_none(), "leave out --tenant and --cell");
         let done = Background::start()?.wait(self.reach.within_timeout(async {
-            let fleet = Fleet::connect(&self.reach).await?;
+            let fleet = crate::fleet::connect(&self.reach).await?;
             match self.command {
-                Command::Status => self.status(&fleet.survey().await?),
+                Command::Status => self.status(&fleet).await,
                 _ => self.execute(&fleet).await.map(|()| ExitCode::SUCCESS),
             }
         }));
@@ -192,7 +191,8 @@ impl FleetArgs {
         self.write_out.print(&format!("{}\n", text.trim_end()), &json)
     }
 
-    fn status(&self, survey: &Survey) -> anyhow::Result<ExitCode> {
+    async fn status(&self, fleet: &Fleet) -> anyhow::Result<ExitCode> {
+        let survey = fleet.survey().await?;
         let mut rows = vec![["CELL", "POOL", "STATE", "TENANTS", "SIZE", "REQUESTS/S", "ENDPOINTS"].map(String::from)];
         let mut cells = Vec::new();
         for (name, cell) in &survey.contents.cells {
@@ -225,7 +225,7 @@ impl FleetArgs {
                 output::table(&[vec![["PART", "PREFIX", "CELL"].map(String::from)], parts.clone()].concat())
             );
         }
-        let findings = survey.findings();
+        let findings = fleet.findings(&survey).await?;
         for finding in findings.iter().take(FINDINGS_SHOWN_MAX) {
             text += &format!(
                 "\n{}{}",

@@ -198,3 +198,28 @@ async fn users_log_in_again_after_a_move() {
     assert_says(&before.refused(get("a")).await, "invalid auth token");
     assert_eq!(log_in().await.value("a").await.as_deref(), Some("1"));
 }
+
+#[tokio::test]
+async fn no_tenant_moves_to_a_cell_that_refuses_the_proxies() {
+    let fleet = SecureFleet::start().await;
+    let tls = tls_flags(&fleet.authority);
+    let flags: Vec<_> = tls.iter().map(String::as_str).chain(["--daymark-proxy-names=prxoy"]).collect();
+    let mistyped = Server::start_secure_too(&Program::daymark(), &flags);
+    let blue = fleet.through_proxy("blue-client").await;
+    blue.put("a", "1").await;
+    fleet.root.add_cell("c2", &format!("https://{}", mistyped.endpoint())).await;
+    tokio::join!(
+        fleet.root.refuses("fleet move blue --to c2 --force", "proxies do not reach c2"),
+        fleet.root.refuses("fleet status", "proxies do not reach c2"),
+    );
+    fleet.root.run("fleet move blue --to c1").await;
+    assert_eq!(blue.value("a").await.as_deref(), Some("1"));
+}
+
+#[tokio::test]
+async fn a_directory_without_authentication_is_reported() {
+    let fleet = SecureFleet::start().await;
+    fleet.root.run("fleet status").await;
+    fleet.root.run("auth disable").await;
+    fleet.root.refuses("fleet status", "the directory has no authentication").await;
+}

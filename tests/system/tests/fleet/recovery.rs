@@ -147,3 +147,39 @@ async fn steps_that_would_cut_clients_off_are_refused() {
     }
     fleet.refuses("fleet split big pods --to c1", "\"service\" has a lease").await;
 }
+
+#[tokio::test]
+async fn no_revision_of_a_lost_cell_is_used_again() {
+    let mut fleet = Fleet::start(4).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("blue.db").display().to_string();
+    fleet.run("tenant create blue --fleet --cell c0").await;
+    fleet.run(&format!("tenant save blue {file} --fleet")).await;
+    for lost in 0..3 {
+        let seen = Caller::connect(&fleet.cells[lost].endpoint()).await.tenant("blue").put("a", "").await;
+        fleet.cells[lost].kill();
+        fleet.run(&format!("fleet remove-cell c{lost} --lost")).await;
+        if lost < 2 {
+            fleet.run(&format!("tenant restore blue {file} --fleet --cell c{}", lost + 1)).await;
+        } else {
+            fleet.run("tenant delete blue --fleet").await;
+            fleet.run("tenant create blue --fleet").await;
+        }
+        assert!(Caller::connect(&fleet.cells[lost + 1].endpoint()).await.tenant("blue").header().await.revision > seen);
+    }
+}
+
+#[tokio::test]
+async fn a_split_tenant_stays_whole_and_reports_a_full_part() {
+    let fleet = Fleet::start(3).await;
+    fleet.run("tenant create big --fleet --cell c0").await;
+    fleet.run("fleet split big pods --to c1 --force").await;
+    let target = format!("--to {} --switch", fleet.cells[2].endpoint());
+    for source in ["migrate --tenant big --cell c0", "tenant move big --cell c0", "tenant move big.pods --cell c1"] {
+        fleet.refuses(&format!("{source} {target}"), "exports the whole tenant").await;
+    }
+    fleet.run("fleet status").await;
+    let alarm = pb::AlarmRequest { action: 1, member_id: 1, alarm: pb::AlarmType::Nospace as i32 };
+    Caller::connect(&fleet.cells[1].endpoint()).await.tenant("big.pods").ok(alarm).await;
+    fleet.refuses("fleet status", "big.pods has reached its quota").await;
+}

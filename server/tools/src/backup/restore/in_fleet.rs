@@ -3,15 +3,14 @@
 //! backup of its home. Without `--replace`, only what is missing is restored.
 
 use anyhow::{Context, ensure};
+use daymark_admin::fleet::tenants::Wish;
+use daymark_admin::fleet::transfer::check_settled;
 use daymark_client::tenant::TenantSettings;
 use daymark_proxy::records::Tenant;
 
 use super::RestoreArgs;
 use crate::backup::catalog::Catalog;
 use crate::blocking::Background;
-use crate::fleet::Fleet;
-use crate::fleet::tenants::Wish;
-use crate::fleet::transfer::check_settled;
 use crate::tenant_fill::{self, Destination};
 
 /// In `--from`.
@@ -20,7 +19,7 @@ const CELL: &str = "{cell}";
 pub(super) fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     let name = args.reach.tenant().context("--fleet restores one --tenant; a cell is restored as any cluster is")?;
     let explain = |error| tenant_fill::explain(&args.reach.for_directory(), error);
-    let fleet = runtime.wait(Fleet::connect(&args.reach)).map_err(explain)?;
+    let fleet = runtime.wait(crate::fleet::connect(&args.reach)).map_err(explain)?;
     let known = runtime.wait(fleet.directory.whole_of(name)).map_err(|error| explain(error.into()))?;
     ensure!(
         known.is_some() || !args.from.contains(CELL),
@@ -78,7 +77,8 @@ pub(super) fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Resul
             settings.client_names.clear();
         }
         let wish = Wish { pool: None, cell: args.reach.cell().filter(|_| from == name) };
-        let restore = runtime.wait(fleet.begin_restore(into, &settings, wish)).map_err(explain)?;
+        let restore =
+            runtime.wait(fleet.begin_restore(into, &settings, wish)).map_err(|error| explain(error.into()))?;
         let allow_unprotected = args.allow_unprotected || restore.destination.allow_unprotected;
         let destination = Destination { replace: restore.exists, allow_unprotected, ..restore.destination.clone() };
         let filled = match restore.exists && !args.replace {

@@ -1,13 +1,13 @@
 //! `daymark tenant --fleet`: the commands for the tenants of a fleet. Those that only read run in the tenant's cell.
 
 use anyhow::{bail, ensure};
+use daymark_admin::fleet::tenants::Wish;
+use daymark_admin::fleet::{Cell, Fleet};
 use daymark_client::tenant::{CreateTenantRequest, ListedTenant, Tenant, TenantSettings};
 use serde_json::json;
 
 use super::{Cluster, Command, RestoreArgs, TenantArgs, settings_of, view};
 use crate::blocking::Background;
-use crate::fleet::tenants::Wish;
-use crate::fleet::{Cell, Fleet};
 
 fn cluster(runtime: &Background, cell: &Cell) -> Cluster {
     Cluster { runtime: runtime.clone(), root: cell.root.clone(), endpoints: cell.endpoints.clone() }
@@ -15,7 +15,7 @@ fn cluster(runtime: &Background, cell: &Cell) -> Cluster {
 
 impl TenantArgs {
     pub(super) async fn execute_in_fleet(&self, runtime: &Background) -> anyhow::Result<()> {
-        let fleet = Fleet::connect(&self.reach).await?;
+        let fleet = crate::fleet::connect(&self.reach).await?;
         if let Some(given) = self.reach.cell()
             && let Command::Show { name }
             | Command::Save { name, .. }
@@ -111,7 +111,7 @@ impl TenantArgs {
                     self.write_out
                         .print(&text, &in_cell(&ListedTenant { tenant: Some(tenant), ..Default::default() }, &cell))?;
                 }
-                Err(error) if names.len() == 1 => return Err(error),
+                Err(error) if names.len() == 1 => return Err(error.into()),
                 Err(error) => {
                     errln!("cannot create {name}: {error:#}");
                     failed += 1;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use daymark_admin::tenants::Profile;
+use daymark_admin::transfer::{self, NewTenant};
 use daymark_client::Client;
 use daymark_client::tenant::{
     CreateTenantRequest, FenceState, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings, TenantUsage,
@@ -29,7 +30,7 @@ use crate::etcd_snapshot::import::Numbering;
 use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::reader::Checksum;
 use crate::etcd_snapshot::{input, save};
-use crate::migrate::{self, MigrateArgs, NewTenant, SwitchFlags};
+use crate::migrate::{MigrateArgs, SwitchFlags};
 use crate::source;
 use crate::tenant_fill::{self, Destination};
 
@@ -246,7 +247,7 @@ impl TenantArgs {
             }
             Command::Adopt { name } => {
                 let revision =
-                    migrate::adopt(&cluster.root, &cluster.find(name).await?.tenant.unwrap_or_default()).await?;
+                    transfer::adopt(&cluster.root, &cluster.find(name).await?.tenant.unwrap_or_default()).await?;
                 let tenant = cluster.find(name).await?.tenant.unwrap_or_default();
                 (format!("tenant {name} serves, at revision {revision}; running clients list again"), tenant)
             }
@@ -486,15 +487,12 @@ impl MoveArgs {
     fn run(&self, reach: &ClientFlags) -> anyhow::Result<()> {
         let source = reach.with_tenant((!self.from_cluster).then_some(&self.name));
         let target = self.target.with_tenant(self.target.tenant().or(Some(&self.name)));
-        let settings = |original| self.new.settings.applied_to(original);
-        let new = NewTenant {
-            settings: &settings,
-            allow_unprotected: self.new.allow_unprotected,
-            exists: self.resume,
-            in_fleet: None,
-            part: None,
-        };
-        MigrateArgs::of_tenant(source, target, self.switch.clone()).move_into(&new)
+        let flags = self.new.settings.clone();
+        let mut new = NewTenant::default();
+        new.settings = std::sync::Arc::new(move |original| flags.applied_to(original));
+        new.allow_unprotected = self.new.allow_unprotected;
+        new.exists = self.resume;
+        MigrateArgs::of_tenant(source, target, self.switch.clone()).move_into(new)
     }
 }
 

@@ -1,15 +1,17 @@
-//! What the commands do to a fleet: several ordinary clusters, the *cells*, behind proxies. See `docs/guides/fleet.md`.
+//! Operations on a fleet: several ordinary clusters, the *cells*, behind proxies. See `docs/guides/fleet.md`.
 //!
 //! There is no controller. Each command first writes its intent into the fleet directory, then acts in the cells, and
 //! then writes the result. So it can be killed at any moment and repeated. The cells alone decide who owns a key, by the
-//! fence of `migrate`; the directory only follows them.
+//! fence of a transfer; the directory only follows them.
 //!
 //! `cells` adds and removes cells, and `takeover` lets the directory follow what they have. `tenants` creates, changes
 //! and deletes tenants, `transfer` moves and splits them. `placement` chooses cells from what `survey` has found, and
 //! `rebalance` runs many moves.
 
 pub mod cells;
+mod event;
 pub mod placement;
+mod proxies;
 pub mod rebalance;
 pub mod resource;
 pub mod survey;
@@ -17,47 +19,72 @@ mod takeover;
 pub mod tenants;
 pub mod transfer;
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
-use daymark_client::Client;
 use daymark_client::tenant::{self, FenceState, ListedTenant};
+use daymark_client::{Client, ClientError};
+use daymark_core::error::Error as ServerError;
 use daymark_proxy::directory::Directory;
 use daymark_proxy::records::{Part, Place, Stage, Tenant};
 use daymark_state::published::tenancy::{self, departures, fence_state};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::client_flags::{ClientFlags, new_client};
+pub use self::event::Event;
+use crate::{Access, Context, Error, ErrorKind, Progress, Result, server_error};
 
-/// The directory and the cells of a fleet, as root sees them. All take the same credentials.
+/// The directory and the cells of a fleet, as root sees them. All take the same credentials. It remembers the
+/// addresses of cells, so a long-running program creates one for each reconciliation.
 pub struct Fleet {
     pub directory: Directory,
-    flags: ClientFlags,
-    cells: RefCell<BTreeMap<String, Rc<OnceCell<Cell>>>>,
+    access: Access,
+    timeout: Duration,
+    progress: Progress<Event>,
+    cells: Mutex<BTreeMap<String, Arc<OnceCell<Cell>>>>,
 }
 
 /// A cell that has answered.
 #[derive(Clone)]
 pub struct Cell {
     pub name: String,
-    pub flags: ClientFlags,
+    pub access: Access,
     pub endpoints: Vec<String>,
     /// A client outside its tenants.
     pub root: Client,
     pub cluster_id: u64,
     pub allow_unprotected: bool,
+    /// A client for each of `endpoints`.
+    members: Vec<Client>,
+    timeout: Duration,
 }
 
 impl Cell {
-    async fn connect(name: &str, flags: ClientFlags) -> anyhow::Result<Self> {
-        let (config, caller) = flags.settings()?;
-        let (endpoints, root) = (config.endpoints.clone(), new_client(config, caller)?.aware_of_parts());
-        let members = tokio::time::timeout(flags.answer_timeout(), root.cluster().member_list(true)).await;
-        let cluster_id = members.context("no answer")??.header.unwrap_or_default().cluster_id;
-        let flags = flags.with_endpoints(endpoints.clone());
-        Ok(Self { name: name.to_owned(), flags, endpoints, root, cluster_id, allow_unprotected: false })
+    async fn connect(name: &str, access: Access, timeout: Duration) -> Result<Self> {
+        let root = access.client()?.aware_of_parts();
+        let endpoints = access.config.endpoints.clone();
+        let members = endpoints.chunks(1).map(|one| access.at(one).client()).collect::<Result<_, _>>()?;
+        let listed = tokio::time::timeout(timeout, root.cluster().member_list(true)).await;
+        let cluster_id = listed.unwrap_or(Err(ClientError::TimedOut(timeout)))?.header.unwrap_or_default().cluster_id;
+        Ok(Self {
+            name: name.to_owned(),
+            access,
+            endpoints,
+            root,
+            cluster_id,
+            allow_unprotected: false,
+            members,
+            timeout,
+        })
+    }
+
+    /// Deletes exactly `tenant`, and returns its last record. `None` if another command was faster, maybe a killed one.
+    pub async fn delete(&self, tenant: &tenant::Tenant) -> Result<Option<tenant::Tenant>> {
+        match self.root.tenants().delete_exactly(&tenant.name, tenant.id).await {
+            Err(error) if server_error(&error) == Some(ServerError::TenantNotFound) => Ok(None),
+            deleted => Ok(Some(deleted?)),
+        }
     }
 
     /// The cluster id in the headers of `tenant`.
@@ -66,21 +93,22 @@ impl Cell {
     }
 
     /// The complete tenant with this name, in any state of a move.
-    pub async fn find(&self, name: &str) -> anyhow::Result<Option<ListedTenant>> {
+    pub async fn find(&self, name: &str) -> Result<Option<ListedTenant>> {
         let found = self.root.tenants().get(name).await.with_context(|| format!("the cell {}", self.name))?;
         Ok(found.filter(|listed| listed.tenant.as_ref().is_some_and(|tenant| !tenant.filling)))
     }
 
     /// Whether the clients of the tenant `name` are served here.
-    pub async fn serves(&self, name: &str) -> anyhow::Result<bool> {
+    pub async fn serves(&self, name: &str) -> Result<bool> {
         Ok(self.find(name).await?.and_then(|listed| listed.tenant).is_some_and(|tenant| is_resident(&tenant)))
     }
 
     /// The tenant `name` that `place` describes; `None` if the cell has none of this name.
-    pub async fn find_at(&self, name: &str, place: &Place) -> anyhow::Result<Option<tenant::Tenant>> {
+    pub async fn find_at(&self, name: &str, place: &Place) -> Result<Option<tenant::Tenant>> {
         let found = self.find(name).await?.and_then(|listed| listed.tenant);
-        ensure!(
+        require!(
             found.as_ref().is_none_or(|tenant| [0, self.store_of(tenant)].contains(&place.store)),
+            FailedPrecondition,
             "the cell {0} has another {name} than the directory knows, as after a restore: `daymark fleet add-cell {0}` \
              takes it over",
             self.name
@@ -89,9 +117,11 @@ impl Cell {
     }
 
     /// As [`Cell::find_at`], but the tenant must exist.
-    pub async fn expect(&self, name: &str, place: &Place) -> anyhow::Result<tenant::Tenant> {
+    pub async fn expect(&self, name: &str, place: &Place) -> Result<tenant::Tenant> {
         let found = self.find_at(name, place).await?;
-        found.with_context(|| format!("the cell {} has no tenant {name}; see `daymark fleet status`", self.name))
+        found.ok_or_else(|| {
+            not_found(format!("the cell {} has no tenant {name}; see `daymark fleet status`", self.name))
+        })
     }
 }
 
@@ -106,44 +136,55 @@ pub fn whole_name(tenant: &tenant::Tenant) -> &str {
 }
 
 impl Fleet {
-    /// `flags` lead to the directory.
-    pub async fn connect(flags: &ClientFlags) -> anyhow::Result<Self> {
-        let flags = flags.for_directory();
-        let (config, caller) = flags.settings()?;
-        let client = new_client(config, caller)?;
-        flags.check_answer(&client).await.context("the fleet directory")?;
-        Ok(Self { directory: Directory { client }, flags, cells: RefCell::default() })
+    /// `access` leads to the directory. A cell that does not respond within `timeout` counts as unreachable. Must be
+    /// called within a Tokio runtime.
+    pub fn new(access: &Access, timeout: Duration, progress: Progress<Event>) -> Result<Self> {
+        let access = access.outside();
+        Ok(Self {
+            directory: Directory { client: access.client()? },
+            access,
+            timeout,
+            progress,
+            cells: Mutex::default(),
+        })
     }
 
     /// Connects to the cell `name`, once.
-    pub async fn cell(&self, name: &str) -> anyhow::Result<Cell> {
-        ensure!(!name.is_empty(), "its cell is lost, or was not added yet: restore it, or see `daymark fleet status`");
-        let known = self.cells.borrow_mut().entry(name.to_owned()).or_default().clone();
-        let connect = async || {
+    pub async fn cell(&self, name: &str) -> Result<Cell> {
+        require!(
+            !name.is_empty(),
+            AlreadyExists,
+            "its cell is lost, or was not added yet: restore it, or see `daymark fleet status`"
+        );
+        let known = self.cells.lock().entry(name.to_owned()).or_default().clone();
+        let connect = || async {
             let found = self.directory.cell(name).await?;
-            let found = found.with_context(|| format!("the fleet has no cell {name:?}; see `daymark fleet status`"))?;
-            let flags = self.flags.with_endpoints(found.record.endpoints);
-            let cell = Cell::connect(name, flags).await.with_context(|| format!("the cell {name}"))?;
+            let found = found
+                .ok_or_else(|| not_found(format!("the fleet has no cell {name:?}; see `daymark fleet status`")))?;
+            let access = self.access.at(&found.record.endpoints);
+            let cell = Cell::connect(name, access, self.timeout).await.with_context(|| format!("the cell {name}"))?;
             Ok(Cell { allow_unprotected: found.record.allow_unprotected, ..cell })
         };
         known.get_or_try_init(connect).await.cloned()
     }
 
     /// The tenant that has this name, or a part with this name, and its own name.
-    pub async fn find(&self, name: &str) -> anyhow::Result<(String, Tenant)> {
+    pub async fn find(&self, name: &str) -> Result<(String, Tenant)> {
         let found = self.directory.whole_of(name).await?;
-        found.with_context(|| format!("the fleet has no tenant {name:?}; `daymark tenant list --fleet` shows all"))
+        found.ok_or_else(|| {
+            not_found(format!("the fleet has no tenant {name:?}; `daymark tenant list --fleet` shows all"))
+        })
     }
 
     /// Lets `change` edit the record of the tenant `whole`, which must exist.
-    async fn edit(&self, whole: &str, change: impl Fn(&mut Tenant) -> anyhow::Result<()>) -> anyhow::Result<Tenant> {
-        let deleted = || format!("the tenant {whole} was deleted");
-        let edited = self.directory.update(whole, |record| change(record.as_mut().with_context(deleted)?)).await?;
-        edited.with_context(deleted)
+    async fn edit(&self, whole: &str, change: impl Fn(&mut Tenant) -> Result<()>) -> Result<Tenant> {
+        let deleted = || not_found(format!("the tenant {whole} was deleted"));
+        let edited = self.directory.update(whole, |record| change(record.as_mut().ok_or_else(deleted)?)).await?;
+        edited.ok_or_else(deleted)
     }
 
     /// Makes the directory say that `cell` serves `tenant`, with the settings that it has there.
-    pub async fn register(&self, cell: &Cell, tenant: &tenant::Tenant) -> anyhow::Result<()> {
+    pub async fn register(&self, cell: &Cell, tenant: &tenant::Tenant) -> Result<()> {
         let describe = |record: &mut Option<Tenant>| describe(record.get_or_insert_default(), cell, tenant);
         self.directory.update(whole_name(tenant), describe).await.map(drop)
     }
@@ -151,9 +192,14 @@ impl Fleet {
 
 /// Puts into `record` what `cell` knows of `tenant`, which is its home or one of its parts. Fails if the record has that
 /// in another cell, or if it is a home from before a split.
-fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> anyhow::Result<()> {
+fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> Result<()> {
     if let Some(part) = unfenced_part(record, tenant) {
-        bail!("{} is from before the split of {}, and would serve its old keys", tenant.name, part.name);
+        fail!(
+            FailedPrecondition,
+            "{} is from before the split of {}, and would serve its old keys",
+            tenant.name,
+            part.name
+        );
     }
     let mut add_part = |name: &String, prefix: &[u8], since: i64| {
         if record.part(name).is_none() {
@@ -176,7 +222,7 @@ fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> anyhow
         place.stays.last_mut().filter(|_| place.cell.is_empty()).into_iter().for_each(|stay| stay.until = now());
         (place.cell, place.store) = (cell.name.clone(), store);
     } else if (place.next.as_ref(), place.store) != (Some(&cell.name), store) {
-        bail!("the fleet has a tenant {} already, in the cell {}", tenant.name, place.cell);
+        fail!(AlreadyExists, "the fleet has a tenant {} already, in the cell {}", tenant.name, place.cell);
     }
     Ok(())
 }
@@ -185,6 +231,10 @@ fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> anyhow
 fn unfenced_part<'a>(record: &'a Tenant, tenant: &tenant::Tenant) -> Option<&'a Part> {
     let is_fenced = |part: &Part| departures(tenant).iter().any(|departure| departure.name == part.name);
     record.parts.iter().find(|part| !tenancy::is_part(tenant) && part.stage != Stage::Splitting && !is_fenced(part))
+}
+
+fn not_found(message: String) -> Error {
+    Error::new(ErrorKind::NotFound, message)
 }
 
 /// The time for the records of the directory.

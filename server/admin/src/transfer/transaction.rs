@@ -22,7 +22,7 @@ use daymark_client::kv::{DeleteOptions, GetOptions, PutOptions};
 use daymark_client::txn::{Compare, Is, Op, Txn};
 use daymark_client::{Client, ClientError, KeyRange};
 
-use daymark_admin::tenants::sieve::Sieve;
+use crate::tenants::sieve::Sieve;
 
 /// The default of `--max-txn-ops`. The operations of a nested transaction and of those around it count together.
 const OPS_MAX: usize = 128;

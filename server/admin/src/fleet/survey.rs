@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Context;
+use daymark_api::etcdserverpb::AlarmType;
 use daymark_client::tenant::{FenceState, ListTenantsRequest, ListTenantsResponse, ListedTenant};
 use daymark_proxy::directory::Contents;
 use daymark_proxy::records::{Place, Stage, Tenant};
@@ -10,7 +10,9 @@ use daymark_state::published::tenancy::{self, fence_state};
 use futures_util::future::join_all;
 
 use super::placement::{Load, Pool};
-use super::{Fleet, is_resident, unfenced_part, whole_name};
+use super::{Event, Fleet, is_resident, unfenced_part, whole_name};
+use crate::tenants::with_access_of;
+use crate::{Context, Progress, Result};
 
 /// The tenants of one cell.
 pub struct Listing {
@@ -24,7 +26,8 @@ pub struct Listing {
 pub struct Survey {
     pub contents: Contents,
     /// For each cell its tenants, or why they are unknown.
-    pub cells: BTreeMap<String, anyhow::Result<Listing>>,
+    pub cells: BTreeMap<String, Result<Listing>>,
+    progress: Progress<Event>,
 }
 
 /// Something that an operator has to do.
@@ -59,19 +62,42 @@ impl Listing {
 
 impl Fleet {
     /// Reads the directory, and asks all cells at once.
-    pub async fn survey(&self) -> anyhow::Result<Survey> {
+    pub async fn survey(&self) -> Result<Survey> {
         let contents = self.directory.read(false).await?;
-        let cells = self.list_cells(contents.cells.keys()).await;
-        Ok(Survey { contents, cells })
+        let cells = self.list_cells(contents.cells.keys().cloned().collect()).await;
+        Ok(Survey { contents, cells, progress: self.progress.clone() })
+    }
+
+    /// Everything that an operator has to do about the fleet of `survey`.
+    pub async fn findings(&self, survey: &Survey) -> Result<Vec<Finding>> {
+        let mut findings = self.unreached_cells(survey).await;
+        let has_protected_cell = survey.contents.cells.values().any(|cell| !cell.allow_unprotected);
+        if has_protected_cell && !self.is_directory_protected().await? {
+            findings.push(Finding {
+                problem: "the directory has no authentication, so any client can change the routes of all tenants"
+                    .into(),
+                remedy:
+                    "add root there, and a user for the proxies that may read /daymark/fleet/; then run `daymark auth \
+                         enable`"
+                        .into(),
+            });
+        }
+        findings.extend(survey.findings());
+        Ok(findings)
+    }
+
+    pub(super) async fn is_directory_protected(&self) -> Result<bool> {
+        match self.directory.client.auth().status().await {
+            // Only a cluster with authentication denies anything.
+            Err(error) if error.refusal() == Some(daymark_client::Refusal::PermissionDenied) => Ok(true),
+            status => Ok(status.context("the fleet directory")?.enabled),
+        }
     }
 
     /// Asks the cells with these names at once.
-    pub(super) async fn list_cells(
-        &self,
-        names: impl Iterator<Item = &String>,
-    ) -> BTreeMap<String, anyhow::Result<Listing>> {
-        let list = async |name: &String| {
-            let cell = self.cell(name).await?;
+    pub(super) async fn list_cells(&self, names: Vec<String>) -> BTreeMap<String, Result<Listing>> {
+        let list = |name: String| async move {
+            let cell = self.cell(&name).await?;
             let request = ListTenantsRequest { all_members: true, ..Default::default() };
             let list = cell.root.tenants().list_with(request).await.with_context(|| format!("the cell {name}"))?;
             let named = list.tenants.iter().enumerate().filter_map(|(at, listed)| Some((listed.tenant.as_ref()?, at)));
@@ -79,16 +105,20 @@ impl Fleet {
                 named.filter(|(tenant, _)| !tenant.filling).map(|(tenant, at)| (tenant.name.clone(), at)).collect();
             Ok(Listing { cluster_id: cell.cluster_id, list, by_name })
         };
-        join_all(names.map(async |name| (name.clone(), list(name).await))).await.into_iter().collect()
+        let listings = join_all(names.clone().into_iter().map(list)).await;
+        names.into_iter().zip(listings).collect()
     }
 }
 
 /// The cells of `listings` that proxies can use. Those that do not answer get a warning.
-pub(super) fn pool_of<'a>(listings: impl Iterator<Item = (&'a String, &'a anyhow::Result<Listing>)>) -> Pool {
-    let load = |(name, listing): (&String, &anyhow::Result<Listing>)| {
+pub(super) fn pool_of<'a>(
+    listings: impl Iterator<Item = (&'a String, &'a Result<Listing>)>,
+    progress: &Progress<Event>,
+) -> Pool {
+    let load = |(name, listing): (&String, &Result<Listing>)| {
         listing
             .as_ref()
-            .inspect_err(|error| errln!("warning: left out {error:#}"))
+            .inspect_err(|&error| progress.report(Event::CellSkipped(error.clone())))
             .ok()
             .filter(|it| it.list.trusts_proxies)
             .map(|it| (name.clone(), it.load()))
@@ -100,7 +130,7 @@ impl Survey {
     /// The open cells of `pool` that answer.
     pub fn pool(&self, pool: &str) -> Pool {
         let is_open = |name: &String| self.contents.cells.get(name).is_some_and(|it| it.pool == pool && !it.closed);
-        pool_of(self.cells.iter().filter(|(name, _)| is_open(name)))
+        pool_of(self.cells.iter().filter(|(name, _)| is_open(name)), &self.progress)
     }
 
     /// The tenant or part `name` in the cell `cell`.
@@ -109,7 +139,7 @@ impl Survey {
     }
 
     /// Where the directory and the cells disagree, and what a command has left unfinished.
-    pub fn findings(&self) -> Vec<Finding> {
+    fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut add = |problem: String, remedy: String| findings.push(Finding { problem, remedy });
         for key in &self.contents.damaged {
@@ -122,7 +152,7 @@ impl Survey {
             let listing = match listing {
                 Ok(listing) => listing,
                 Err(error) => {
-                    add(format!("{error:#}"), format!("`daymark status --cell {name}` shows why"));
+                    add(error.to_string(), format!("`daymark status --cell {name}` shows why"));
                     continue;
                 }
             };
@@ -207,12 +237,24 @@ impl Survey {
             );
         }
         let settings = tenancy::settings(tenant);
+        let home = self.listed(&record.home.cell, whole).and_then(|it| it.tenant.as_ref()).map(tenancy::settings);
+        let mut alarms = listing.get(name)?.usage.iter().flat_map(|usage| &usage.alarms);
         let problem = if tenancy::cluster_id(listing.cluster_id, tenant) != place.store {
             format!("{name} was restored or replaced in {cell}, and proxies do not reach it")
         } else if name == whole
             && (&settings.client_names, settings.max_connections) != (&record.client_names, record.max_connections)
         {
             format!("proxies have other settings of {name} than {cell}")
+        } else if let Some(home) = home.filter(|home| with_access_of(settings, home) != *settings) {
+            return found(
+                format!("the part {name} has other client names or access settings than {whole}"),
+                format!("`daymark tenant update {whole} --open={} --fleet` copies them to all parts", home.open),
+            );
+        } else if alarms.any(|alarm| alarm.alarm() == AlarmType::Nospace) {
+            return found(
+                format!("{name} has reached its quota, and refuses writes (NOSPACE)"),
+                format!("`daymark status --cell {cell}` shows how to free space or raise the quota"),
+            );
         } else {
             return None;
         };

@@ -12,24 +12,19 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
 use daymark_client::kv::GetOptions;
 use daymark_client::tenant::{FillChange, Tenants};
 use daymark_client::watch::WatchOptions;
-use daymark_client::{Client, ClientError, KeyRange};
+use daymark_client::{Client, ClientError, KeyRange, Refusal};
 use tokio::sync::watch;
 
 use super::backlog::Backlog;
 use super::leases::Leases;
 use super::pace::{Pace, WINDOW_MAX};
 use super::transaction::{Form, Revision};
-use super::{Postponed, START_AGAIN, is_transient};
-use crate::source;
-use daymark_admin::tenants::sieve::Sieve;
-
-/// The advice if a revision does not fit into a request with a comparison.
-const NEEDS_HEADROOM: &str = "needs a higher --max-request-bytes in the new cluster: restart its members with that, \
-                              and run this command again without --snapshot";
+use super::{Event, is_transient};
+use crate::tenants::sieve::Sieve;
+use crate::{Context, Error, ErrorKind, Progress, Remedy, Result, source};
 
 /// A batch of transactions ends once its keys and values exceed this size.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
@@ -107,8 +102,9 @@ impl Replay {
 
     /// Replays revisions as they arrive, and retries through restarts and elections of both clusters. Returns only with
     /// an error that a retry cannot fix, for example because the clusters have diverged.
-    pub async fn follow(&mut self) -> anyhow::Result<Infallible> {
-        let (mut aligned_at, mut last_failure) = (Instant::now(), String::new());
+    pub async fn follow(&mut self, progress: &Progress<Event>) -> Result<Infallible> {
+        let mut aligned_at = Instant::now();
+        let mut is_failing = false;
         // An earlier call may have been dropped while it was sending.
         self.is_in_doubt |= !self.next.is_empty();
         loop {
@@ -119,13 +115,12 @@ impl Replay {
                 aligned_at = Instant::now();
             }
             match step {
-                Ok(()) => last_failure.clear(),
+                Ok(()) => is_failing = false,
                 Err(error) if is_transient(&error) => {
-                    let failure = format!("{error:#}");
-                    if failure != last_failure {
-                        errln!("trying again: {failure}");
+                    if !std::mem::replace(&mut is_failing, true) {
+                        progress.report(Event::Retrying(error));
                     }
-                    (last_failure, self.is_in_doubt) = (failure, true);
+                    self.is_in_doubt = true;
                     self.members.rotate_left(1);
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -137,7 +132,7 @@ impl Replay {
     /// Completes the replay. Call this after the writes to the old cluster have been stopped and its last revision has
     /// been replayed. Copies the leases and the compact revision once more, and checks that both clusters are at the
     /// same revision.
-    pub async fn finish(&mut self) -> anyhow::Result<()> {
+    pub async fn finish(&mut self) -> Result<()> {
         loop {
             match self.try_to_finish().await {
                 Err(error) if is_transient(&error) => self.members.rotate_left(1),
@@ -147,12 +142,12 @@ impl Replay {
         }
     }
 
-    async fn try_to_finish(&mut self) -> anyhow::Result<()> {
+    async fn try_to_finish(&mut self) -> Result<()> {
         self.align().await?;
         self.leases.finish().await?;
         let (old, new) =
             (source::header(&self.old).await?.revision, source::header(self.new_cluster()).await?.revision);
-        ensure!(old == self.revision(), Postponed("the old cluster has taken writes again"));
+        require!(old == self.revision(), Conflict, "the old cluster has taken writes again");
         self.check_revision(new, old)
     }
 
@@ -165,18 +160,18 @@ impl Replay {
     }
 
     /// Fills `next`. Waits a while if that is empty.
-    async fn receive(&mut self) -> anyhow::Result<()> {
+    async fn receive(&mut self) -> Result<()> {
         while self.next.len() < if self.arriving.is_some() { APPENDED_MAX } else { WINDOW_MAX } {
             let received = match self.next.is_empty() {
                 true => tokio::time::timeout(UPKEEP_INTERVAL, self.backlog.revisions.recv()).await.ok().flatten(),
                 false => self.backlog.revisions.try_recv().ok(),
             };
             let Some(received) = received else { break };
-            let (mut revision, _) = received.context(START_AGAIN)?;
+            let (mut revision, _) = received.map_err(|error| error.with_kind(ErrorKind::Diverged))?;
             let expected = self.next.back().map_or(self.revision(), |last| last.number) + 1;
             // The snapshot has the first few already.
             if revision.number >= expected {
-                ensure!(revision.number == expected, "the old cluster has not sent revision {expected}");
+                require!(revision.number == expected, Internal, "the old cluster has not sent revision {expected}");
                 self.sieve.iter_mut().for_each(|sieve| revision.sift(sieve));
                 self.next.push_back(revision);
             }
@@ -185,13 +180,15 @@ impl Replay {
     }
 
     /// Sends the next revisions, and takes those out of `next` that were applied.
-    async fn send(&mut self) -> anyhow::Result<()> {
+    async fn send(&mut self) -> Result<()> {
         if self.is_in_doubt {
             self.settle().await?;
         }
         if let Some(since) = self.unguarded_since {
             let revision = self.revision() + 1;
-            ensure!(since.elapsed() < UNGUARDED_WAIT_MAX, "revision {revision} got no answer, and {NEEDS_HEADROOM}");
+            if since.elapsed() >= UNGUARDED_WAIT_MAX {
+                return Err(needs_headroom(revision, "got no answer"));
+            }
             self.is_in_doubt = true;
             tokio::time::sleep(RETRY_PAUSE).await;
             return Ok(());
@@ -233,7 +230,7 @@ impl Replay {
                     // An earlier attempt may have arrived late.
                     self.settle().await?;
                 }
-                ensure!(self.revision() > before, "the clusters differ before revision {expected}; {START_AGAIN}");
+                require!(self.revision() > before, Diverged, "the clusters differ before revision {expected}");
                 return Ok(());
             }
             self.check_revision(answer.header.map_or(0, |header| header.revision), expected)?;
@@ -254,12 +251,13 @@ impl Replay {
     }
 
     /// Appends the next revisions to the tenant `id`.
-    async fn append(&mut self, tenants: &Tenants, id: u64) -> anyhow::Result<()> {
+    async fn append(&mut self, tenants: &Tenants, id: u64) -> Result<()> {
         let count = self.grant_leases(self.appended_len()).await?;
         let changes = self.next.iter().take(count).flat_map(|revision| (0..).zip(&revision.changes));
-        let changes =
-            changes.map(|(sub, change)| FillChange { kv: Some(change.kv.clone()), sub, deleted: change.is_delete });
-        let found = match tenants.append(id, changes.collect()).await {
+        let changes = changes
+            .map(|(sub, change)| FillChange { kv: Some(change.kv.clone()), sub, deleted: change.is_delete })
+            .collect();
+        let found = match tenants.append(id, changes).await {
             Err(error) if is_too_large(&error) => {
                 // The new cluster has a small --max-request-bytes.
                 self.arriving = None;
@@ -276,7 +274,7 @@ impl Replay {
     /// outdated lease can only be replaced right before the revision that uses it.
     async fn grant_leases(&self, count: usize) -> Result<usize, ClientError> {
         let batch = || self.next.iter().take(count);
-        let mut outdated = self.leases.grant(batch().flat_map(Revision::leases)).await?;
+        let mut outdated = self.leases.grant(batch().flat_map(Revision::leases).collect()).await?;
         for id in batch().take(1).flat_map(Revision::leases).collect::<BTreeSet<_>>() {
             if outdated.contains(&id) && self.leases.replace(id).await? {
                 outdated.remove(&id);
@@ -287,12 +285,12 @@ impl Replay {
     }
 
     /// Sends the next revision without a comparison.
-    async fn send_unguarded(&mut self) -> anyhow::Result<()> {
+    async fn send_unguarded(&mut self) -> Result<()> {
         let (revision, cluster) = (&self.next[0], self.new_cluster());
         let (number, request) = (revision.number, revision.unguarded_request(cluster).await?);
         match request.send(cluster).await {
             Ok(()) => (self.unguarded_since, self.is_in_doubt) = (Some(Instant::now()), true),
-            Err(error) if is_too_large(&error) => bail!("revision {number} is too large, and {NEEDS_HEADROOM}"),
+            Err(error) if is_too_large(&error) => return Err(needs_headroom(number, "is too large")),
             Err(error) => {
                 self.unguarded_since = error.outcome_unknown().then(Instant::now);
                 return Err(error).with_context(|| format!("the new cluster has not taken revision {number}"));
@@ -323,7 +321,7 @@ impl Replay {
 
     /// Reads the new cluster to find out which revisions were applied although no response said so, and advances past
     /// them.
-    async fn settle(&mut self) -> anyhow::Result<()> {
+    async fn settle(&mut self) -> Result<()> {
         let found = source::header(self.new_cluster()).await?.revision;
         while let Some(revision) = self.next.front().filter(|revision| revision.number <= found) {
             let (witness, options) =
@@ -344,18 +342,19 @@ impl Replay {
         self.position.send_modify(|revision| *revision += 1);
     }
 
-    fn check_revision(&self, found: i64, expected: i64) -> anyhow::Result<()> {
+    fn check_revision(&self, found: i64, expected: i64) -> Result<()> {
         if found != expected {
-            bail!(
+            fail!(
+                Diverged,
                 "the new cluster is at revision {found} instead of {expected}, because a client has written to it or a \
-                 lease has expired there; {START_AGAIN}"
+                 lease has expired there"
             );
         }
         Ok(())
     }
 
     /// Copies the leases and the compact revision.
-    async fn align(&mut self) -> anyhow::Result<()> {
+    async fn align(&mut self) -> Result<()> {
         self.leases.align().await?;
         let compacted = self.compact_revision_of_old().await?.min(self.revision());
         if compacted > self.compacted {
@@ -387,5 +386,14 @@ impl Replay {
 
 /// Whether the server or its gRPC layer has refused a request for its size.
 pub fn is_too_large(error: &ClientError) -> bool {
-    source::says(error, "request is too large") || source::says(error, "received message larger than max")
+    error.refusal() == Some(Refusal::TooLarge)
+}
+
+/// The error for a revision that does not fit into a request together with its comparison.
+fn needs_headroom(revision: i64, symptom: &str) -> Error {
+    let message = format!(
+        "revision {revision} {symptom}, and needs a higher --max-request-bytes in the new cluster: restart its members \
+         with that"
+    );
+    Error::new(ErrorKind::FailedPrecondition, message).with_remedy(Remedy::Rerun)
 }

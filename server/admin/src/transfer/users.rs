@@ -6,7 +6,6 @@
 //! takes another snapshot of the old cluster, because only a snapshot has the password hashes. The method then applies
 //! the differences to the new cluster through the Auth API.
 
-use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use daymark_api::authpb::{self, permission::Type};
 use daymark_client::auth::{Access, Auth};
@@ -15,10 +14,9 @@ use daymark_core::error::Error as ServerError;
 use daymark_state::apply::state::auth::StoredAuth;
 use prost::Message;
 
-use super::Clusters;
-use super::START_AGAIN;
-use crate::client_flags::server_error;
-use crate::source;
+use super::Event;
+use super::copier::Ends;
+use crate::{Context, Result, server_error, source};
 
 /// The users and roles that the new cluster is known to have.
 #[derive(Default)]
@@ -37,18 +35,18 @@ impl Users {
 
     /// Whether the users and roles of the cluster `old` are unchanged since [`Users::copy`]. Always true if `old` runs
     /// etcd 3.4, which lacks the `AuthStatus` call that reveals such changes.
-    pub async fn are_current(&self, old: &Client) -> anyhow::Result<bool> {
+    pub async fn are_current(&self, old: &Client) -> Result<bool> {
         Ok(source::auth_version(old).await?.is_none_or(|version| Some(version) == self.version))
     }
 
     /// Makes the users and roles of the new cluster equal to those of the old one, and enables or disables
     /// authentication to match.
-    pub(super) async fn copy(&mut self, clusters: &Clusters) -> anyhow::Result<()> {
-        let version = source::auth_version(&clusters.old).await?;
+    pub(super) async fn copy(&mut self, ends: &Ends) -> Result<()> {
+        let version = source::auth_version(&ends.old.store).await?;
         if version.is_some() && version == self.version {
             return Ok(());
         }
-        let (old, new) = (clusters.old.auth(), clusters.new.auth());
+        let (old, new) = (ends.old.store.auth(), ends.new.store.auth());
         if [old.user_list().await?, old.role_list().await?, new.user_list().await?, new.role_list().await?]
             .concat()
             .is_empty()
@@ -56,16 +54,16 @@ impl Users {
             self.version = version;
             return Ok(());
         }
-        errln!("reading users and roles from another snapshot");
-        let wanted = read_auth(clusters, &clusters.old, &clusters.old_endpoints).await?;
+        ends.progress.report(Event::CopyingUsers);
+        let wanted = ends.old.download(&ends.progress).await?.auth()?;
         // It is taken out, because a copy that fails halfway leaves the new cluster with unknown users.
         let present = match self.copied.take() {
             Some(copied) => copied,
-            None => read_auth(clusters, &clusters.new, &clusters.new_endpoints).await?,
+            None => ends.new.read_auth(&ends.progress).await?,
         };
         let copy = async {
             copy_roles(&wanted, &new).await?;
-            copy_users(&wanted, &present, &clusters.new).await?;
+            copy_users(&wanted, &present, &ends.new.store).await?;
             remove_others(&wanted, &new).await
         };
         copy.await.context("could not copy users and roles")?;
@@ -79,26 +77,26 @@ impl Users {
     }
 }
 
-/// Reads the users and roles of `cluster` from a snapshot. No other call shows whether a user has a password.
-async fn read_auth(clusters: &Clusters, cluster: &Client, endpoints: &[String]) -> anyhow::Result<StoredAuth> {
-    let file = clusters.download(cluster, endpoints).await?;
-    tokio::task::spawn_blocking(move || Ok(file.auth()?)).await?
+fn text(name: &[u8]) -> Result<&str> {
+    let Ok(text) = str::from_utf8(name) else { fail!(Corrupt, "the name {} is not UTF-8", name.escape_ascii()) };
+    Ok(text)
 }
 
 /// Adds and changes users in `cluster`, which has those of `present`, until it has all of `wanted`.
-async fn copy_users(wanted: &StoredAuth, present: &StoredAuth, cluster: &Client) -> anyhow::Result<()> {
+async fn copy_users(wanted: &StoredAuth, present: &StoredAuth, cluster: &Client) -> Result<()> {
     let new = cluster.auth();
     let existing = new.user_list().await?;
     for (key, record) in &wanted.users {
-        let (user, name) = (authpb::User::decode(&record[..])?, str::from_utf8(key)?);
+        let (user, name) = (authpb::User::decode(&record[..])?, text(key)?);
         let mut exists = existing.iter().any(|other| other == name);
         let known = present.users.get(key).map(|record| authpb::User::decode(&record[..])).transpose()?;
         // Whether a user has a password is fixed when the user is added.
         if exists && known.as_ref().is_some_and(|known| has_password(known) != has_password(&user)) {
             // The migration may be logged in as this user, and would lock itself out.
-            ensure!(
+            require!(
                 !present.is_enabled || !new.user_get(name).await?.iter().any(|role| role == "root"),
-                "{name} has the role root, and has a password in only one of the clusters; {START_AGAIN}"
+                Diverged,
+                "{name} has the role root, and has a password in only one of the clusters"
             );
             new.user_delete(name).await?;
             exists = false;
@@ -112,7 +110,7 @@ async fn copy_users(wanted: &StoredAuth, present: &StoredAuth, cluster: &Client)
         if has_password(&user) && (!exists || known.is_none_or(|known| known.password != user.password)) {
             // etcd 3.4 would ignore the hash, and set an empty password.
             let takes_hashes = source::auth_version(cluster).await?.is_some();
-            ensure!(takes_hashes, "etcd 3.4 cannot take the new password of {name}: start again with --snapshot");
+            require!(takes_hashes, Diverged, "etcd 3.4 cannot take the new password of {name}");
             new.user_change_password_hash(name, &BASE64_STANDARD.encode(&user.password)).await?;
         }
         let roles = new.user_get(name).await?;
@@ -130,10 +128,10 @@ fn has_password(user: &authpb::User) -> bool {
     !user.options.is_some_and(|options| options.no_password)
 }
 
-async fn copy_roles(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {
+async fn copy_roles(wanted: &StoredAuth, new: &Auth) -> Result<()> {
     let existing = new.role_list().await?;
     for (name, record) in &wanted.roles {
-        let (role, name) = (authpb::Role::decode(&record[..])?, str::from_utf8(name)?);
+        let (role, name) = (authpb::Role::decode(&record[..])?, text(name)?);
         if !existing.iter().any(|other| other == name) {
             new.role_add(name).await?;
         }
@@ -154,7 +152,7 @@ async fn copy_roles(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn remove_others(wanted: &StoredAuth, new: &Auth) -> anyhow::Result<()> {
+async fn remove_others(wanted: &StoredAuth, new: &Auth) -> Result<()> {
     for name in new.user_list().await?.iter().filter(|name| !wanted.users.contains_key(name.as_bytes())) {
         new.user_delete(name).await?;
     }

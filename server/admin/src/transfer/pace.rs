@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, maybe_done};
 use tokio::task::coop::unconstrained;
 
 /// The maximum number of transactions in flight. Concurrent transactions share the disk syncs of the new cluster.
@@ -37,16 +37,22 @@ impl Default for Pace {
 
 impl Pace {
     /// Starts `calls`, each of which sends one transaction, in order and with the current pause before each. Waits for
-    /// all calls and returns their results in the same order. The pauses block the calling thread.
+    /// all calls and returns their results in the same order.
     pub async fn send<T>(&self, calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-        let paced = async |call| {
-            // tokio's timers are too coarse for these pauses. Blocking does no harm, because the connections run on
-            // another thread.
-            std::thread::sleep(self.gap);
-            call.await
-        };
-        // Otherwise tokio interrupts a call when the task has used its budget, and later calls overtake it.
-        unconstrained(join_all(calls.map(paced))).await
+        let gap = self.gap;
+        let mut started = Vec::new();
+        for call in calls {
+            if !gap.is_zero() && !started.is_empty() {
+                // tokio's timers are too coarse for these pauses.
+                let _ = tokio::task::spawn_blocking(move || std::thread::sleep(gap)).await;
+            }
+            // Otherwise tokio interrupts a call when the task has used its budget, and later calls overtake it.
+            let mut call = Box::pin(maybe_done(unconstrained(call)));
+            let _ = futures_util::poll!(&mut call);
+            started.push(call);
+        }
+        join_all(&mut started).await;
+        started.iter_mut().filter_map(|call| call.as_mut().take_output()).collect()
     }
 
     /// Adjusts the batch size and the pause after a batch of `sent` transactions, of which the first `applied` were

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
 use daymark_client::tenant;
 use daymark_proxy::directory::Contents;
 use daymark_proxy::records::{Place, Tenant};
@@ -12,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::cells::WRITES_MAX;
 use super::{Cell, Fleet, describe, is_resident, now, whole_name};
+use crate::{Context, Error, Result};
 
 /// What has to change in the directory for one cell.
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub(super) struct Takeover<'a> {
     /// The tenants that the directory lacks, or has with other settings.
     changed: Vec<&'a tenant::Tenant>,
     /// For each tenant that cannot be taken over, the reason.
-    pub clashes: Vec<String>,
+    pub clashes: Vec<Error>,
 }
 
 /// A place in the directory whose cell is known not to have the home or the part `name`.
@@ -65,22 +65,22 @@ impl Fleet {
         for tenant in tenants {
             match is_changed(records.get(whole_name(tenant)), &mut holders, cell, tenant) {
                 Ok(is_changed) => takeover.changed.extend(is_changed.then_some(tenant)),
-                Err(error) => takeover.clashes.push(format!("{error:#}")),
+                Err(error) => takeover.clashes.push(error),
             }
         }
         takeover
     }
 
-    pub(super) async fn take_over(&self, cell: &Cell, takeover: &Takeover<'_>) -> anyhow::Result<()> {
+    pub(super) async fn take_over(&self, cell: &Cell, takeover: &Takeover<'_>) -> Result<()> {
         for outdated in &takeover.outdated {
             let correct = |record: &mut Option<Tenant>| {
                 outdated.correct(record);
-                anyhow::Ok(())
+                Ok::<_, Error>(())
             };
             self.directory.update(&outdated.whole, correct).await?;
         }
-        let registered = stream::iter(&takeover.changed).map(|tenant| self.register(cell, tenant));
-        registered.buffer_unordered(WRITES_MAX).try_collect().await
+        let registered: Vec<_> = takeover.changed.iter().map(|tenant| self.register(cell, tenant)).collect();
+        stream::iter(registered).buffer_unordered(WRITES_MAX).try_collect().await
     }
 
     /// The places at which `records` have one of the `tenants` of `cell`, although it is not there.
@@ -127,13 +127,14 @@ fn is_changed(
     holders: &mut BTreeMap<String, String>,
     cell: &Cell,
     tenant: &tenant::Tenant,
-) -> anyhow::Result<bool> {
+) -> Result<bool> {
     let mut described = record.cloned().unwrap_or_default();
     describe(&mut described, cell, tenant).with_context(|| format!("rename or delete {} there", tenant.name))?;
     for client in settings(tenant).client_names.iter().filter(|_| !is_part(tenant)) {
         let holder = holders.entry(client.clone()).or_insert_with(|| tenant.name.clone());
-        ensure!(
+        require!(
             *holder == tenant.name,
+            AlreadyExists,
             "the tenants {holder} and {} have the client name {client:?}, and in a fleet only one may: remove it with \
              `daymark tenant update --remove-client-name`",
             tenant.name

@@ -1,6 +1,6 @@
 //! Where Kubernetes keeps a resource. A part gets exactly one such prefix, so no cut runs through a resource.
 
-use anyhow::{bail, ensure};
+use crate::Result;
 
 /// The resources whose keys have another name than they have, by `SpecialDefaultResourcePrefixes` of kube-apiserver.
 const STORED_AS: [(&str, &str); 5] = [
@@ -12,7 +12,7 @@ const STORED_AS: [(&str, &str); 5] = [
 ];
 
 /// The prefix of `resource`, which is `NAME` or `GROUP/NAME`, for API servers with this `--etcd-prefix`.
-pub fn prefix(etcd_prefix: &str, resource: &str) -> anyhow::Result<String> {
+pub fn prefix(etcd_prefix: &str, resource: &str) -> Result<String> {
     let is_word =
         |word: &str| !word.is_empty() && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
     let is_valid = match resource.split_once('/') {
@@ -20,13 +20,21 @@ pub fn prefix(etcd_prefix: &str, resource: &str) -> anyhow::Result<String> {
         None => is_word(resource),
     };
     if let Some((name, group)) = resource.split_once('.').filter(|_| !resource.contains('/')) {
-        bail!("write a custom resource as GROUP/NAME, as in {group}/{name}, and a built-in one without its group");
+        fail!(
+            InvalidArgument,
+            "write a custom resource as GROUP/NAME, as in {group}/{name}, and a built-in one without its group"
+        );
     }
-    ensure!(
+    require!(
         is_valid,
+        InvalidArgument,
         "{resource:?} is no resource: write its plural, as in leases, or GROUP/NAME, as in argoproj.io/workflows"
     );
-    ensure!(resource != "health", "API servers read this key to check their store, so it stays in the home");
+    require!(
+        resource != "health",
+        InvalidArgument,
+        "API servers read this key to check their store, so it stays in the home"
+    );
     let stored = STORED_AS.iter().find(|(name, _)| *name == resource).map_or(resource, |(_, stored)| stored);
     Ok(root(etcd_prefix) + stored)
 }

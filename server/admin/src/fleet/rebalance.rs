@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, ensure};
 use futures_util::{StreamExt, stream};
 
-use super::Fleet;
 use super::placement::{Load, Move};
 use super::survey::{Survey, load_of};
+use super::{Event, Fleet, not_found};
+use crate::{Context, Result};
 
 /// Moves that were planned together, by the name of their whole tenant. Those of one tenant run one after the other.
 pub type Plan = BTreeMap<String, Vec<Move>>;
@@ -23,10 +23,10 @@ pub struct Pace {
 
 impl Survey {
     /// The moves that empty the cell `name` into the other cells of its pool, the largest tenants first.
-    pub fn plan_drain(&self, name: &str) -> anyhow::Result<Plan> {
+    pub fn plan_drain(&self, name: &str) -> Result<Plan> {
         let cell = self.contents.cells.get(name);
         let pool_name =
-            &cell.with_context(|| format!("the fleet has no cell {name:?}; see `daymark fleet status`"))?.pool;
+            &cell.ok_or_else(|| not_found(format!("the fleet has no cell {name:?}; see `daymark fleet status`")))?.pool;
         let (mut pool, mut plan, mut leaving) = (self.pool(pool_name), Plan::new(), Vec::new());
         pool.0.remove(name);
         for (whole, known) in &self.contents.tenants {
@@ -37,17 +37,18 @@ impl Survey {
         leaving.sort_by(|one, other| other.3.bytes.total_cmp(&one.3.bytes));
         for (whole, tenant, place, load) in leaving {
             let to = place.next.clone().or_else(|| pool.place(load));
-            let to =
-                to.with_context(|| format!("the pool {pool_name} has no other open cell that answers: add one"))?;
+            let to = to.ok_or_else(|| {
+                not_found(format!("the pool {pool_name} has no other open cell that answers: add one"))
+            })?;
             plan.entry(whole.clone()).or_default().push(Move { tenant: tenant.to_owned(), from: name.to_owned(), to });
         }
         Ok(plan)
     }
 
     /// The moves that even out `pool`, or each pool. Split tenants stay, because their operator has chosen their cells.
-    pub fn plan_balance(&self, pool: Option<&str>) -> anyhow::Result<Plan> {
+    pub fn plan_balance(&self, pool: Option<&str>) -> Result<Plan> {
         let pools: BTreeSet<_> = self.contents.cells.values().map(|cell| cell.pool.as_str()).collect();
-        ensure!(pool.is_none_or(|pool| pools.contains(pool)), "the fleet has only the pools {pools:?}");
+        require!(pool.is_none_or(|pool| pools.contains(pool)), NotFound, "the fleet has only the pools {pools:?}");
         let (mut movable, mut plan) = (BTreeMap::<_, Vec<_>>::new(), Plan::new());
         for (name, known) in self.contents.tenants.iter().filter(|(_, known)| known.record.parts.is_empty()) {
             let home = &known.record.home;
@@ -79,28 +80,34 @@ impl Survey {
 
 impl Fleet {
     /// Runs the moves of `plan`. One that fails does not stop the others. Returns how many were made.
-    pub async fn run_plan(&self, plan: &Plan, Pace { parallel, force }: Pace) -> anyhow::Result<usize> {
-        let run = async |moves: &Vec<Move>| {
+    pub async fn run_plan(&self, plan: &Plan, Pace { parallel, force }: Pace) -> Result<usize> {
+        let run = |moves: Vec<Move>| async move {
             let mut failed = Vec::new();
-            for Move { tenant, from, to } in moves {
-                match self.move_to(tenant, to, force).await {
-                    Ok(_) => errln!("moved {tenant} from {from} to {to}"),
+            for one in moves {
+                match self.move_to(&one.tenant, &one.to, force).await {
+                    Ok(_) => self.progress.report(Event::Moved(one)),
                     Err(error) => {
-                        errln!("cannot move {tenant} from {from} to {to}: {error:#}");
-                        failed.push(tenant.clone());
+                        failed.push(one.tenant.clone());
+                        self.progress.report(Event::NotMoved(one, error));
                     }
                 }
             }
             failed
         };
-        let failed = stream::iter(plan.values()).map(run).buffer_unordered(parallel).concat().await;
+        let failed = stream::iter(plan.clone().into_values()).map(run).buffer_unordered(parallel.max(1)).concat().await;
         let count = plan.values().map(Vec::len).sum();
-        ensure!(failed.is_empty(), "{} of {count} moves have failed, see above: {}", failed.len(), failed.join(", "));
+        require!(
+            failed.is_empty(),
+            FailedPrecondition,
+            "{} of {count} moves have failed, see above: {}",
+            failed.len(),
+            failed.join(", ")
+        );
         Ok(count)
     }
 
     /// Closes the cell `name`, and moves everything out of it. Returns the number of moves.
-    pub async fn drain(&self, name: &str, pace: Pace) -> anyhow::Result<usize> {
+    pub async fn drain(&self, name: &str, pace: Pace) -> Result<usize> {
         // A drain that cannot work must not leave the cell closed.
         self.survey().await?.plan_drain(name)?;
         self.set_closed(name, true).await?;
@@ -111,8 +118,11 @@ impl Fleet {
                 let is_elsewhere = |place: &daymark_proxy::records::Place| place.cell != name;
                 let record = &known.record;
                 let is_splitting = record.is_changing() && record.places(whole).all(|(_, place)| place.next.is_none());
-                let mut there = record.places(whole).filter(|(_, place)| place.cells().any(|cell| cell == name));
-                if there.any(|(_, place)| is_splitting || is_elsewhere(place)) {
+                let is_unsettled = record
+                    .places(whole)
+                    .filter(|(_, place)| place.cells().any(|cell| cell == name))
+                    .any(|(_, place)| is_splitting || is_elsewhere(place));
+                if is_unsettled {
                     self.settle(whole).await.with_context(|| format!("the tenant {whole}"))?;
                 }
             }

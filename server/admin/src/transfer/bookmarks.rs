@@ -9,18 +9,18 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, ensure};
 use daymark_api::mvccpb::Event;
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State, must_list_again};
 use daymark_client::watch::Update;
-use daymark_client::{Client, ClientError, KeyRange};
+use daymark_client::{Client, ClientError, KeyRange, Refusal};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::Mutex;
 
+use super::copier::Ends;
 use super::replay::is_too_large;
-use super::{POLL_INTERVAL, is_transient};
-use crate::source;
+use super::{Event as Report, POLL_INTERVAL, is_transient};
+use crate::{Context, Error, Progress, Remedy, Result, source};
 
 /// The maximum number of bookmarks that are copied at a time.
 const COPIES_MAX: usize = 32;
@@ -30,15 +30,15 @@ const REQUEST_BYTES: usize = 256 << 10;
 const UNBOUNDED: Lag = Lag { revisions: 0, bytes: i64::MAX, seconds: 0 };
 
 /// Copies the bookmarks while their consumers go on. Returns their number.
-pub async fn prepare(old: &Client, new: &Client) -> anyhow::Result<usize> {
-    Copier::new(old, new, false).copy_all().await
+pub async fn prepare(ends: &Ends) -> Result<usize> {
+    Copier::new(ends, false).copy_all().await
 }
 
 /// Makes the bookmarks of the new cluster equal to those of the old one. The old cluster must be stopped, and the new
 /// one must have its last revision and its leases. Retries while a cluster does not answer.
-pub async fn finish(old: &Client, new: &Client) -> anyhow::Result<()> {
+pub async fn finish(ends: &Ends) -> Result<()> {
     loop {
-        match Copier::new(old, new, true).copy_all().await {
+        match Copier::new(ends, true).copy_all().await {
             Err(error) if is_transient(&error) => tokio::time::sleep(POLL_INTERVAL).await,
             outcome => return outcome.map(drop),
         }
@@ -49,6 +49,7 @@ struct Copier {
     old: Bookmarks,
     new: Bookmarks,
     new_cluster: Client,
+    progress: Progress<Report>,
     /// Whether the old cluster is stopped.
     is_final: bool,
     /// Held while the compacted events of a bookmark are in memory.
@@ -56,17 +57,18 @@ struct Copier {
 }
 
 impl Copier {
-    fn new(old: &Client, new: &Client, is_final: bool) -> Self {
+    fn new(ends: &Ends, is_final: bool) -> Self {
         Self {
-            old: old.bookmarks(),
-            new: new.bookmarks(),
-            new_cluster: new.clone(),
+            old: ends.old.store.bookmarks(),
+            new: ends.new.store.bookmarks(),
+            new_cluster: ends.new.store.clone(),
+            progress: ends.progress.clone(),
             is_final,
             importing: Mutex::new(()),
         }
     }
 
-    async fn copy_all(&self) -> anyhow::Result<usize> {
+    async fn copy_all(&self) -> Result<usize> {
         let mut originals = match self.old.list().await {
             Err(error) if is_unknown_call(&error) => return Ok(0),
             listed => listed?,
@@ -77,8 +79,7 @@ impl Copier {
         match self.new.rewind(&Bookmark::default(), 1).await {
             Err(error) if is_unknown_call(&error) => {
                 if !originals.is_empty() && !self.is_final {
-                    let count = originals.len();
-                    errln!("{count} bookmarks stay behind, because the new cluster is not Daymark 0.3.0 or later");
+                    self.progress.report(Report::BookmarksLeft(originals.len()));
                 }
                 return Ok(0);
             }
@@ -96,22 +97,17 @@ impl Copier {
             }
         }
         let (copies, revision) = (&copies, source::header(&self.new_cluster).await?.revision);
-        let copy = |original| self.copy(original, copies, revision);
-        stream::iter(&originals).map(copy).buffer_unordered(COPIES_MAX).try_collect::<()>().await?;
+        let copying: Vec<_> = originals.iter().map(|original| self.copy(original, copies, revision)).collect();
+        stream::iter(copying).buffer_unordered(COPIES_MAX).try_collect::<()>().await?;
         if self.is_final && !originals.is_empty() {
-            self.compare(&originals).await?;
-            errln!("copied {} bookmarks", originals.len());
+            self.compare(&originals).await.map_err(|error| error.with_remedy(Remedy::Rerun))?;
+            self.progress.report(Report::BookmarksCopied(originals.len()));
         }
         Ok(originals.len())
     }
 
     /// Creates or updates the copy of `original`. The new cluster has reached `revision`.
-    async fn copy(
-        &self,
-        original: &Bookmark,
-        copies: &BTreeMap<String, Bookmark>,
-        revision: i64,
-    ) -> anyhow::Result<()> {
+    async fn copy(&self, original: &Bookmark, copies: &BTreeMap<String, Bookmark>, revision: i64) -> Result<()> {
         let steps = async {
             let mut copy = match copies.get(&original.name) {
                 Some(copy) => copy.clone(),
@@ -131,11 +127,11 @@ impl Copier {
             if self.is_final {
                 self.create(original, original.lease, original.max_lag.unwrap_or_default()).await?;
             }
-            anyhow::Ok(())
+            Ok::<_, Error>(())
         };
         match steps.await {
             // The consumer has gone on meanwhile. The last pass copies what it has left.
-            Err(error) if !self.is_final && error.downcast_ref().is_some_and(must_list_again) => Ok(()),
+            Err(error) if !self.is_final && error.client_error().is_some_and(must_list_again) => Ok(()),
             outcome => outcome.with_context(|| {
                 format!(
                     "the bookmark {:?} was not copied; to go on without it, delete it in the old cluster",
@@ -157,7 +153,7 @@ impl Copier {
     }
 
     /// Moves `copy` back to the revision of `original`, with the events that `original` holds.
-    async fn import(&self, original: &Bookmark, mut copy: Bookmark) -> anyhow::Result<Bookmark> {
+    async fn import(&self, original: &Bookmark, mut copy: Bookmark) -> Result<Bookmark> {
         let _turn = self.importing.lock().await;
         let (mut watcher, mut events) = (self.old.watch_from(original, original.revision + 1), Vec::new());
         while watcher.revision() < copy.revision {
@@ -182,7 +178,7 @@ impl Copier {
     }
 
     /// Checks that the new cluster has each of `originals`, and holds as many events for it.
-    async fn compare(&self, originals: &[Bookmark]) -> anyhow::Result<()> {
+    async fn compare(&self, originals: &[Bookmark]) -> Result<()> {
         let timeless = |bookmark: &Bookmark| Bookmark {
             lag: bookmark.lag.map(|lag| Lag { seconds: 0, ..lag }),
             ..bookmark.clone()
@@ -191,10 +187,11 @@ impl Copier {
             self.new.list().await?.iter().map(|copy| (copy.name.clone(), timeless(copy))).collect();
         for original in originals {
             let (name, copy) = (&original.name, copies.get(&original.name));
-            ensure!(
+            require!(
                 copy == Some(&timeless(original)),
+                FailedPrecondition,
                 "the bookmark {name:?} differs in the new cluster, whose quota may be too low for it: raise that, or \
-                 delete the bookmark in the old cluster, and run this command again without --snapshot"
+                 delete the bookmark in the old cluster"
             );
         }
         Ok(())
@@ -232,5 +229,5 @@ fn revision_of(event: &Event) -> i64 {
 
 /// Whether the server lacks the service or the method.
 fn is_unknown_call(error: &ClientError) -> bool {
-    source::says(error, "unknown service") || source::says(error, "unknown method")
+    error.refusal() == Some(Refusal::Unimplemented)
 }

@@ -14,16 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Error as ServerError;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio::task::JoinSet;
 
-use super::START_AGAIN;
-use crate::client_flags::server_error;
 use crate::source::{self, LEASE_CALLS_MAX};
+use crate::{Result, server_error};
 
 /// The interval between checks for leases that need a renewal.
 const TICK: Duration = Duration::from_millis(100);
@@ -48,28 +47,30 @@ impl Renewal {
 }
 
 /// Grants and revokes leases in the new cluster, so that both clusters have the same leases. Renews the leases of the
-/// new cluster until `daymark migrate` exits.
+/// new cluster until it is dropped.
 pub struct Leases {
     old: Client,
     new: Client,
     renewals: Renewals,
     /// The TTL to which the new cluster raises shorter ones. It depends on the election timeout.
     ttl_secs_min: OnceCell<i64>,
+    _renewing: JoinSet<()>,
 }
 
 impl Leases {
     /// Starts a task that renews all leases that the new cluster has now or gets through [`Leases::grant`].
     pub async fn keep(old: &Client, new: &Client) -> Result<Self, ClientError> {
         let renewals = Arc::new(Mutex::new(ids(new).await?.into_iter().map(|id| (id, Renewal::now(None))).collect()));
-        tokio::spawn(renew(new.clone(), Arc::clone(&renewals)));
-        Ok(Self { old: old.clone(), new: new.clone(), renewals, ttl_secs_min: OnceCell::new() })
+        let mut renewing = JoinSet::new();
+        renewing.spawn(renew(new.clone(), Arc::clone(&renewals)));
+        Ok(Self { old: old.clone(), new: new.clone(), renewals, ttl_secs_min: OnceCell::new(), _renewing: renewing })
     }
 
     /// Grants each lease of `ids` that the new cluster lacks. The lease gets the same id and TTL as in the old cluster.
     ///
     /// Returns the ids of the other leases whose TTL differs from that in the old cluster. See [`Leases::replace`].
-    pub async fn grant(&self, ids: impl IntoIterator<Item = i64>) -> Result<BTreeSet<i64>, ClientError> {
-        let grant = async |(id, ttl_secs)| {
+    pub async fn grant(&self, ids: BTreeSet<i64>) -> Result<BTreeSet<i64>, ClientError> {
+        let grant = |(id, ttl_secs)| async move {
             if self.renewals.lock().contains_key(&id) {
                 return Ok((ttl_secs > 0 && !self.has_ttl(id, ttl_secs).await?).then_some(id));
             }
@@ -83,7 +84,7 @@ impl Leases {
             self.renewals.lock().insert(id, Renewal::now(granted));
             Ok((granted.is_none() && !self.has_ttl(id, ttl_secs).await?).then_some(id))
         };
-        let ttls = stream::iter(source::granted_ttls(&self.old, ids.into_iter().collect()).await?);
+        let ttls = stream::iter(source::granted_ttls(&self.old, ids).await?);
         let outdated = ttls.map(grant).buffer_unordered(LEASE_CALLS_MAX);
         outdated.try_filter_map(|id| std::future::ready(Ok(id))).try_collect().await
     }
@@ -100,7 +101,7 @@ impl Leases {
             return Ok(granted == ttl_secs);
         }
         // Only a grant shows the shortest TTL. That lease has no keys, so its end creates no revision.
-        let shortest = async || {
+        let shortest = || async {
             let lease = self.new.lease().grant(1, 0).await?;
             self.revoke(lease.id).await.map(|()| lease.ttl)
         };
@@ -115,18 +116,18 @@ impl Leases {
             return Ok(false);
         }
         self.revoke(id).await?;
-        self.grant([id]).await?;
+        self.grant([id].into()).await?;
         Ok(true)
     }
 
     /// Gives the new cluster every lease of the old one, with its TTL. The old cluster must be stopped, and its last
     /// revision replayed.
-    pub async fn finish(&self) -> anyhow::Result<()> {
+    pub async fn finish(&self) -> Result<()> {
         // A lease without keys leaves no trace if it expires because its renewal was late.
         let copied = ids(&self.new).await?;
         self.renewals.lock().retain(|id, _| copied.contains(id));
-        let replace = async |id| {
-            ensure!(self.replace(id).await?, "the lease {id:x} has another TTL in the new cluster; {START_AGAIN}");
+        let replace = |id| async move {
+            require!(self.replace(id).await?, Diverged, "the lease {id:x} has another TTL in the new cluster");
             Ok(())
         };
         let outdated = self.grant(ids(&self.old).await?).await?;
@@ -140,9 +141,9 @@ impl Leases {
     pub async fn align(&self) -> Result<(), ClientError> {
         let alive = ids(&self.old).await?;
         let ended: Vec<_> = self.renewals.lock().keys().copied().filter(|id| !alive.contains(id)).collect();
-        let missing: Vec<_> = alive.into_iter().filter(|id| !self.renewals.lock().contains_key(id)).collect();
+        let missing = alive.into_iter().filter(|id| !self.renewals.lock().contains_key(id)).collect();
         self.grant(missing).await?;
-        let revoke = async |id| {
+        let revoke = |id| async move {
             if self.new.lease().time_to_live(id, true).await?.keys.is_empty() {
                 self.revoke(id).await?;
             }

@@ -1,7 +1,6 @@
 //! Creates, changes, restores and deletes the tenants of a fleet. The directory holds a name before a cell uses it, and
 //! lets go of it after the cell has.
 
-use anyhow::{Context, bail, ensure};
 use daymark_client::kv::{GetOptions, PutOptions};
 use daymark_client::tenant::{self, CreateTenantRequest, Departure, FillTenantRequest, TenantLayout, TenantSettings};
 use daymark_client::txn::{Op, Txn};
@@ -15,15 +14,16 @@ use futures_util::{StreamExt, stream};
 use super::cells::{DEFAULT_POOL, WRITES_MAX};
 use super::placement::{Load, Pool};
 use super::survey::pool_of;
-use super::transfer::{check_settled, part_settings};
-use super::{Cell, Fleet, is_resident};
-use crate::client_flags::server_error;
-use crate::etcd_snapshot::import::Numbering;
-use crate::migrate::delete_if_there;
-use crate::tenant_fill::Destination;
+use super::transfer::check_settled;
+use super::{Cell, Event, Fleet, is_resident, not_found};
+use crate::snapshot::Numbering;
+use crate::tenants::{Destination, Profile, with_access_of};
+use crate::{Context, Error, ErrorKind, Result, server_error};
 
 /// How far a tenant may get between the look at its revision and its end.
 const LATE_REVISIONS: i64 = 1_000_000;
+/// How far a tenant may have got in a cell that is lost: 100,000 writes a second for 100 days.
+const LOST_REVISIONS: i64 = 1_000_000_000_000;
 
 /// Where a new tenant is to go.
 #[derive(Copy, Clone, Default)]
@@ -68,45 +68,59 @@ impl Fleet {
         names: &[String],
         request: &CreateTenantRequest,
         wish: Wish<'_>,
-    ) -> anyhow::Result<Vec<anyhow::Result<(String, tenant::Tenant)>>> {
+    ) -> Result<Vec<Result<(String, tenant::Tenant)>>> {
         let mut pool = self.choices(wish).await?;
         let placed: Vec<_> =
-            names.iter().map(|name| (name, pool.place(Load::EMPTY_TENANT).unwrap_or_default())).collect();
-        let create = async |(name, cell): (&String, String)| {
-            self.create_in(&cell, CreateTenantRequest { name: name.clone(), ..request.clone() }).await
+            names.iter().map(|name| (name.clone(), pool.place(Load::EMPTY_TENANT).unwrap_or_default())).collect();
+        let create = |(name, cell): (String, String)| async move {
+            self.create_in(&cell, CreateTenantRequest { name, ..request.clone() }).await
         };
         Ok(stream::iter(placed).map(create).buffered(WRITES_MAX).collect().await)
     }
 
     /// The cells that `wish` allows. There is at least one.
-    async fn choices(&self, wish: Wish<'_>) -> anyhow::Result<Pool> {
+    async fn choices(&self, wish: Wish<'_>) -> Result<Pool> {
         let cells = self.directory.cells().await?;
-        let first = cells.values().next().context("the fleet has no cells: `daymark fleet add-cell` adds one")?;
+        let first = cells
+            .values()
+            .next()
+            .ok_or_else(|| not_found("the fleet has no cells: `daymark fleet add-cell` adds one".into()))?;
         let only = cells.values().all(|cell| cell.pool == first.pool).then_some(first.pool.as_str());
         let wanted = wish.pool.or(only).unwrap_or(DEFAULT_POOL);
         let fits = |name: &str, pool: &str| wish.cell.map_or(pool == wanted, |cell| cell == name);
-        let open = cells.iter().filter(|(name, cell)| !cell.closed && fits(name, &cell.pool)).map(|(name, _)| name);
-        let pool = pool_of(self.list_cells(open).await.iter());
+        let open = cells
+            .iter()
+            .filter(|(name, cell)| !cell.closed && fits(name, &cell.pool))
+            .map(|(name, _)| name.clone())
+            .collect();
+        let pool = pool_of(self.list_cells(open).await.iter(), &self.progress);
         match wish.cell {
             _ if !pool.0.is_empty() => Ok(pool),
-            Some(cell) => bail!("{cell} is no open cell that answers; see `daymark fleet status`"),
+            Some(cell) => fail!(FailedPrecondition, "{cell} is no open cell that answers; see `daymark fleet status`"),
             None => {
-                bail!("the pool {wanted} has no open cell that answers: give --pool, or see `daymark fleet status`")
+                fail!(
+                    FailedPrecondition,
+                    "the pool {wanted} has no open cell that answers: give --pool, or see `daymark fleet status`"
+                )
             }
         }
     }
 
     /// Holds the names of a new tenant in the directory. Returns its cell, which is `cell` unless an earlier run has
     /// chosen another one, and whether there was such a run.
-    async fn reserve(&self, name: &str, cell: &str, settings: &TenantSettings) -> anyhow::Result<(Cell, bool)> {
-        ensure!(tenant_settings::is_name(name), "{}", tenant_settings::NAME_RULE);
+    async fn reserve(&self, name: &str, cell: &str, settings: &TenantSettings) -> Result<(Cell, bool)> {
+        require!(tenant_settings::is_name(name), InvalidArgument, "{}", tenant_settings::NAME_RULE);
         let (mut settings, mut is_repeated) = (settings.clone(), false);
-        tenant_settings::check(&mut settings).map_err(anyhow::Error::msg)?;
-        let reserve = |record: &mut Option<Tenant>| {
+        tenant_settings::check(&mut settings).map_err(|rule| Error::new(ErrorKind::InvalidArgument, rule))?;
+        let reserve = |record: &mut Option<Tenant>| -> Result<()> {
             is_repeated = record.is_some();
             let home = Place { cell: cell.to_owned(), ..Place::default() };
             let record = record.get_or_insert(Tenant { home, ..Tenant::default() });
-            ensure!(record.home.store == 0 && record.parts.is_empty(), "the fleet has a tenant {name} already");
+            require!(
+                record.home.store == 0 && record.parts.is_empty(),
+                AlreadyExists,
+                "the fleet has a tenant {name} already"
+            );
             record.client_names.clone_from(&settings.client_names);
             Ok(())
         };
@@ -115,7 +129,7 @@ impl Fleet {
     }
 
     /// Undoes [`Fleet::reserve`].
-    async fn release(&self, name: &str) -> anyhow::Result<()> {
+    async fn release(&self, name: &str) -> Result<()> {
         let release = |record: &mut Option<Tenant>| {
             record.take_if(|record| record.home.store == 0);
             Ok(())
@@ -123,7 +137,7 @@ impl Fleet {
         self.directory.update(name, release).await.map(drop)
     }
 
-    async fn create_in(&self, cell: &str, request: CreateTenantRequest) -> anyhow::Result<(String, tenant::Tenant)> {
+    async fn create_in(&self, cell: &str, request: CreateTenantRequest) -> Result<(String, tenant::Tenant)> {
         let (name, wanted) = (request.name.clone(), request.settings.clone().unwrap_or_default());
         let (cell, is_repeated) = self.reserve(&name, cell, &wanted).await?;
         let (tenants, bump_revision) =
@@ -150,7 +164,7 @@ impl Fleet {
     }
 
     /// The greatest revision in these keys, or 0. A cell keeps a name from using a revision twice only within itself.
-    async fn used(&self, keys: Vec<String>) -> anyhow::Result<i64> {
+    async fn used(&self, keys: Vec<String>) -> Result<i64> {
         let mut used = 0;
         for key in keys {
             let found = self.directory.client.kv().get_with(KeyRange::key(key), GetOptions::default()).await?.kvs.pop();
@@ -160,12 +174,26 @@ impl Fleet {
     }
 
     /// Records in these keys how far the tenant `whole` has got.
-    async fn mark_used(&self, keys: Vec<String>, whole: &str, record: &Tenant) -> anyhow::Result<()> {
-        let mut used = self.used(keys.clone()).await?;
-        for (name, place) in record.places(whole).filter(|(_, place)| !place.cell.is_empty() && place.store != 0) {
-            let usage = self.cell(&place.cell).await?.find(name).await?.and_then(|listed| listed.usage);
-            used = used.max(usage.map_or(0, |usage| usage.revision + LATE_REVISIONS));
+    async fn mark_used(&self, keys: Vec<String>, whole: &str, record: &Tenant) -> Result<()> {
+        let mut used = 0;
+        for (name, place) in Vec::from_iter(record.places(whole).filter(|(_, place)| place.store != 0)) {
+            if place.cell.is_empty() {
+                used = used.max(self.used_by_lost(whole, record).await?);
+            } else if let Some(usage) = self.cell(&place.cell).await?.find(name).await?.and_then(|listed| listed.usage)
+            {
+                used = used.max(usage.revision + LATE_REVISIONS);
+            }
         }
+        self.raise_used(keys, used).await
+    }
+
+    /// A bound for the revisions of a home or a part that no cell can be asked about any more.
+    async fn used_by_lost(&self, whole: &str, record: &Tenant) -> Result<i64> {
+        Ok(self.used(used_keys(Some(whole), &record.client_names)).await?.saturating_add(LOST_REVISIONS))
+    }
+
+    async fn raise_used(&self, keys: Vec<String>, revision: i64) -> Result<()> {
+        let used = self.used(keys.clone()).await?.max(revision);
         let puts = keys.into_iter().map(|key| Op::put(key, used.to_string(), PutOptions::default()));
         if used > 0 {
             self.directory.client.kv().txn(Txn::new().then(puts)).await?;
@@ -175,15 +203,19 @@ impl Fleet {
 
     /// Lets `change` edit the settings of the tenant or part `name`. Who may enter is the same in all parts of a tenant;
     /// each has limits of its own.
-    pub async fn update(&self, name: &str, change: &dyn Fn(&mut TenantSettings)) -> anyhow::Result<tenant::Tenant> {
+    pub async fn update(&self, name: &str, change: &(dyn Fn(&mut TenantSettings) + Sync)) -> Result<tenant::Tenant> {
         let (whole, record) = self.find(name).await?;
         check_settled(&whole, &record)?;
         let cell = self.cell(&record.place(name).cell).await?;
         let before = cell.expect(name, record.place(name)).await?;
         let (old, mut new) = (settings(&before), settings(&before).clone());
         change(&mut new);
-        tenant_settings::check(&mut new).map_err(anyhow::Error::msg)?;
-        ensure!(name == whole || with_access_of(old, &new) == *old, "only its limits are a part's own: change {whole}");
+        tenant_settings::check(&mut new).map_err(|rule| Error::new(ErrorKind::InvalidArgument, rule))?;
+        require!(
+            name == whole || with_access_of(old, &new) == *old,
+            InvalidArgument,
+            "only its limits are a part's own: change {whole}"
+        );
         let missing_in = |one: &TenantSettings, other: &TenantSettings| -> Vec<String> {
             other.client_names.iter().filter(|client| !one.client_names.contains(client)).cloned().collect()
         };
@@ -204,46 +236,53 @@ impl Fleet {
             Ok(tenant) => tenant.clone(),
             Err(_) => cell.expect(name, record.place(name)).await?,
         };
-        ensure!(is_resident(&current), "{name} has just moved: repeat this command");
+        require!(is_resident(&current), Conflict, "{name} has just moved: repeat this command");
         self.register(&cell, &current).await?;
         let tenant = updated?;
         for part in record.parts.iter().filter(|_| name == whole) {
             let follow = |own: &mut TenantSettings| *own = with_access_of(own, settings(&tenant));
             let followed = async {
-                anyhow::Ok(self.cell(&part.place.cell).await?.root.tenants().update(&part.name, follow).await?)
+                Ok::<_, Error>(self.cell(&part.place.cell).await?.root.tenants().update(&part.name, follow).await?)
             };
             followed
                 .await
                 .with_context(|| format!("the part {} has its old settings: repeat this command", part.name))?;
         }
         if self.used(used_keys(None, &added)).await? > 0 {
-            errln!("warning: one of these client names has led to another tenant; restart the clients that have it");
+            self.progress.report(Event::ClientNameReused);
+        }
+        if name == whole && !record.parts.is_empty() && with_access_of(settings(&tenant), old) != *old {
+            self.progress.report(Event::PartsKeepLimits(record.parts.iter().map(|part| part.name.clone()).collect()));
         }
         Ok(tenant)
     }
 
     /// Deletes the tenant `name` with all its parts. Returns its record in its cell, if it had one.
-    pub async fn delete(&self, name: &str) -> anyhow::Result<Option<tenant::Tenant>> {
+    pub async fn delete(&self, name: &str) -> Result<Option<tenant::Tenant>> {
         let (whole, record) = self.find(name).await?;
-        ensure!(whole == name, "{name} is a part of {whole}, which cannot do without it");
+        require!(whole == name, InvalidArgument, "{name} is a part of {whole}, which cannot do without it");
         check_settled(name, &record)?;
         if record.places(name).any(|(_, place)| place.left.is_some()) {
-            self.clean_up(name).await?;
+            self.settle(name).await?;
         }
         self.mark_used(used_keys(Some(name), &record.client_names), name, &record).await?;
         let mut home = None;
         // The home comes first, and its protection holds for all.
-        for (own, place) in record.places(name).filter(|(_, place)| !place.cell.is_empty()) {
+        for (own, place) in Vec::from_iter(record.places(name).filter(|(_, place)| !place.cell.is_empty())) {
             let cell = self.cell(&place.cell).await?;
             let Some(tenant) = cell.find_at(own, place).await? else { continue };
-            ensure!(is_resident(&tenant) || !self.find(name).await?.1.is_changing(), "{own} has just begun to move");
-            let deleted = delete_if_there(&cell.root, &tenant).await?;
+            require!(
+                is_resident(&tenant) || !self.find(name).await?.1.is_changing(),
+                Conflict,
+                "{own} has just begun to move"
+            );
+            let deleted = cell.delete(&tenant).await?;
             home = home.or(deleted.filter(|_| own == name));
         }
         let is_same =
             |now: &Tenant| now.places(name).map(|(_, at)| &at.cell).eq(record.places(name).map(|(_, at)| &at.cell));
         let forget = |now: &mut Option<Tenant>| {
-            ensure!(now.take().as_ref().is_none_or(is_same), "{name} has just moved: repeat this command");
+            require!(now.take().as_ref().is_none_or(is_same), Conflict, "{name} has just moved: repeat this command");
             Ok(())
         };
         self.directory.update(name, forget).await.map(|_| home)
@@ -251,13 +290,11 @@ impl Fleet {
 
     /// Finds the cell for a restore of the tenant or part `name`: its own, or for a new one the emptiest. A new one gets
     /// `settings`. Call [`Fleet::end_restore`] afterwards.
-    pub async fn begin_restore(&self, name: &str, new: &TenantSettings, wish: Wish<'_>) -> anyhow::Result<Restore> {
-        let mut destination = Destination {
-            name: name.to_owned(),
-            profile: daymark_admin::tenants::Profile::new(new.clone()),
-            ..Destination::default()
-        };
-        let choose = async || anyhow::Ok(self.choices(wish).await?.place(Load::EMPTY_TENANT).unwrap_or_default());
+    pub async fn begin_restore(&self, name: &str, new: &TenantSettings, wish: Wish<'_>) -> Result<Restore> {
+        let mut destination =
+            Destination { name: name.to_owned(), profile: Profile::new(new.clone()), ..Destination::default() };
+        let choose =
+            || async { Ok::<_, Error>(self.choices(wish).await?.place(Load::EMPTY_TENANT).unwrap_or_default()) };
         let known = self.directory.whole_of(name).await?;
         let Some((whole, record)) = known.filter(|(_, record)| record.home.store != 0 || !record.parts.is_empty())
         else {
@@ -269,8 +306,9 @@ impl Fleet {
         };
         check_settled(&whole, &record)?;
         let place = record.place(name);
-        ensure!(
+        require!(
             place.cell.is_empty() || wish.cell.is_none_or(|cell| cell == place.cell),
+            FailedPrecondition,
             "{name} is restored where it is, in {}; move it afterwards",
             place.cell
         );
@@ -291,37 +329,39 @@ impl Fleet {
                 Some(TenantLayout { departures: record.parts.iter().map(departure).collect(), ..Default::default() })
             }
         };
-        if destination.only.is_some() {
-            destination.profile.settings = part_settings(destination.profile.settings);
+        if let Some(prefix) = destination.only.clone() {
+            destination.profile = destination.profile.for_part(&whole, prefix);
         }
         let mut found = cell.find(name).await?.and_then(|listed| listed.tenant);
         // A restore in its place would not serve. The directory has no transfer, so this is from a restored cell.
         if let Some(remains) = found.take_if(|tenant| !is_resident(tenant)) {
-            delete_if_there(&cell.root, &remains).await?;
+            cell.delete(&remains).await?;
         }
-        Ok(Restore { cell, destination, exists: found.is_some(), used: 0, whole, is_new: false })
+        let used = if found.is_some() { 0 } else { self.used_by_lost(&whole, &record).await? };
+        Ok(Restore { cell, destination, exists: found.is_some(), used, whole, is_new: false })
     }
 
     /// Leads the proxies to the tenant that `restore` has `filled`, or lets go of a new name if that has failed.
-    pub async fn end_restore<T>(
+    pub async fn end_restore<E: From<Error>>(
         &self,
         restore: &Restore,
-        filled: anyhow::Result<(tenant::Tenant, T)>,
-    ) -> anyhow::Result<(tenant::Tenant, T)> {
+        filled: Result<(tenant::Tenant, i64), E>,
+    ) -> Result<(tenant::Tenant, i64), E> {
         let Restore { cell, whole, is_new, .. } = restore;
         match &filled {
-            Ok((tenant, _)) => self.register(cell, tenant).await.with_context(|| {
-                format!("it is restored, but proxies do not reach it before `daymark fleet add-cell {}`", cell.name)
-            })?,
+            Ok((tenant, revision)) => {
+                // If this cell is lost, too, the next restore has to know how far this one has raised the revision.
+                let registered = async {
+                    self.raise_used(used_keys(Some(whole), &[]), *revision).await?;
+                    self.register(cell, tenant).await
+                };
+                registered.await.with_context(|| {
+                    format!("it is restored, but proxies do not reach it before `daymark fleet add-cell {}`", cell.name)
+                })?;
+            }
             Err(_) if *is_new => self.release(whole).await?,
             Err(_) => {}
         }
         filled
     }
-}
-
-/// `own`, but who may enter it is as in `other`.
-fn with_access_of(own: &TenantSettings, other: &TenantSettings) -> TenantSettings {
-    let TenantSettings { client_names, open, suspended, protected, .. } = other.clone();
-    TenantSettings { client_names, open, suspended, protected, ..own.clone() }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
 use daymark_client::history::{Fingerprint, Verdict};
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{Client, KeyRange};
@@ -18,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::is_transient;
 use super::transaction::Revision;
+use crate::{Context, Result};
 
 /// The memory for buffered revisions: a quarter of an hour at 1,000 writes of 1 KiB a second. When it is full, the
 /// watch is no longer read, and later revisions stay in the history of the old cluster.
@@ -25,7 +25,7 @@ const BACKLOG_BYTES_MAX: u32 = 1 << 30;
 /// How often a quiet watch is looked at for a break, and the pause before a check is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-type Queued = anyhow::Result<(Revision, OwnedSemaphorePermit)>;
+type Queued = Result<(Revision, OwnedSemaphorePermit)>;
 
 /// A queue of revisions that have arrived from the old cluster but are not replayed yet. Its memory is bounded.
 pub struct Backlog {
@@ -46,7 +46,7 @@ pub struct WatchedHistory {
 impl Backlog {
     /// Starts a task that watches all keys of the cluster `old` and queues every revision after `revision`.
     /// `cluster_id` is the id that this cluster has to keep.
-    pub async fn after(old: &Client, cluster_id: u64, revision: i64) -> anyhow::Result<Self> {
+    pub async fn after(old: &Client, cluster_id: u64, revision: i64) -> Result<Self> {
         let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
         let watcher = old.watch().start(KeyRange::All, options).await.context("the old cluster")?;
         let mut fingerprint = Fingerprint::default();
@@ -55,8 +55,9 @@ impl Backlog {
         let history = WatchedHistory { old: old.clone(), fingerprint, epoch };
         let ((sender, revisions), watched) = (mpsc::unbounded_channel(), history.clone());
         tokio::spawn(async move {
-            if let Err(error) = watched.follow(watcher, &sender).await {
-                let _ = sender.send(Err(error));
+            tokio::select! {
+                Err(error) = watched.follow(watcher, &sender) => drop(sender.send(Err(error))),
+                () = sender.closed() => {}
             }
         });
         Ok(Self { revisions, history })
@@ -71,16 +72,18 @@ impl WatchedHistory {
     }
 
     /// Fails if the old cluster has another history than the one that was watched.
-    pub async fn check(&self) -> anyhow::Result<()> {
+    pub async fn check(&self) -> Result<()> {
         let fingerprint = self.fingerprint.lock().clone();
         match self.old.history(KeyRange::All).check(&fingerprint).await.context("the old cluster")? {
-            Verdict::Replaced(difference) => bail!("the history of the old cluster was replaced: {difference}"),
+            Verdict::Replaced(difference) => {
+                fail!(Diverged, "the history of the old cluster was replaced: {difference}")
+            }
             Verdict::Same | Verdict::Compacted { .. } => Ok(()),
         }
     }
 
     /// Queues revisions until the queue is dropped.
-    async fn follow(&self, mut watcher: Watcher, queue: &mpsc::UnboundedSender<Queued>) -> anyhow::Result<()> {
+    async fn follow(&self, mut watcher: Watcher, queue: &mpsc::UnboundedSender<Queued>) -> Result<()> {
         let memory = Arc::new(Semaphore::new(BACKLOG_BYTES_MAX as usize));
         while !queue.is_closed() {
             let update = timeout(CHECK_INTERVAL, watcher.next()).await;
@@ -99,7 +102,8 @@ impl WatchedHistory {
             self.fingerprint.lock().advance(&events);
             for revision in Revision::split(events) {
                 let bytes = u32::try_from(revision.bytes()).unwrap_or(u32::MAX).min(BACKLOG_BYTES_MAX);
-                let _ = queue.send(Ok((revision, memory.clone().acquire_many_owned(bytes).await?)));
+                let permit = memory.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+                let _ = queue.send(Ok((revision, permit)));
             }
         }
         Ok(())

@@ -2,23 +2,29 @@
 //! a new cluster, and runs this check before the clients switch to the new one. The check reads all keys of both
 //! clusters at the same revision, page by page.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, bail};
 use bytes::Bytes;
 use daymark_client::kv::GetOptions;
 use daymark_client::{Client, KeyRange};
 use prost::Message;
 
+use super::{Event, REPORT_INTERVAL};
+use crate::{Context, Progress, Result};
+
 /// Pages aim at this size, and have at most this many keys.
 const PAGE_BYTES: usize = 2 << 20;
 const PAGE_KEYS_MAX: usize = 2_000;
 
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Compares the `keys` of the clusters `old` and `new` at `revision`, and prints its progress to stderr. Fails if only
+/// Compares the `keys` of the clusters `old` and `new` at `revision`. Fails if only
 /// one cluster has a key, or if a key differs in its value, revisions, version or lease. Also fails if a read fails.
-pub async fn all_keys(old: &Client, new: &Client, keys: KeyRange, revision: i64) -> anyhow::Result<()> {
+pub async fn all_keys(
+    old: &Client,
+    new: &Client,
+    keys: KeyRange,
+    revision: i64,
+    progress: &Progress<Event>,
+) -> Result<()> {
     let (mut start, last_end) = keys.into_wire();
     let rest =
         |start| if last_end[..] == [0] { KeyRange::From(start) } else { KeyRange::Between(start, last_end.clone()) };
@@ -34,15 +40,16 @@ pub async fn all_keys(old: &Client, new: &Client, keys: KeyRange, revision: i64)
         if let Some(at) = (0..original.len().max(copy.kvs.len())).find(|&at| original.get(at) != copy.kvs.get(at)) {
             let key =
                 original.get(at).into_iter().chain(copy.kvs.get(at)).map(|kv| &kv.key[..]).min().unwrap_or_default();
-            bail!("the clusters differ in the key {} at revision {revision}", key.escape_ascii());
+            fail!(Diverged, "the clusters differ in the key {} at revision {revision}", key.escape_ascii());
         }
         keys += original.len();
         let Some(end) = end else {
-            errln!("compared: all {keys} keys are equal at revision {revision}");
+            progress.report(Event::Compared { keys, revision });
             return Ok(());
         };
         if reported_at.elapsed() >= REPORT_INTERVAL {
-            errln!("comparing: {keys} of {} keys", keys as i64 + copy.count - original.len() as i64);
+            let keys = keys as i64;
+            progress.report(Event::Comparing { keys, total: keys + copy.count - original.len() as i64 });
             reported_at = Instant::now();
         }
         let bytes: usize = original.iter().map(Message::encoded_len).sum();

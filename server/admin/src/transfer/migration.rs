@@ -1,0 +1,125 @@
+//! [`Migration`]: the transfer of a cluster or a tenant outside a fleet, from etcd to Daymark or back.
+
+use std::sync::Arc;
+
+use daymark_client::Client;
+use daymark_client::tenant::{FenceState, Tenant, TenantSettings};
+use futures_util::future::BoxFuture;
+use tokio::sync::Notify;
+
+use super::driver::drive;
+use super::session::Session;
+use super::site::Site;
+use super::state::{Intent, Side, Store, Target};
+use super::{Event, Outcome, machine};
+use crate::snapshot::EtcdFile;
+use crate::{Access, Progress, Result};
+
+/// Copies a running store, follows its writes, and cuts over to the copy. `examples/move_tenant.rs` shows its use.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Migration {
+    /// The old cluster or tenant.
+    pub source: Access,
+    /// The new cluster or tenant.
+    pub target: Access,
+    /// How the target gets its first state.
+    pub seed: Seed,
+    /// If set, the migration reports [`Event::Ready`], and waits for `notify_one` before its cutover.
+    pub cutover: Option<Arc<Notify>>,
+    /// Receives the events.
+    pub progress: Progress<Event>,
+}
+
+/// How the target of a migration gets its first state.
+#[derive(Clone)]
+#[non_exhaustive]
+pub enum Seed {
+    /// It already has an earlier revision of the source.
+    Existing,
+    /// The caller saves a snapshot and restores the target from it, while the migration waits.
+    Snapshot(Arc<SaveSnapshot>),
+    /// The migration creates it as a tenant, or continues with the copy of an earlier run.
+    Tenant(NewTenant),
+}
+
+/// Saves a snapshot of the member at the given endpoint, and opens it.
+pub type SaveSnapshot = dyn Fn(Client, String) -> BoxFuture<'static, Result<EtcdFile>> + Send + Sync;
+
+/// The tenant that a move creates.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct NewTenant {
+    /// Makes its settings from those of the old tenant, or from the defaults.
+    pub settings: Arc<dyn Fn(TenantSettings) -> TenantSettings + Send + Sync>,
+    /// Whether the new cluster may have tenants although its authentication is off.
+    pub allow_unprotected: bool,
+    /// Whether an earlier run has filled it. Only a cluster of 0.3.0 does not record that.
+    pub exists: bool,
+}
+
+impl Default for NewTenant {
+    fn default() -> Self {
+        Self { settings: Arc::new(|settings| settings), allow_unprotected: false, exists: false }
+    }
+}
+
+/// A finished migration. It keeps the copied leases alive, so hold it until the clients reach the target.
+pub struct Completion {
+    /// Whether this run or an earlier one has made the cutover.
+    pub outcome: Outcome,
+    /// The last revision of the source.
+    pub revision: i64,
+    _session: Session,
+}
+
+impl Migration {
+    /// A migration that cuts over as soon as the target has caught up.
+    pub fn new(source: Access, target: Access, seed: Seed) -> Self {
+        Self { source, target, seed, cutover: None, progress: Progress::default() }
+    }
+
+    /// Runs or resumes the migration. If the future is dropped during the cutover, a Daymark source accepts writes again
+    /// within seconds unless it was handed over. An etcd source keeps its CORRUPT alarm.
+    pub async fn run(&self) -> Result<Completion> {
+        let intent = Intent::Migrate(match &self.seed {
+            Seed::Existing => Target::Existing,
+            Seed::Snapshot(_) => Target::Awaited,
+            Seed::Tenant(_) if self.target.tenant.is_none() => fail!(InvalidArgument, "the new tenant needs a name"),
+            Seed::Tenant(new) => Target::Created { exists: new.exists },
+        });
+        let mut session = self.session(&intent)?;
+        let (outcome, revision) = Box::pin(drive(&mut session, &intent, machine::next, &self.progress)).await?;
+        if let Outcome::Switched(_) = outcome {
+            let target = session.site(Side::Target)?;
+            let listed = target.root.tenants().get(target.name()).await.ok().flatten();
+            if listed.and_then(|listed| listed.usage).is_some_and(|usage| usage.compact_revision > revision) {
+                self.progress.report(Event::RevisionRaised);
+            }
+        }
+        Ok(Completion { outcome, revision, _session: session })
+    }
+
+    /// Lets the source serve again after the cutover, and returns its revision. The target is stopped first, and must be
+    /// unchanged. If it is lost for good, it is not contacted, and the source continues at a far higher revision.
+    pub async fn take_back(&self, is_target_lost: bool) -> Result<i64> {
+        let intent = Intent::TakeBack { is_target_lost };
+        Ok(Box::pin(drive(&mut self.session(&intent)?, &intent, machine::next, &self.progress)).await?.1)
+    }
+
+    fn session(&self, intent: &Intent) -> Result<Session> {
+        let mut session = Session::new(intent.clone(), self.seed.clone(), self.progress.clone());
+        session.sites = [Some(Site::new(self.source.clone(), false)?), Some(Site::new(self.target.clone(), false)?)];
+        session.cutover = self.cutover.clone();
+        Ok(session)
+    }
+}
+
+/// Lets the copy of a tenant serve that is arriving or has moved, because the other side of its move is lost for good.
+/// Returns the revision at which it continues.
+pub async fn adopt(root: &Client, tenant: &Tenant) -> Result<i64> {
+    let store = Store { tenant: tenant.clone(), ..Store::default() };
+    let is_stopped = matches!(store.state(), FenceState::Arriving | FenceState::Moved);
+    require!(is_stopped, FailedPrecondition, "the tenant {} has neither moved nor is it arriving", tenant.name);
+    Ok(root.tenants().fence(store.opening(true)).await?.revision)
+}

@@ -1,0 +1,222 @@
+//! [`Site`], the clients of one side of a transfer.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
+use daymark_client::kv::GetOptions;
+use daymark_client::tenant::{CreateTenantRequest, FenceAction, FenceRequest, ListedTenant, Tenant};
+use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_core::error::Code;
+use daymark_core::messages::SWITCH_MEMBER_ID;
+use daymark_state::apply::state::auth::StoredAuth;
+
+use super::driver::Reply;
+use super::state::{Step, Store};
+use super::{Event, POLL_INTERVAL};
+use crate::snapshot::{self, Checksum, EtcdFile, TemporaryFile};
+use crate::{Access, Progress, Result, source};
+
+/// etcd and Daymark 0.3.0 have no fence, and only this alarm also stops deletes and the expiry of leases. Its member id
+/// distinguishes it from real corruption.
+const ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };
+/// The keys of one delete after a split: a few megabytes of Pods, so other writes hardly wait.
+const PURGED_KEYS_MAX: i64 = 250;
+
+/// A tenant or a whole cluster, which need not exist yet.
+#[derive(Clone)]
+pub struct Site {
+    /// A client of the store.
+    pub store: Client,
+    /// A client outside the tenants of its cluster.
+    pub root: Client,
+    pub in_fleet: bool,
+    access: Access,
+    place: String,
+}
+
+/// Whether `error` says that the server lacks the call, or that the caller is not root of the cluster.
+pub fn is_unavailable_to_caller(error: &ClientError) -> bool {
+    let lacks = [Code::Unimplemented as u8, Code::PermissionDenied as u8];
+    matches!(error, ClientError::Refused { code, .. } if lacks.contains(&(*code as u8)))
+}
+
+fn connect(access: &Access, in_fleet: bool) -> Result<Client> {
+    let config = Config { backoff_max: POLL_INTERVAL, ..access.config.clone() };
+    let client = source::connect(config, access.caller())?.as_host().aware_of_remains();
+    Ok(if in_fleet { client.aware_of_parts() } else { client })
+}
+
+fn corruption(alarms: &[AlarmMember]) -> Option<u64> {
+    alarms.iter().find(|alarm| alarm.alarm() == AlarmType::Corrupt).map(|alarm| alarm.member_id)
+}
+
+impl Site {
+    pub fn new(access: Access, in_fleet: bool) -> Result<Self> {
+        let mut place = access.config.endpoints.join(",");
+        place.truncate(place.floor_char_boundary(512));
+        if let Some(name) = &access.tenant {
+            place = format!("the tenant {name} at {place}");
+        }
+        let store = connect(&access, in_fleet)?;
+        Ok(Self { store, root: connect(&access.outside(), in_fleet)?, in_fleet, access, place })
+    }
+
+    /// The name of its tenant. It is empty for a whole cluster.
+    pub fn name(&self) -> &str {
+        self.access.tenant.as_deref().unwrap_or_default()
+    }
+
+    /// A client of the store for each member. Transactions keep their order only on one connection.
+    pub fn members(&self) -> Result<VecDeque<Client>> {
+        self.access.config.endpoints.chunks(1).map(|one| connect(&self.access.at(one), self.in_fleet)).collect()
+    }
+
+    /// Returns `None` if the tenant does not exist.
+    pub async fn observe(&self) -> Result<Option<Store>> {
+        let mut store =
+            Store { is_tenant: self.access.tenant.is_some(), place: self.place.clone(), ..Store::default() };
+        if !store.is_tenant {
+            match self.root.tenants().fence(FenceRequest::default()).await {
+                Err(error) if is_unavailable_to_caller(&error) => {}
+                read => store = Store { tenant: read?.tenant.unwrap_or_default(), has_fence: true, ..store },
+            }
+            return self.complete(store).await.map(Some);
+        }
+        let listed = match self.root.tenants().get(self.name()).await {
+            // A tenant's own root may move it, but cannot read its record.
+            Err(error @ ClientError::Refused { .. })
+                if !self.in_fleet && !error.is_retryable() && !error.outcome_unknown() =>
+            {
+                return self.complete(store).await.map(Some);
+            }
+            listed => listed?,
+        };
+        let Some(ListedTenant { tenant: Some(tenant), usage, .. }) = listed else { return Ok(None) };
+        require!(usage.is_some() || tenant.filling, Conflict, "{} has just changed", self.place);
+        let usage = usage.unwrap_or_default();
+        let alarm = corruption(&usage.alarms);
+        Ok(Some(Store {
+            tenant,
+            has_fence: true,
+            cluster_id: usage.cluster_id,
+            revision: usage.revision,
+            alarm,
+            ..store
+        }))
+    }
+
+    /// Adds what etcd's API tells about `store`.
+    async fn complete(&self, store: Store) -> Result<Store> {
+        if let Some(revision) = store.moved().map(|fence| fence.revision) {
+            // A store that has moved refuses reads, but still answers this call.
+            let header = self.store.cluster().member_list(false).await?.header.unwrap_or_default();
+            return Ok(Store { cluster_id: header.cluster_id, revision, ..store });
+        }
+        let header = source::header(&self.store).await?;
+        let alarm = corruption(&self.store.maintenance().alarm_list().await?.alarms);
+        Ok(Store { cluster_id: header.cluster_id, revision: header.revision, alarm, ..store })
+    }
+
+    /// The current entry of the tenant that was observed as `known`. It is empty if that has no readable record.
+    pub async fn listed(&self, known: &Tenant) -> Result<ListedTenant> {
+        if known.id == 0 {
+            return Ok(ListedTenant::default());
+        }
+        match self.root.tenants().get(self.name()).await? {
+            Some(listed) if listed.tenant.as_ref().is_some_and(|tenant| tenant.id == known.id) => Ok(listed),
+            _ => fail!(Canceled, "{} was deleted, renamed or replaced", self.place),
+        }
+    }
+
+    /// Executes a step that concerns only this side, whose state was `seen`.
+    pub async fn execute(&self, step: &Step, seen: Result<&Store>, progress: &Progress<Event>) -> Result<Reply> {
+        let tenants = self.root.tenants();
+        let place = self.place.clone();
+        match step {
+            Step::Freeze(_, request) | Step::HandOver(_, request) | Step::Open(_, request) | Step::Abandon(request) => {
+                return Ok(Reply::Fence(Box::new(tenants.fence(request.clone()).await?)));
+            }
+            Step::Thaw(_, request) => {
+                if tenants.fence(request.clone()).await?.tenant.is_some_and(|tenant| tenant.fence.is_none()) {
+                    progress.report(Event::Released { place });
+                }
+            }
+            Step::RaiseAlarm(_) => {
+                progress.report(Event::RaisingAlarm { place });
+                self.store.maintenance().alarm_activate(ALARM).await?;
+            }
+            Step::DisarmAlarm(_) => {
+                self.store.maintenance().alarm_disarm(ALARM).await?;
+                progress.report(Event::Released { place });
+            }
+            Step::Invalidate => drop(tenants.update(self.name(), |_| {}).await?),
+            Step::Delete(_) => {
+                progress.report(Event::DeletingCopy { place });
+                tenants.delete_exactly(self.name(), seen?.tenant.id).await?;
+            }
+            Step::DeleteUnfilled => {
+                // A late delete could hit the copy after it was completed and opened. A create replaces it only while
+                // it is unfilled, and nobody will complete the replacement.
+                let Tenant { name, origin, .. } = seen?.tenant.clone();
+                let request = CreateTenantRequest { name, origin, fill: true, ..Default::default() };
+                let replacement = tenants.create_with(request).await?;
+                tenants.delete_exactly(self.name(), replacement.id).await?;
+            }
+            _ => fail!(Internal, "{step:?} is no step of one store"),
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Deletes the keys of `prefix` in the tenant `id`, from which they were split off.
+    pub async fn purge(&self, id: u64, prefix: &str) -> Result<()> {
+        let tenants = self.root.tenants();
+        let delete = |key: Bytes, range_end: Bytes| {
+            tenants.fence(FenceRequest { id, action: FenceAction::Purge.into(), key, range_end, ..Default::default() })
+        };
+        let (mut start, end) = KeyRange::prefix(format!("{prefix}/")).into_wire();
+        loop {
+            let options = GetOptions { keys_only: true, limit: PURGED_KEYS_MAX, ..GetOptions::default() };
+            let page = self.store.kv().get_with(KeyRange::Between(start.clone(), end.clone()), options).await?;
+            let Some(last) = page.kvs.last() else { break };
+            let next = Bytes::from([&last.key[..], &[0]].concat());
+            delete(std::mem::replace(&mut start, next.clone()), next).await?;
+        }
+        delete(prefix.to_owned().into(), Bytes::new()).await?;
+        Ok(())
+    }
+
+    /// The endpoint of a member that has the store's current revision.
+    pub async fn current_member(&self) -> Result<String> {
+        let Some(Store { cluster_id, revision, .. }) = self.observe().await? else {
+            fail!(NotFound, "{} was deleted", self.place);
+        };
+        let header = daymark_api::etcdserverpb::ResponseHeader { cluster_id, revision, ..Default::default() };
+        source::member_with(&self.store, &self.access.config.endpoints, &header).await
+    }
+
+    /// Downloads a current snapshot into a temporary file.
+    pub async fn download(&self, progress: &Progress<Event>) -> Result<EtcdFile> {
+        let file = TemporaryFile::create(&std::env::temp_dir())?;
+        let write = |piece: &[u8], remaining_bytes| {
+            progress.report(Event::Downloading { bytes: piece.len() as u64, remaining_bytes });
+            file.write(piece)
+        };
+        snapshot::receive(&self.store, &self.current_member().await?, write).await?;
+        Ok(file.open(Checksum::Ignored)?.0)
+    }
+
+    /// Reads the users and roles from a snapshot, because no other call shows passwords.
+    pub async fn read_auth(&self, progress: &Progress<Event>) -> Result<StoredAuth> {
+        let auth = self.store.auth();
+        if auth.user_list().await?.is_empty() && auth.role_list().await?.is_empty() {
+            return Ok(StoredAuth {
+                is_enabled: false,
+                revision: 0,
+                users: Default::default(),
+                roles: Default::default(),
+            });
+        }
+        self.download(progress).await?.auth()
+    }
+}
