@@ -109,7 +109,9 @@ impl Migration {
 
     fn session(&self, intent: &Intent) -> Result<Session> {
         let mut session = Session::new(intent.clone(), self.seed.clone(), self.progress.clone());
-        session.sites = [Some(Site::new(self.source.clone(), false)?), Some(Site::new(self.target.clone(), false)?)];
+        let mut target = Site::new(self.target.clone(), false)?;
+        target.needs_root = matches!(intent, Intent::Migrate(Target::Created { .. }));
+        session.sites = [Some(Site::new(self.source.clone(), false)?), Some(target)];
         session.cutover = self.cutover.clone();
         Ok(session)
     }

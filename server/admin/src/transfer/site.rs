@@ -31,6 +31,8 @@ pub struct Site {
     /// A client outside the tenants of its cluster.
     pub root: Client,
     pub in_fleet: bool,
+    /// Whether the caller has to be root of its cluster.
+    pub needs_root: bool,
     access: Access,
     place: String,
 }
@@ -59,7 +61,7 @@ impl Site {
             place = format!("the tenant {name} at {place}");
         }
         let store = connect(&access, in_fleet)?;
-        Ok(Self { store, root: connect(&access.outside(), in_fleet)?, in_fleet, access, place })
+        Ok(Self { store, root: connect(&access.outside(), in_fleet)?, in_fleet, needs_root: in_fleet, access, place })
     }
 
     /// The name of its tenant. It is empty for a whole cluster.
@@ -86,7 +88,7 @@ impl Site {
         let listed = match self.root.tenants().get(self.name()).await {
             // A tenant's own root may move it, but cannot read its record.
             Err(error @ ClientError::Refused { .. })
-                if !self.in_fleet && !error.is_retryable() && !error.outcome_unknown() =>
+                if !self.needs_root && !error.is_retryable() && !error.outcome_unknown() =>
             {
                 return self.complete(store).await.map(Some);
             }

@@ -10,7 +10,7 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use daymark_api::etcdserverpb::RangeResponse;
 use daymark_client::kv::GetOptions;
-use daymark_client::{Client, ClientError, Error, KeyRange};
+use daymark_client::{Client, ClientError, Error, KeyRange, Refusal};
 
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags};
@@ -70,9 +70,13 @@ impl MirrorArgs {
                 Error::HistoryReplaced(_) => anyhow!(
                     "{error}. The copy is kept. Check the endpoints; to replace the copy, start once with --overwrite"
                 ),
-                Error::Refused { message, .. } if message.contains("request is too large") => anyhow!(
-                    "{error}. A mirror writes its position with each value: raise --max-request-bytes of the target"
-                ),
+                Error::Refused { message, .. }
+                    if Refusal::from_message(message.as_str()) == Some(Refusal::TooLarge) =>
+                {
+                    anyhow!(
+                        "{error}. A mirror writes its position with each value: raise --max-request-bytes of the target"
+                    )
+                }
                 _ => error.into(),
             })
         };

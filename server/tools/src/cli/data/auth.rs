@@ -8,6 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use daymark_api::authpb::{Permission, UserAddOptions, permission::Type};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::KeyRange;
+use daymark_core::error::Error as ServerError;
 use daymark_core::text;
 
 use super::arguments::RangeArgs;
@@ -15,8 +16,7 @@ use super::exit::Exit;
 use super::formats::Done;
 use super::printer::Page;
 use super::session::Session;
-use crate::client_flags::boolean;
-use crate::source::says;
+use crate::client_flags::{boolean, server_error};
 
 const ROOT: &str = "root";
 
@@ -324,11 +324,11 @@ impl AuthArgs {
 
 async fn enable(session: &Session) -> anyhow::Result<Done> {
     match session.write("Auth/AuthEnable", pb::AuthEnableRequest {}).await {
-        Err(error) if says(&error, "root user does not have root role") => {}
+        Err(error) if server_error(&error) == Some(ServerError::RootRoleMissing) => {}
         outcome => return Ok(outcome?),
     }
     match session.write::<Done>("Auth/RoleAdd", pb::AuthRoleAddRequest { name: ROOT.into() }).await {
-        Err(error) if !says(&error, "already exists") => return Err(error.into()),
+        Err(error) if server_error(&error) != Some(ServerError::RoleExists) => return Err(error.into()),
         _ => {}
     }
     let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };

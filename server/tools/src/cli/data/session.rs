@@ -22,14 +22,14 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The remedy for "permission denied" of most commands that touch no keys.
 pub const NEEDS_ROOT: &str = "this command needs a user with the role root";
 
-/// Parts of the server's refusals, and what the user can do about each.
-const REMEDIES: [(&str, &str); 6] = [
-    ("root user does not exist", "first run `daymark user add root`"),
-    ("requested lease not found", "the lease has ended, or never existed; `daymark lease list` shows the others"),
-    ("database space exceeded", "the quota is reached or a disk is full; `daymark status` shows which"),
-    ("request is too large", "the request exceeds --max-request-bytes of the member"),
-    ("key is not provided", "the key is empty; for all keys, give '' with --prefix"),
-    ("etcdserver: key not found", "--ignore-value and --ignore-lease need a key that exists"),
+/// The server's refusals, and what the user can do about each.
+static REMEDIES: [(ServerError, &str); 6] = [
+    (ServerError::RootUserMissing, "first run `daymark user add root`"),
+    (ServerError::LeaseNotFound, "the lease has ended, or never existed; `daymark lease list` shows the others"),
+    (ServerError::NoSpace, "the quota is reached or a disk is full; `daymark status` shows which"),
+    (ServerError::RequestTooLarge, "the request exceeds --max-request-bytes of the member"),
+    (ServerError::EmptyKey, "the key is empty; for all keys, give '' with --prefix"),
+    (ServerError::KeyNotFound, "--ignore-value and --ignore-lease need a key that exists"),
 ];
 
 /// Under which name a command runs. Its results are the same under both.
@@ -92,10 +92,13 @@ fn explain(flags: &ClientFlags, error: ClientError, who_may: &'static str) -> an
     let is_silent =
         error.outcome_unknown() || matches!(error, ClientError::Unreachable(_) | ClientError::Unavailable(_));
     let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
+    let refusal = server_error(&error);
+    let unknown = daymark_core::error::Code::Unknown as u8;
+    let has_responded = matches!(error, ClientError::Refused { code, .. } if code as u8 == unknown);
     let error = flags.explain(error, who_may);
-    match REMEDIES.iter().find(|(words, _)| text.contains(words) && !is_of_tenant) {
+    match REMEDIES.iter().find(|(known, _)| refusal.as_ref() == Some(known) && !is_of_tenant) {
         Some((_, remedy)) => anyhow!("{text}; {remedy}"),
-        None if is_silent && error.chain().count() == 1 && !text.ends_with("(Unknown)") => {
+        None if is_silent && error.chain().count() == 1 && !has_responded => {
             anyhow!("{text}; check --endpoints, and see `daymark status`")
         }
         None => error,
