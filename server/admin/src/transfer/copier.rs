@@ -149,7 +149,7 @@ impl Copier {
         };
         let (position, applied) = watch::channel(found.revision);
         let history = backlog.history.clone();
-        let mut replay = Replay::new(&old.store, new.members()?, backlog, leases, position);
+        let mut replay = Replay::new(&old.store, new.members(&found).await?, backlog, leases, position);
         if is_arriving {
             replay.append_to(new.root.tenants(), copy.id);
         }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
+use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 use daymark_client::kv::GetOptions;
 use daymark_client::tenant::{CreateTenantRequest, FenceAction, FenceRequest, ListedTenant, Tenant};
 use daymark_client::{Client, ClientError, Config, KeyRange};
@@ -69,9 +69,13 @@ impl Site {
         self.access.tenant.as_deref().unwrap_or_default()
     }
 
-    /// A client of the store for each member. Transactions keep their order only on one connection.
-    pub fn members(&self) -> Result<VecDeque<Client>> {
-        self.access.config.endpoints.chunks(1).map(|one| connect(&self.access.at(one), self.in_fleet)).collect()
+    /// A client of the store for each member, because transactions keep their order only on one connection. A member
+    /// that responds and has reached `header` comes first.
+    pub async fn members(&self, header: &ResponseHeader) -> Result<VecDeque<Client>> {
+        let mut endpoints = self.access.config.endpoints.clone();
+        let first = source::member_with(&self.store, &endpoints, header).await.ok();
+        endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
+        endpoints.chunks(1).map(|one| connect(&self.access.at(one), self.in_fleet)).collect()
     }
 
     /// Returns `None` if the tenant does not exist.
@@ -193,7 +197,7 @@ impl Site {
         let Some(Store { cluster_id, revision, .. }) = self.observe().await? else {
             fail!(NotFound, "{} was deleted", self.place);
         };
-        let header = daymark_api::etcdserverpb::ResponseHeader { cluster_id, revision, ..Default::default() };
+        let header = ResponseHeader { cluster_id, revision, ..Default::default() };
         source::member_with(&self.store, &self.access.config.endpoints, &header).await
     }
 

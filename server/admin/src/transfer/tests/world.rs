@@ -155,7 +155,7 @@ impl World {
     /// A client writes a key of `group` wherever that is accepted.
     pub fn write(&mut self, group: usize) {
         let accepts = |it: &&mut Replica| it.serves(group) && it.store.state() == FenceState::Serving;
-        if let Some(replica) = self.replicas.iter_mut().find(accepts).filter(|it| self.lost != Some(&it.cell)) {
+        if let Some(replica) = self.replicas.iter_mut().find(accepts).filter(|it| self.lost != Some(it.cell.as_str())) {
             replica.writes[group] += 1;
             replica.store.revision += 1;
             self.acknowledged[group] += 1;
