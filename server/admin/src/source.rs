@@ -119,11 +119,6 @@ pub fn owned(pair: &KeyValue) -> KeyValue {
     KeyValue { key: Bytes::copy_from_slice(&pair.key), value: Bytes::copy_from_slice(&pair.value), ..*pair }
 }
 
-/// Whether `error` is a refusal by the server, and the error message contains `words`.
-pub fn says(error: &ClientError, words: &str) -> bool {
-    matches!(error, ClientError::Refused { message, .. } if message.contains(words))
-}
-
 /// Whether a read or a watch has failed because its revision is compacted.
 pub fn is_compacted(error: &ClientError) -> bool {
     matches!(error, ClientError::Compacted { .. }) || server_error(error) == Some(Error::Compacted)
