@@ -22,7 +22,7 @@ fn a_file_describes_the_tenants() {
     runtime().block_on(async {
         let host = Host::start(&Program::daymark(), "pw").await;
         let first = "defaults: {max_leases: 9}\ntenants:\n  blue: {client_names: [api], protected: true}\n  red:\n";
-        assert!(host.run(&apply(first, "--dry-run")).await.contains("create blue"));
+        assert!(host.run(&apply(first, "--dry-run")).await.contains("create blue; access: CN=api; max_leases 9"));
         assert_eq!(host.names().await, [""; 0]);
         host.run(&apply(first, "")).await;
         assert!(host.run(&apply(first, "")).await.contains("nothing to change"));
@@ -31,7 +31,15 @@ fn a_file_describes_the_tenants() {
 
         host.refuses(&apply("tenants:\n  red: {quota: 1}\n", "--prune"), "line 2").await;
         host.refuses(&apply("tenants:\n", "--prune"), "would delete all").await;
-        host.refuses(&apply("tenants:\n  new: {client_names: [root]}\n", "--prune"), "stopped at").await;
+        let mistaken = "tenants:\n  blue: {client_names: [next]}\n  new: {client_names: [root]}\n";
+        for flags in ["--dry-run", "--prune"] {
+            host.refuses(&apply(mistaken, flags), "nothing was changed").await;
+        }
+        assert_eq!(host.json("tenant show blue").await["settings"]["client_names"], json!(["api"]));
+        let handed_over = "tenants:\n  red: {client_names: [api]}\n  blue: {protected: true}\n";
+        assert!(!host.run(&apply(handed_over, "")).await.contains("warning"));
+        host.root_caller.tenant("red").put("key", "value").await;
+        assert!(host.run(&apply("tenants:\n  red: {quota_bytes: 1}\n", "--dry-run")).await.contains("refuses writes"));
         let twice = "tenants:\n  a: {client_names: [same]}\n  b: {client_names: [same]}\n";
         assert!(host.run(&apply(twice, "--dry-run")).await.contains("only one of them"));
         host.run(&apply("tenants:\n  red: {weight: 2}\n", "")).await;
@@ -43,6 +51,8 @@ fn a_file_describes_the_tenants() {
         host.run("tenant defaults --keep-seconds 300").await;
         host.run("tenant suspend red").await;
         assert_eq!(host.json("tenant show red").await["settings"]["keep_seconds"], json!(0));
+        host.run("tenant update red --keep-seconds default").await;
+        assert_eq!(host.json("tenant show red").await["settings"]["keep_seconds"], json!(300));
 
         host.refuses("tenant delete blue", "protected").await;
         host.run("tenant update blue --protected=false").await;

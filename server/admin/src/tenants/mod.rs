@@ -1,5 +1,6 @@
 //! Operations on the tenants of one cluster, as its root.
 
+pub mod apply;
 mod checks;
 mod fill;
 mod profile;

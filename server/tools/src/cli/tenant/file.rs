@@ -11,28 +11,10 @@
 //! A mistake must not become a default in silence, so unknown and repeated keys are refused, each with its line.
 
 use anyhow::{Context, anyhow, bail, ensure};
-use daymark_client::tenant::TenantSettings;
+use daymark_admin::tenants::apply::{Described, DescribedTenant};
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
 use super::settings::{limit, limit_of_bytes};
-
-/// What a file says.
-#[derive(Debug, Default, PartialEq)]
-pub struct Described {
-    /// `None` leaves the defaults of the cluster as they are.
-    pub defaults: Option<TenantSettings>,
-    /// In the order of the file.
-    pub tenants: Vec<DescribedTenant>,
-}
-
-/// One tenant of a file. A limit that it does not give is 0.
-#[derive(Debug, Default, PartialEq)]
-pub struct DescribedTenant {
-    pub name: String,
-    pub settings: TenantSettings,
-    /// Whether it says `suspended`. A file that does not must not end a suspension.
-    pub says_suspended: bool,
-}
 
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,

@@ -386,11 +386,16 @@ impl Cluster {
     ) -> anyhow::Result<impl Fn(&mut TenantSettings) + use<'a>> {
         ensure!(!flags.is_empty() || !removed.is_empty(), "no setting is given; see `daymark tenant update --help`");
         // After a typing error, the operator would believe that a certificate is locked out.
-        let known = settings_of(&self.find(name).await?.tenant.unwrap_or_default()).client_names;
+        let listed = self.find(name).await?;
+        let old = Profile::of_listed(&listed).settings;
+        let known = &old.client_names;
         if let Some(unknown) = removed.iter().find(|client| !known.contains(client)) {
             bail!("{unknown:?} is no client name of {name}, which has {known:?}");
         }
-        Ok(|settings: &mut TenantSettings| {
+        let list = self.root.tenants().list_with(ListTenantsRequest { limit: 1, ..Default::default() }).await?;
+        let flags = flags.with_history_of(&list.defaults.unwrap_or_default());
+        daymark_admin::tenants::apply::limits_reached(&listed, &flags.applied_to(old)).for_each(apply::warn);
+        Ok(move |settings: &mut TenantSettings| {
             settings.client_names.retain(|client| !removed.contains(client));
             *settings = flags.applied_to(settings.clone());
         })

@@ -50,6 +50,18 @@ impl SettingsFlags {
         *self == Self::default()
     }
 
+    /// Replaces a history of `default` with the cluster's. A member cannot tell that value from an unchanged setting.
+    pub fn with_history_of(&self, defaults: &TenantSettings) -> Self {
+        if self.keep_seconds.or(self.keep_revisions) != Some(0) {
+            return self.clone();
+        }
+        Self {
+            keep_seconds: Some(defaults.keep_seconds),
+            keep_revisions: Some(defaults.keep_revisions),
+            ..self.clone()
+        }
+    }
+
     /// Returns `settings` with the changes that the flags ask for. Client names are added to the existing ones.
     pub fn applied_to(&self, mut settings: TenantSettings) -> TenantSettings {
         for name in &self.client_name {
