@@ -1,10 +1,12 @@
-//! Downloads and reads snapshot files in etcd's format, which `docs/formats/etcd-snapshot.md` describes.
+//! Downloads, reads and joins snapshot files in etcd's format, which `docs/formats/etcd-snapshot.md` describes.
 
 mod download;
+mod join;
 mod newest;
 mod reader;
 
 pub use download::{PieceWriter, TemporaryFile, download, receive};
+pub use join::{Joined, join_for_proxy};
 pub(crate) use newest::NewestChanges;
 pub use reader::{Change, Checksum, EtcdFile, Integrity, hex};
 

@@ -17,6 +17,18 @@ pub struct NewestChanges {
     positions: BTreeMap<[u64; 2], Revision>,
 }
 
+impl EtcdFile {
+    /// Calls `visit` with the last put of each key that exists at the revision of the file.
+    pub(crate) fn current_keys(&self, mut visit: impl FnMut(Change) -> Result<()>) -> Result<()> {
+        let newest = NewestChanges::before(self, i64::MAX)?;
+        self.changes(|change| {
+            // A raised revision is a record with an empty key.
+            let exists = !change.is_delete && !change.kv.key.is_empty() && newest.contains(&change);
+            if exists { visit(change) } else { Ok(()) }
+        })
+    }
+}
+
 impl NewestChanges {
     pub fn before(file: &EtcdFile, compact: i64) -> Result<Self> {
         let mut newest = Self::default();
