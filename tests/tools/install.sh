@@ -11,6 +11,7 @@
 #   mixes          the generator of loads under a memory limit, with etcd and strace
 #   client-crate   the load generator of that name, fully optimised
 #   api-server     kube-apiserver
+#   kubectl        kubectl
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
@@ -388,6 +389,10 @@ for group; do
     mixes) install_packages strace; install_go; install_etcd_3_7; install_mixes ;;
     client-crate) install_rust_load ;;
     api-server) install_packages openssl; install_api_server ;;
+    kubectl)
+        install_conda "$tools_dir/kubectl-1.34.3" 'take bin/kubectl' \
+            kubernetes-client=1.34.3=h6950dcc_0@1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e
+        ;;
     console)
         install_go
         install_browser

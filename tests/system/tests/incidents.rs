@@ -27,6 +27,11 @@ fn generated_undos_agree_with_the_model() {
 }
 
 #[test]
+fn the_walk_knows_each_command_and_all_advice_parses() {
+    script_passes("tenant-walk.py", &["--states"]);
+}
+
+#[test]
 fn the_advice_of_status_helps_and_does_no_harm() {
     let may_mount = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).status();
     if !may_mount.is_ok_and(|status| status.success()) {
