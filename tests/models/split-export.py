@@ -13,7 +13,14 @@ from typing import Any
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
 
-from apiserver import AWAITED_SECONDS_MAX, KUBE_APISERVER, ApiServer, Certificates, TlsMember, request
+from apiserver import (
+    AWAITED_SECONDS_MAX,
+    KUBE_APISERVER,
+    ApiServer,
+    Certificates,
+    TlsMember,
+    request,
+)
 from fleet_site import FleetSite
 from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
 

@@ -39,6 +39,8 @@ pub enum ErrorKind {
     NotFound,
     /// A name is already in use.
     AlreadyExists,
+    /// A restore would replace a tenant, and was not allowed to.
+    DataExists,
     /// A client name would lead its certificate to another tenant.
     ClientNameTaken,
     /// The credentials are wrong, or lack a permission.

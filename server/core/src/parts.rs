@@ -65,7 +65,8 @@ pub fn visit_ranges_of_txn<'a>(txn: &'a pb::TxnRequest, visit: &mut impl FnMut(W
     }
 }
 
-/// Whether a method is right only if one store has all keys of the tenant. A split tenant refuses it.
+/// Whether a method is right only if one store has all keys of the tenant. A split tenant refuses it, except that a
+/// proxy joins the snapshots of all parts.
 pub fn needs_whole_tenant(rpc: Rpc) -> bool {
     match rpc {
         // A client with a password has to learn that authentication is off.

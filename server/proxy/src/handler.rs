@@ -19,13 +19,14 @@ use daymark_net::handler::{Condition, Handler, Served};
 use crate::forward::Forwarder;
 use crate::records::Stage;
 use crate::targets::Reach;
-use crate::{split_watch, streams};
+use crate::{snapshot, split_watch, streams};
 
 /// Serves the calls of one net thread.
 pub struct Proxy {
     pub forwarder: Forwarder,
     /// The client URLs of the proxy.
     pub advertised: Vec<String>,
+    pub join_snapshots: snapshot::JoinSnapshots,
 }
 
 impl Proxy {
@@ -154,7 +155,13 @@ impl Handler for Proxy {
     }
 
     async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {
-        sink.finish(streams::download(&self.forwarder, &context, &request, &sink).await);
+        sink.finish(match streams::download(&self.forwarder, &context, &request, &sink).await {
+            // The route has refused the call, so nothing has been sent yet.
+            Err(Error::NeedsWholeTenant) if matches!(request, StreamRequest::Snapshot(_)) => {
+                Box::pin(snapshot::serve(&self.forwarder, self.join_snapshots, &context, &sink)).await
+            }
+            served => served,
+        });
     }
 
     /// A proxy listens only once it has routes. Neither a cell nor the directory may make it unready for all tenants.

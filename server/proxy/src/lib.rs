@@ -11,7 +11,7 @@
 //! so the proxy reads the route again and repeats the call.
 //!
 //! Reading order: [`records`] and [`directory`] (also used by the commands), `table`, `follower`, `targets`, `link`,
-//! `cell`, `forward`, `switches`, `handler`, `streams`, `split_watch`.
+//! `cell`, `forward`, `switches`, `handler`, `streams`, `split_watch`, `snapshot`.
 
 #![deny(clippy::unwrap_used)]
 #![allow(clippy::disallowed_methods, reason = "calls wait, and connections have time-outs")]
@@ -26,6 +26,7 @@ mod heartbeats;
 mod link;
 pub mod records;
 mod session;
+mod snapshot;
 mod split_watch;
 mod streams;
 mod switches;
@@ -44,6 +45,7 @@ use daymark_net::{NetOptions, NetThreads};
 use directory::Directory;
 use forward::Forwarder;
 use handler::Proxy;
+pub use snapshot::JoinSnapshots;
 pub use table::Table;
 
 /// The options of a proxy, beside those of its listeners.
@@ -53,6 +55,8 @@ pub struct Options {
     pub tls: Option<Tls>,
     /// What `MemberList` answers in the place of the members' client URLs.
     pub advertised: Vec<String>,
+    /// Makes one snapshot of those of a split tenant. The proxy itself knows no file format.
+    pub join_snapshots: JoinSnapshots,
 }
 
 /// Reads `directory`, for however long that takes, and then follows it in a task of the current runtime.
@@ -84,7 +88,11 @@ pub fn start(
     let answers = net.answers.clone();
     NetThreads::start(net, metrics, move |thread| {
         let forwarder = Forwarder::new(table.clone(), options.tls.clone(), answers.clone(), streams_max);
-        let proxy = Rc::new(Proxy { forwarder, advertised: options.advertised.clone() });
+        let proxy = Rc::new(Proxy {
+            forwarder,
+            advertised: options.advertised.clone(),
+            join_snapshots: options.join_snapshots,
+        });
         if thread == 0 {
             tokio::task::spawn_local(switches::follow_all(proxy.clone()));
             tokio::task::spawn_local(heartbeats::send_all(proxy.clone()));

@@ -31,19 +31,23 @@ const KEY_OF_HOME: &[u8] = &[0];
 
 /// Joins snapshots, and may block. It gets the prefixes of the parts, and the bytes of the files with their numbers: 0
 /// for the home, then the parts in order. It passes each piece of the result on with the number of bytes that remain.
-pub type JoinSnapshots =
-    fn(Vec<Bytes>, &mut dyn Iterator<Item = (usize, Bytes)>, &mut dyn FnMut(&[u8], u64) -> io::Result<()>) -> io::Result<()>;
+pub type JoinSnapshots = fn(
+    Vec<Bytes>,
+    &mut dyn Iterator<Item = (usize, Bytes)>,
+    &mut dyn FnMut(&[u8], u64) -> io::Result<()>,
+) -> io::Result<()>;
 
 /// The prefixes that are known to have left the home.
-pub fn prefixes(entry: &Entry) -> Vec<Bytes> {
+fn prefixes(entry: &Entry) -> Vec<Bytes> {
     let parts = entry.record.parts.iter().filter(|part| part.stage != Stage::Splitting);
     parts.map(|part| part.prefix.clone().into()).collect()
 }
 
-pub async fn serve(forwarder: &Forwarder, join: JoinSnapshots, context: &Context, entry: &Entry, sink: &Sink) -> Result<(), Error> {
+pub async fn serve(forwarder: &Forwarder, join: JoinSnapshots, context: &Context, sink: &Sink) -> Result<(), Error> {
     let _admitted = forwarder.admit_stream(context).await?;
     // The cell decides who may enter. Nobody else gets a turn or a message.
     probe(forwarder, context, (KEY_OF_HOME.to_vec(), Vec::new())).await?;
+    let entry = &forwarder.select(context).await?;
     session::count(context, entry)?;
     sink.join_backlog(&entry.usage.backlog);
     let push = |blob, remaining_bytes| {
@@ -103,7 +107,8 @@ async fn produce(
     }
     drop(received);
     let joined = joining.await.map_err(|_| Error::Stopped)?;
-    joined.map_err(|error| Error::File(format!("daymark: the proxy could not join the snapshots of the parts: {error}")))
+    joined
+        .map_err(|error| Error::File(format!("daymark: the proxy could not join the snapshots of the parts: {error}")))
 }
 
 /// Passes on the snapshot of the store that has `key`, as the file `number`.
@@ -119,7 +124,8 @@ async fn download(
         // A snapshot has no read barrier, and one piece must not be older than the others.
         let read = pb::RangeRequest { key: Bytes::copy_from_slice(key), count_only: true, ..Default::default() };
         link.clone().call(Rpc::Range, headers.clone(), Some(frame_of(&read))).await?.1.next(&forwarder.answers).await?;
-        let (_upload, mut download) = link.call(Rpc::Snapshot, headers, Some(frame_of(&pb::SnapshotRequest {}))).await?;
+        let (_upload, mut download) =
+            link.call(Rpc::Snapshot, headers, Some(frame_of(&pb::SnapshotRequest {}))).await?;
         Ok((download.next(&forwarder.answers).await?, download))
     };
     let call = Call { context, reach: Reach::Range((key, &[])), is_repeatable: true };
@@ -163,7 +169,8 @@ mod tests {
     fn the_gaps_touch_every_part_but_the_known_ones() {
         let known = ["/r/pods", "/r/pods.x/y", "/r/pods0", "/r/events"];
         let gaps = gaps(&known.map(Bytes::from));
-        let is_touched = |prefix: &str| gaps.iter().any(|(key, end)| overlap(prefix.as_bytes(), (key, end)) != Overlap::Outside);
+        let is_touched =
+            |prefix: &str| gaps.iter().any(|(key, end)| overlap(prefix.as_bytes(), (key, end)) != Overlap::Outside);
         assert_eq!(known.map(is_touched), [false; 4]);
         assert_eq!(["/a", "/r/leases", "/r/pods.x/z", "/r/podsx", "z"].map(is_touched), [true; 5]);
     }

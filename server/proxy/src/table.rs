@@ -41,6 +41,8 @@ pub(crate) struct Entry {
 
 /// What all versions of a tenant's record share.
 pub(crate) struct Usage {
+    /// Held while the snapshots of its parts are joined, which takes memory and temporary files.
+    pub snapshot_turn: Arc<tokio::sync::Mutex<()>>,
     /// Its connections to this proxy.
     pub connections: AtomicI64,
     pub backlog: Arc<Backlog>,
@@ -111,6 +113,7 @@ impl Entries {
             record.keep_routes_of(&known.record, known.revision.load(Ordering::Relaxed) == 0);
         }
         let new = || Usage {
+            snapshot_turn: Arc::default(),
             connections: AtomicI64::new(0),
             backlog: memory.backlog.quarter(),
             requests: memory.requests.account(),

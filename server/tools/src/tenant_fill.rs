@@ -61,6 +61,9 @@ fn remedy(error: &ClientError) -> Option<&'static str> {
 
 /// Adds the remedy to the error of a call of the Tenants service. Other errors stay as they are.
 pub(crate) fn explain(flags: &ClientFlags, error: anyhow::Error) -> anyhow::Error {
+    if error.downcast_ref().map(daymark_admin::Error::kind) == Some(daymark_admin::ErrorKind::DataExists) {
+        return anyhow!("{error:#}; choose another name, or give --replace to delete its data");
+    }
     let of_operation = error.downcast_ref().and_then(daymark_admin::Error::client_error);
     let Some(cause) = error.downcast_ref::<ClientError>().or(of_operation) else { return error };
     let is_silent = matches!(cause, ClientError::Unreachable(_) | ClientError::TimedOut(_));

@@ -38,3 +38,14 @@ async fn a_tenant_moves_with_its_history_and_has_one_writer() {
     assert_eq!(target.put("a", "3").await, last + 1);
     assert_eq!(texts(&target.watch(first).await.events(3).await), ["a=1", "a=2", "a=3"]);
 }
+
+#[test]
+fn a_new_cluster_remembers_revisions_with_a_member_down() {
+    let mut cluster = super::members(3).start();
+    cluster.terminate(2);
+    cluster.wait_healthy(0);
+    for line in ["tenant create blue --allow-unprotected", "put a 1 --tenant=blue", "tenant delete blue"] {
+        cluster.ask(0, line).expect(0, &[]);
+    }
+    cluster.ask(0, "tenant create blue").expect(0, &["continues at 4"]);
+}

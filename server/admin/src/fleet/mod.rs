@@ -18,6 +18,7 @@ pub mod survey;
 mod takeover;
 pub mod tenants;
 pub mod transfer;
+pub mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

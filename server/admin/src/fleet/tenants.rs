@@ -34,7 +34,7 @@ pub struct Wish<'a> {
 }
 
 /// A tenant or a part that is about to be restored.
-pub struct Restore {
+pub(super) struct Restore {
     pub cell: Cell,
     /// Has name, layout and the keys to keep. For a part, also the settings.
     pub destination: Destination,
@@ -55,7 +55,7 @@ impl Restore {
 }
 
 /// The keys that say which revisions these names have shown.
-fn used_keys(name: Option<&str>, client_names: &[String]) -> Vec<String> {
+pub(super) fn used_keys(name: Option<&str>, client_names: &[String]) -> Vec<String> {
     let clients = client_names.iter().map(|client| format!("{USED}client/{client}"));
     clients.chain(name.map(|name| format!("{USED}tenant/{name}"))).collect()
 }
@@ -164,7 +164,7 @@ impl Fleet {
     }
 
     /// The greatest revision in these keys, or 0. A cell keeps a name from using a revision twice only within itself.
-    async fn used(&self, keys: Vec<String>) -> Result<i64> {
+    pub(super) async fn used(&self, keys: Vec<String>) -> Result<i64> {
         let mut used = 0;
         for key in keys {
             let found = self.directory.client.kv().get_with(KeyRange::key(key), GetOptions::default()).await?.kvs.pop();
@@ -174,7 +174,7 @@ impl Fleet {
     }
 
     /// Records in these keys how far the tenant `whole` has got.
-    async fn mark_used(&self, keys: Vec<String>, whole: &str, record: &Tenant) -> Result<()> {
+    pub(super) async fn mark_used(&self, keys: Vec<String>, whole: &str, record: &Tenant) -> Result<()> {
         let mut used = 0;
         for (name, place) in Vec::from_iter(record.places(whole).filter(|(_, place)| place.store != 0)) {
             if place.cell.is_empty() {
@@ -192,7 +192,7 @@ impl Fleet {
         Ok(self.used(used_keys(Some(whole), &record.client_names)).await?.saturating_add(LOST_REVISIONS))
     }
 
-    async fn raise_used(&self, keys: Vec<String>, revision: i64) -> Result<()> {
+    pub(super) async fn raise_used(&self, keys: Vec<String>, revision: i64) -> Result<()> {
         let used = self.used(keys.clone()).await?.max(revision);
         let puts = keys.into_iter().map(|key| Op::put(key, used.to_string(), PutOptions::default()));
         if used > 0 {
@@ -289,10 +289,12 @@ impl Fleet {
     }
 
     /// Finds the cell for a restore of the tenant or part `name`: its own, or for a new one the emptiest. A new one gets
-    /// `settings`. Call [`Fleet::end_restore`] afterwards.
-    pub async fn begin_restore(&self, name: &str, new: &TenantSettings, wish: Wish<'_>) -> Result<Restore> {
-        let mut destination =
-            Destination { name: name.to_owned(), profile: Profile::new(new.clone()), ..Destination::default() };
+    /// `profile`. Call [`Fleet::end_restore`] afterwards.
+    pub(super) async fn begin_restore(&self, name: &str, profile: &Profile, wish: Wish<'_>) -> Result<Restore> {
+        let new = &profile.settings;
+        // The directory decides the layout.
+        let profile = Profile { layout: None, ..profile.clone() };
+        let mut destination = Destination { name: name.to_owned(), profile, ..Destination::default() };
         let choose =
             || async { Ok::<_, Error>(self.choices(wish).await?.place(Load::EMPTY_TENANT).unwrap_or_default()) };
         let known = self.directory.whole_of(name).await?;
@@ -342,7 +344,7 @@ impl Fleet {
     }
 
     /// Leads the proxies to the tenant that `restore` has `filled`, or lets go of a new name if that has failed.
-    pub async fn end_restore<E: From<Error>>(
+    pub(super) async fn end_restore<E: From<Error>>(
         &self,
         restore: &Restore,
         filled: Result<(tenant::Tenant, i64), E>,

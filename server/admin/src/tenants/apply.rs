@@ -235,13 +235,13 @@ impl Step {
         let gains_user = self.new_names().iter().any(|name| users.contains(name) && !self.old_names().contains(name));
         let changes_access = |old: &TenantSettings, new| with_access_of(old, new) != *old;
         Some(match self {
-            Self::Create(name, _) if !may_create => (name, ServerError::TenantsUnprotected),
+            Self::Create(name, _) if !may_create => (name.as_str(), ServerError::TenantsUnprotected),
             Self::Create(name, _) | Self::Update(Tenant { name, .. }, _) if gains_user => {
-                (name, ServerError::ClientNameIsUser)
+                (name.as_str(), ServerError::ClientNameIsUser)
             }
-            Self::Delete(old) if tenancy::is_split(old) => (&old.name, ServerError::TenantSplit),
+            Self::Delete(old) if tenancy::is_split(old) => (old.name.as_str(), ServerError::TenantSplit),
             Self::Update(old, new) if tenancy::is_split(old) && changes_access(tenancy::settings(old), new) => {
-                (&old.name, ServerError::TenantSplit)
+                (old.name.as_str(), ServerError::TenantSplit)
             }
             _ => return None,
         })

@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use daymark_admin::ErrorKind;
 use daymark_admin::tenants::Profile;
-use daymark_client::tenant::Tenant;
+use daymark_client::tenant::{Departure, Tenant};
 
 use super::catalog::Catalog;
 use super::choice::Choice;
@@ -106,7 +106,7 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
         errln!("restoring only the tenant {name}");
     }
     if let Some(path) = &args.to_snapshot {
-        save_to(Output::open(path)?, |write| args.export(runtime, write).map(drop))?;
+        save_to(Output::open(path)?, |write| args.check_whole(args.export(runtime, write)?.1.as_ref()))?;
         errln!("wrote the snapshot {}; it has the revision and the history of the backup", path.display());
         return Ok(());
     }
@@ -115,7 +115,8 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     }
     let directory = args.member.directory()?;
     if args.reach.tenant().is_some() {
-        let (file, numbering, _) = args.exported(runtime)?;
+        let (file, numbering, saved) = args.exported(runtime)?;
+        args.check_whole(saved.as_ref())?;
         return directory.fill(&file, None, numbering);
     }
     if args.is_snapshot() {
@@ -156,6 +157,22 @@ impl RestoreArgs {
         self.keep_revision.then_some(Numbering::Keep).or(self.bump_revision.map(Numbering::RaiseBy))
     }
 
+    /// The parts that had left the `saved` tenant in the chosen state.
+    fn departures(&self, saved: Option<&Tenant>) -> Vec<Departure> {
+        let all = saved.into_iter().flat_map(daymark_state::published::tenancy::departures);
+        all.filter(|it| self.choice.revision.is_none_or(|revision| revision > it.revision)).cloned().collect()
+    }
+
+    /// Fails if `saved` is only the home of a split tenant.
+    fn check_whole(&self, saved: Option<&Tenant>) -> anyhow::Result<()> {
+        let parts = Vec::from_iter(self.departures(saved).into_iter().map(|departure| departure.name)).join(", ");
+        ensure!(
+            parts.is_empty(),
+            "the tenant was split, and this restore would lack {parts}: give --fleet, with {{cell}} in --from"
+        );
+        Ok(())
+    }
+
     fn skips_checks(&self) -> bool {
         self.skip_hash_check == Some(true)
     }
@@ -177,6 +194,7 @@ impl RestoreArgs {
         let serves = existing.and_then(|listed| listed.tenant).is_some_and(|tenant| !tenant.filling);
         ensure!(self.replace || !serves, "the tenant {name} exists: give --replace, or another name");
         let (file, numbering, saved) = self.exported(runtime)?;
+        self.check_whole(saved.as_ref())?;
         let (replace, allow_unprotected) = (self.replace, self.allow_unprotected);
         let mut destination =
             Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };

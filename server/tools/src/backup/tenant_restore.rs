@@ -284,7 +284,25 @@ impl<'a> Tenants<'a> {
     }
 }
 
+/// The backups are readable, and do not have the tenant.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Absent(String);
+
 impl State {
+    /// Like [`State::find`], but returns `None` if the backups do not have the tenant, or begin after the chosen time.
+    pub fn find_if_present(cluster: &Place, name: &str, choice: &Choice) -> anyhow::Result<Option<Self>> {
+        let catalog = Catalog::read(cluster)?;
+        if catalog.entries().iter().all(|entry| choice.time.is_some_and(|time| time < entry.time)) {
+            errln!("warning: {cluster} has no backup of that time");
+            return Ok(None);
+        }
+        match Self::find(cluster, name, choice) {
+            Err(error) if error.is::<Absent>() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     /// The place of the tenant that has the name `name`, or had it last. With `series`, of the one that has that series.
     pub fn place_of(cluster: &Place, name: &str, series: Option<u32>) -> anyhow::Result<Place> {
         let choice = Choice { time: None, revision: None, series };
@@ -310,7 +328,7 @@ impl State {
         let key = match (record, choice.time.filter(|_| moment.is_some())) {
             (Some(record), _) => record.key(),
             (None, Some(time)) => {
-                bail!("there was no tenant {name:?} at {time}; daymark backup list shows the tenants")
+                bail!(Absent(format!("there was no tenant {name:?} at {time}; daymark backup list shows the tenants")))
             }
             (None, None) => last_with_name(cluster, name, choice.series)?,
         };
@@ -522,9 +540,9 @@ fn last_with_name(cluster: &Place, name: &str, series: Option<u32>) -> anyhow::R
     let found = in_parallel(&TenantKey::all_in(cluster)?, look)?.into_iter().flatten().max();
     let series = series.map(|series| format!(" with the series {series:08x}")).unwrap_or_default();
     found.map(|(_, key)| key).with_context(|| {
-        format!(
+        Absent(format!(
             "{cluster} has no tenant {name:?}{series}; daymark backup list shows its tenants. What backup run \
              --tenant has written is restored without --tenant"
-        )
+        ))
     })
 }

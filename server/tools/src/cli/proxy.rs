@@ -104,7 +104,11 @@ impl ProxyArgs {
         let (runtime, flags) = (Background::start()?, self.reach.for_directory());
         let (directory, caller) = flags.settings()?;
         let advertised = config.advertise_client.iter().map(ToString::to_string).collect();
-        let options = daymark_proxy::Options { tls: directory.tls.clone(), advertised };
+        let options = daymark_proxy::Options {
+            tls: directory.tls.clone(),
+            advertised,
+            join_snapshots: daymark_admin::snapshot::join_for_proxy,
+        };
         let files = directory.tls.clone().and_then(|tls| tls.cert.zip(tls.key));
         let for_cells = files.map(|(certificate, key)| ProxyCertificate::open(certificate, key)).transpose()?;
         let certificates = OwnCertificates::of_proxy(net_options.tls.clone(), for_cells);

@@ -3,13 +3,16 @@
 //! and [`save_to`], too.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use daymark_admin::fleet::Fleet;
 pub use daymark_admin::snapshot::PieceWriter;
+use daymark_admin::source;
 use daymark_client::Client;
+use daymark_client::tenant::Tenant;
 use daymark_storage::disk::{Disk, RealDisk};
 
 use super::cli::Form;
@@ -41,6 +44,19 @@ pub struct SaveArgs {
 /// download runs on a separate thread, and the calling thread enforces `--command-timeout`.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     let runtime = Background::start()?;
+    if let Some(name) = args.reach.tenant().filter(|_| args.reach.is_fleet() && args.reach.cell().is_none()) {
+        let saving =
+            async { save_in_fleet(&crate::fleet::connect(&args.reach).await?, &runtime, name, &args.file).await };
+        let saved = runtime.wait(args.reach.within_timeout(saving))?;
+        let (_, is_file) = saved.map_err(|error| crate::tenant_fill::explain(&args.reach.for_directory(), error))?;
+        let line = format!("Snapshot saved at {}", args.file.display());
+        if is_file {
+            outln!("{line}")
+        } else {
+            errln!("{line}")
+        }
+        return Ok(());
+    }
     let args = &SaveArgs { reach: runtime.wait(crate::connection::with_one_member(&args.reach))?, ..args.clone() };
     let client = runtime.wait(async { args.reach.client() })?;
     let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);
@@ -52,6 +68,60 @@ pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
         tokio::time::timeout(limit.saturating_add(DISCARD_TIMEOUT), tokio::task::spawn_blocking(work)).await
     });
     ended.with_context(|| timeout_message(limit))??
+}
+
+/// Saves a snapshot that has the current revision of the tenant `name`. Returns false if the output is a stream, which
+/// may be standard output.
+pub async fn save_tenant(
+    runtime: &Background,
+    root: &Client,
+    endpoints: &[String],
+    name: &str,
+    path: &Path,
+) -> anyhow::Result<bool> {
+    let client = root.in_tenant(name)?.as_host();
+    let endpoint = source::member_with(&client, endpoints, &source::header(&client).await?).await?;
+    let runtime = runtime.clone();
+    save_aside(path, move |write| runtime.wait(receive(&client, &endpoint, write)).map(drop)).await
+}
+
+/// Like [`save_tenant`], for a tenant of a fleet with all its parts, or for one part. Also returns its record.
+pub async fn save_in_fleet(
+    fleet: &Fleet,
+    runtime: &Background,
+    name: &str,
+    path: &Path,
+) -> anyhow::Result<(Tenant, bool)> {
+    let (whole, record) = fleet.find(name).await?;
+    let cell = fleet.cell(&record.place(name).cell).await?;
+    let tenant = cell.expect(name, record.place(name)).await?;
+    let is_file = if name != whole {
+        errln!("note: {name} is only one part of {whole}");
+        save_tenant(runtime, &cell.root, &cell.endpoints, name, path).await?
+    } else if tenant.layout.is_none() {
+        // This client is refused if the tenant is split meanwhile.
+        save_tenant(runtime, &cell.access.client()?, &cell.endpoints, name, path).await?
+    } else {
+        let _progress = super::progress::Progress::begin("joining the parts", 0);
+        let joined = fleet.joined_snapshot(name).await?;
+        save_aside(path, move |write| Ok(joined.write(write)?)).await?
+    };
+    Ok((tenant, is_file))
+}
+
+/// Lets `fill` write the output at `path` on a thread that may block. Returns whether that is a file.
+async fn save_aside(
+    path: &Path,
+    fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()> + Send + 'static,
+) -> anyhow::Result<bool> {
+    let path = path.to_owned();
+    let save = move || {
+        let output = Output::open(&path)?;
+        let is_file = output.dir().is_some();
+        save_to(output, fill)?;
+        Ok(is_file)
+    };
+    tokio::task::spawn_blocking(save).await?
 }
 
 fn timeout_message(limit: Duration) -> String {

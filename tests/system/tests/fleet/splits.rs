@@ -199,3 +199,53 @@ async fn a_late_member_shows_nothing_of_the_keys_that_have_left() {
     assert!(host.kv().put(POD, "lost").await.is_err_and(|error| error.to_string().contains(MOVED)));
     direct.put(SECRET, "still served").await;
 }
+
+#[tokio::test]
+async fn a_restored_snapshot_joins_the_parts() {
+    let fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let files = directory.path().display();
+    fleet.run("tenant create big --fleet --cell c0 --client-name api --weight 3").await;
+    fleet.run("fleet split big pods --to c1 --force").await;
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    big.ok(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await;
+    big.ok(pb::PutRequest { lease: 1, ..put(POD, "saved") }).await;
+    big.put(SECRET, "saved").await;
+    let saved = [big.ok(get(POD)).await.kvs, big.ok(get(SECRET)).await.kvs].concat();
+    assert_eq!(saved[0].mod_revision, saved[1].mod_revision, "both pieces have used this revision");
+    super::Operator::at(&proxy.endpoint()).run(&format!("snapshot save {files}/whole --tenant big")).await;
+    fleet.run(&format!("tenant save big.pods {files}/part --fleet")).await;
+    let seen = big.put(POD, "later").await;
+
+    for line in ["delete big", "rename big other", "branch big other", "suspend big"] {
+        fleet.refuses(&format!("tenant {line} --cell c0"), "is split").await;
+    }
+    fleet.refuses(&format!("tenant restore big {files}/part --fleet --replace"), "may be incomplete").await;
+    fleet.refuses(&format!("tenant restore big {files}/whole --fleet"), "give --replace").await;
+    // As after a join that was interrupted.
+    client(&fleet.cells[1]).aware_of_parts().tenants().delete("big.pods").await.expect("deleted");
+    fleet.run(&format!("tenant restore big {files}/whole --fleet --replace")).await;
+    assert!(big.put("other", "").await > seen);
+    assert_eq!(big.ok(list("/registry/")).await.kvs, saved);
+    assert_eq!(fleet.json("tenant show big --cell c0").await["settings"]["weight"], 3);
+    fleet.run("fleet status").await;
+}
+
+#[tokio::test]
+async fn a_deleted_tenant_returns_with_the_keys_of_its_parts() {
+    let fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let place = directory.path().display();
+    fleet.run("tenant create big --fleet --cell c0").await;
+    fleet.run("fleet split big pods --to c1 --force").await;
+    fleet.run(&format!("put {POD} saved --fleet --tenant big.pods")).await;
+    for cell in ["c0", "c1"] {
+        fleet.run(&format!("backup run --once --cell {cell} --to {place}/{cell}")).await;
+    }
+    fleet.run("tenant delete big --fleet").await;
+    let restore = format!("backup restore --fleet --tenant big --into-tenant big --from {place}");
+    fleet.refuses(&format!("{restore}/c0"), "no backup of big.pods").await;
+    fleet.run(&format!("{restore}/{{cell}}")).await;
+    assert!(fleet.run(&format!("get {POD} --fleet --tenant big")).await.contains("saved"));
+}

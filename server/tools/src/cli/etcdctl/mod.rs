@@ -128,7 +128,9 @@ impl Command {
             }
             Self::Snapshot(command) => {
                 // `daymark snapshot save` would choose among several endpoints.
-                if let SnapshotCommand::Save(save) = &command {
+                if let SnapshotCommand::Save(save) = &command
+                    && !save.reach.is_fleet()
+                {
                     save.reach.check_one_member()?;
                     maintenance::wait_for_listener(&save.reach)?;
                 }

@@ -2,8 +2,13 @@
 
 use anyhow::{bail, ensure};
 use daymark_admin::fleet::tenants::Wish;
+use daymark_admin::fleet::whole::{Image, RestoreOptions, Restored};
 use daymark_admin::fleet::{Cell, Fleet};
-use daymark_client::tenant::{CreateTenantRequest, ListedTenant, Tenant, TenantSettings};
+use daymark_admin::tenants::Profile;
+use daymark_client::KeyRange;
+use daymark_client::tenant::{CreateTenantRequest, ListedTenant, Tenant};
+use daymark_proxy::records;
+use daymark_state::published::tenancy::is_split;
 use serde_json::json;
 
 use super::{Cluster, Command, RestoreArgs, TenantArgs, settings_of, view};
@@ -41,7 +46,16 @@ impl TenantArgs {
                     .await;
             }
             Command::List { sort, limit } => return self.list_fleet(&fleet, *sort, limit.unwrap_or(0)).await,
-            Command::Show { name } | Command::Save { name, .. } => {
+            Command::Save { name, file } => {
+                let text = format!("saved tenant {name} at {}", file.display());
+                let (tenant, is_file) = crate::etcd_snapshot::save::save_in_fleet(&fleet, runtime, name, file).await?;
+                if !is_file {
+                    errln!("{text}");
+                    return Ok(());
+                }
+                (text, Some(tenant))
+            }
+            Command::Show { name } => {
                 let (whole, record) = fleet.find(name).await?;
                 let cell = fleet.cell(&record.place(name).cell).await?;
                 errln!("{name} is in the cell {}", cell.name);
@@ -155,14 +169,48 @@ impl TenantArgs {
         runtime: &Background,
         arguments: &RestoreArgs,
     ) -> anyhow::Result<(Tenant, i64, String)> {
-        let settings: TenantSettings = arguments.new.settings();
-        let restore = fleet.begin_restore(&arguments.name, &settings, self.wish(&arguments.new)).await?;
-        let (cell, numbering) = (cluster(runtime, &restore.cell), restore.numbering(arguments.numbering()));
-        let filled = arguments.run_into(&cell, restore.destination.clone(), numbering).await;
-        fleet
-            .end_restore(&restore, filled)
-            .await
-            .map(|(tenant, revision)| (tenant, revision, restore.cell.name.clone()))
+        let name = &arguments.name;
+        if let Some((_, record)) = fleet.directory.whole_of(name).await?
+            && let Some(cell) = Some(&record.place(name).cell).filter(|cell| arguments.replace && !cell.is_empty())
+        {
+            arguments.check_flags(fleet.cell(cell).await?.serves(name).await?)?;
+        }
+        let image =
+            Image::new(name, arguments.open().await?, arguments.numbering(), Profile::new(arguments.new.settings()));
+        let mut options = RestoreOptions::default();
+        options.replace = arguments.replace;
+        options.allow_unprotected = arguments.new.allow_unprotected;
+        options.wish = self.wish(&arguments.new);
+        options.progress = crate::tenant_fill::progress();
+        let mut restored = fleet.restore(image, &options).await?;
+        drop(options);
+        for Restored { tenant, cell, .. } in &restored {
+            cluster(runtime, cell).warn_if_over_quota(tenant).await;
+        }
+        let Restored { tenant, revision, cell, .. } = restored.remove(0);
+        restored.iter().for_each(|part| errln!("restored the part {} in {}", part.tenant.name, part.cell.name));
+        Ok((tenant, revision, cell.name))
+    }
+
+    /// Whether the tenant `name` of `--cell` is an old copy of a home or a part, which may be deleted on its own.
+    pub(super) async fn is_stray(&self, cluster: &Cluster, name: &str) -> anyhow::Result<bool> {
+        let piece = cluster.find(name).await?.tenant.filter(is_split);
+        let Some((cell, piece)) = self.reach.cell().zip(piece) else { return Ok(false) };
+        Ok(crate::fleet::connect(&self.reach).await?.is_stray(cell, &piece).await?)
+    }
+}
+
+impl Cluster {
+    /// Warns if new tenants would land in the directory of a fleet. The command itself reports any failure.
+    pub(super) async fn warn_if_directory(&self) {
+        let Ok(cells) = self.root.kv().get(KeyRange::prefix(records::CELLS)).await else { return };
+        let own = cells.header.unwrap_or_default().cluster_id;
+        let is_own = |value: &[u8]| serde_json::from_slice::<records::Cell>(value).is_ok_and(|it| it.cluster_id == own);
+        if !cells.kvs.is_empty() && !cells.kvs.iter().any(|pair| is_own(&pair.value)) {
+            errln!(
+                "warning: this is the directory of a fleet, and no proxy reaches tenants in it; did you mean --fleet or --cell?"
+            );
+        }
     }
 }
 

@@ -7,7 +7,8 @@ mod fleet;
 mod settings;
 mod view;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -27,11 +28,9 @@ use super::output::Form;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags, new_client, server_error};
 use crate::etcd_snapshot::import::Numbering;
-use crate::etcd_snapshot::output::Output;
-use crate::etcd_snapshot::reader::Checksum;
+use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::{input, save};
 use crate::migrate::{MigrateArgs, SwitchFlags};
-use crate::source;
 use crate::tenant_fill::{self, Destination};
 
 #[derive(Args)]
@@ -153,6 +152,7 @@ struct RestoreArgs {
     /// The file, a pipe, or - for standard input.
     file: PathBuf,
     /// Take the place and the settings of the tenant with this name, which serves until then. Its data is deleted.
+    /// With --fleet, this joins the parts of a split tenant.
     #[arg(long)]
     replace: bool,
     /// Raise the revision by so much and mark all earlier ones as compacted, so that running clients read again. If
@@ -219,6 +219,9 @@ impl TenantArgs {
 
     async fn execute(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let tenants = cluster.root.tenants();
+        if matches!(self.command, Command::Create { .. } | Command::Restore(_) | Command::Apply(_)) {
+            cluster.warn_if_directory().await;
+        }
         let revision_before = match &self.command {
             Command::Update { name, .. } | Command::Rename { name, .. } => {
                 cluster.usage(name).await.map(|it| it.revision)
@@ -269,7 +272,8 @@ impl TenantArgs {
             }
             Command::Delete { name, unfinished } => {
                 let what = if *unfinished { "the unfinished tenant" } else { "tenant" };
-                (format!("deleted {what} {name}"), cluster.delete(name, *unfinished).await?)
+                let is_stray = !unfinished && self.is_stray(cluster, name).await?;
+                (format!("deleted {what} {name}"), cluster.delete(name, *unfinished, is_stray).await?)
             }
             Command::Branch { name, new_name, revision, settings } => {
                 let inherited = Profile::of_listed(&cluster.find(name).await?).for_copy();
@@ -282,16 +286,14 @@ impl TenantArgs {
             Command::Save { name, file } => {
                 let tenant = cluster.find(name).await?.tenant.unwrap_or_default();
                 let text = format!("saved tenant {name} at {}", file.display());
-                if !cluster.save(name, file).await? {
+                if !save::save_tenant(&cluster.runtime, &cluster.root, &cluster.endpoints, name, file).await? {
                     errln!("{text}");
                     return Ok(());
                 }
                 (text, tenant)
             }
             Command::Restore(arguments) => {
-                let (name, settings) = (arguments.name.clone(), arguments.new.settings());
-                let destination = Destination { name, profile: Profile::new(settings), ..Destination::default() };
-                let (tenant, revision) = arguments.run_into(cluster, destination, arguments.numbering()).await?;
+                let (tenant, revision) = arguments.run(cluster).await?;
                 let access = view::access(&settings_of(&tenant));
                 (format!("restored tenant {} at revision {revision}; access: {access}", tenant.name), tenant)
             }
@@ -303,6 +305,13 @@ impl TenantArgs {
         | Command::Branch { settings, .. } = &self.command
         {
             tenant_fill::check_protection(&tenant, &settings.applied_to(TenantSettings::default()))?;
+        }
+        let has_moved = tenant.fence.as_ref().is_some_and(|fence| fence.state() == FenceState::Moved);
+        if has_moved && !matches!(self.command, Command::Delete { .. }) {
+            errln!(
+                "warning: {0} has moved away and does not serve here; if it is lost there, run `daymark tenant adopt {0}`",
+                tenant.name
+            );
         }
         if let Some(before) = revision_before
             && let Some(TenantUsage { compact_revision, .. }) = cluster.usage(&tenant.name).await
@@ -401,8 +410,9 @@ impl Cluster {
         })
     }
 
-    async fn delete(&self, name: &str, is_unfinished: bool) -> anyhow::Result<Tenant> {
-        let (tenants, mut found) = (self.root.tenants(), self.find(name).await?.tenant);
+    async fn delete(&self, name: &str, is_unfinished: bool, is_stray: bool) -> anyhow::Result<Tenant> {
+        let tenants = if is_stray { self.root.aware_of_parts().tenants() } else { self.root.tenants() };
+        let mut found = self.find(name).await?.tenant;
         if is_unfinished {
             let named = tenants.list_with(ListTenantsRequest { name: name.to_owned(), ..Default::default() }).await?;
             let is_arriving =
@@ -414,17 +424,15 @@ impl Cluster {
         Ok(tenants.delete_exactly(name, id).await?)
     }
 
-    /// Saves a snapshot that has the current revision of a tenant. Returns false if the output is a stream, which may
-    /// be standard output.
-    async fn save(&self, name: &str, path: &Path) -> anyhow::Result<bool> {
-        let (runtime, client, path) = (self.runtime.clone(), self.root.in_tenant(name)?.as_host(), path.to_owned());
-        let endpoint = source::member_with(&client, &self.endpoints, &source::header(&client).await?).await?;
-        let download = move || {
-            let output = Output::open(&path)?;
-            let is_file = output.dir().is_some();
-            save::save_to(output, |write| runtime.wait(save::receive(&client, &endpoint, write))).map(|_| is_file)
-        };
-        spawn_blocking(download).await?
+    async fn warn_if_over_quota(&self, tenant: &Tenant) {
+        let name = &tenant.name;
+        let usage = self.usage(name).await.unwrap_or_default();
+        if (1..=usage.bytes).contains(&settings_of(tenant).quota_bytes) {
+            let size = view::size(usage.bytes);
+            errln!(
+                "warning: its {size} exceed its quota; raise that with `daymark tenant update {name} --quota-bytes`"
+            );
+        }
     }
 }
 
@@ -439,51 +447,48 @@ impl RestoreArgs {
         self.bump_revision.map_or(Numbering::Keep, Numbering::RaiseBy)
     }
 
-    /// Restores into `destination`, and returns the tenant and its revision.
-    async fn run_into(
-        &self,
-        cluster: &Cluster,
-        destination: Destination,
-        numbering: Numbering,
-    ) -> anyhow::Result<(Tenant, i64)> {
+    /// `exists` says whether a tenant has the name now.
+    fn check_flags(&self, exists: bool) -> anyhow::Result<()> {
         let name = &self.name;
-        let existing = cluster.root.tenants().get(name).await?.and_then(|listed| listed.tenant);
-        let replace = existing.is_some_and(|tenant| !tenant.filling);
         ensure!(
-            self.replace || !replace,
+            self.replace || !exists,
             "the tenant {name} exists; choose another name, or give --replace to delete its data"
         );
         ensure!(
-            !replace || self.new.settings.is_empty(),
+            !exists || self.new.settings.is_empty(),
             "the settings of {name} stay with --replace; change them with `daymark tenant update`"
         );
-        let allow_unprotected = self.new.allow_unprotected || destination.allow_unprotected;
-        let destination = Destination { replace, allow_unprotected, ..destination };
+        Ok(())
+    }
+
+    async fn open(&self) -> anyhow::Result<Arc<EtcdFile>> {
         let checksum = if self.skip_hash_check { Checksum::Ignored } else { Checksum::Required };
-        let (runtime, root, path) = (cluster.runtime.clone(), cluster.root.clone(), self.file.clone());
-        let restore = move || {
-            let (file, _) = input::open(&path, &std::env::temp_dir(), checksum)?;
-            ensure!(
-                file.tenants()?.is_empty(),
-                "{} has a whole cluster with tenants, which one tenant cannot hold; take one out of it with `daymark \
-                 backup restore --from FILE --tenant NAME --into-tenant NAME`",
-                path.display()
-            );
-            Ok(runtime.wait(tenant_fill::fill(&root, &destination, file.into(), numbering))?)
+        let path = self.file.clone();
+        let (file, _) = spawn_blocking(move || input::open(&path, &std::env::temp_dir(), checksum)).await??;
+        ensure!(
+            file.tenants()?.is_empty(),
+            "{} has a whole cluster with tenants, which one tenant cannot hold; take one out of it with `daymark backup \
+             restore --from FILE --tenant NAME --into-tenant NAME`",
+            self.file.display()
+        );
+        Ok(Arc::new(file))
+    }
+
+    /// Returns the restored tenant and its revision.
+    async fn run(&self, cluster: &Cluster) -> anyhow::Result<(Tenant, i64)> {
+        let existing = cluster.root.tenants().get(&self.name).await?.and_then(|listed| listed.tenant);
+        let replace = existing.is_some_and(|tenant| !tenant.filling);
+        self.check_flags(replace)?;
+        let destination = Destination {
+            name: self.name.clone(),
+            profile: Profile::new(self.new.settings()),
+            replace,
+            allow_unprotected: self.new.allow_unprotected,
+            ..Destination::default()
         };
-        let (tenant, revision) = spawn_blocking(restore).await??;
-        if tenant.fence.as_ref().is_some_and(|fence| fence.state() == FenceState::Moved) {
-            errln!(
-                "warning: {name} has moved away and does not serve here; if it is lost there, run `daymark tenant adopt {name}`"
-            );
-        }
-        let usage = cluster.usage(name).await.unwrap_or_default();
-        if (1..=usage.bytes).contains(&settings_of(&tenant).quota_bytes) {
-            let size = view::size(usage.bytes);
-            errln!(
-                "warning: its {size} exceed its quota; raise that with `daymark tenant update {name} --quota-bytes`"
-            );
-        }
+        let (tenant, revision) =
+            tenant_fill::fill(&cluster.root, &destination, self.open().await?, self.numbering()).await?;
+        cluster.warn_if_over_quota(&tenant).await;
         Ok((tenant, revision))
     }
 }
@@ -494,7 +499,7 @@ impl MoveArgs {
         let target = self.target.with_tenant(self.target.tenant().or(Some(&self.name)));
         let flags = self.new.settings.clone();
         let mut new = NewTenant::default();
-        new.settings = std::sync::Arc::new(move |original| flags.applied_to(original));
+        new.settings = Arc::new(move |original| flags.applied_to(original));
         new.allow_unprotected = self.new.allow_unprotected;
         new.exists = self.resume;
         MigrateArgs::of_tenant(source, target, self.switch.clone()).move_into(new)

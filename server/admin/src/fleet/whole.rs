@@ -1,0 +1,302 @@
+//! Saves and restores a tenant of a fleet as a whole, whether or not it is split. Its *pieces* are its home and its
+//! parts.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use daymark_client::tenant;
+use daymark_core::parts;
+use daymark_proxy::records::Tenant;
+use daymark_state::published::tenancy::{departures, is_part, settings};
+use futures_util::future::try_join_all;
+
+use super::tenants::{Restore, Wish, used_keys};
+use super::transfer::check_settled;
+use super::{Cell, Fleet, describe, is_resident, unfenced_part, whole_name};
+use crate::snapshot::{self, EtcdFile, Joined, Numbering};
+use crate::tenants::{self, Destination, Event, Profile, Staged, with_access_of};
+use crate::{Context, Error, Progress, Result, source};
+
+/// How far the parts may get while the tenant that joins them is filled.
+const JOIN_REVISIONS: i64 = 1_000_000_000;
+
+/// What a tenant or a piece is restored from.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Image {
+    /// The name that it gets.
+    pub name: String,
+    pub file: Arc<EtcdFile>,
+    pub numbering: Numbering,
+    /// Applies unless it replaces another one.
+    pub profile: Profile,
+}
+
+impl Image {
+    /// See the fields.
+    pub fn new(name: &str, file: Arc<EtcdFile>, numbering: Numbering, profile: Profile) -> Self {
+        Self { name: name.to_owned(), file, numbering, profile }
+    }
+}
+
+/// What a restore may do.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions<'a> {
+    /// Whether existing data is replaced.
+    pub replace: bool,
+    /// Whether a cell may get tenants although its authentication is off.
+    pub allow_unprotected: bool,
+    /// Where a tenant or piece goes that has no cell.
+    pub wish: Wish<'a>,
+    pub progress: Progress<Event>,
+}
+
+/// A tenant or a piece after a restore.
+#[non_exhaustive]
+pub struct Restored {
+    pub tenant: tenant::Tenant,
+    pub revision: i64,
+    pub cell: Cell,
+}
+
+impl Fleet {
+    /// One snapshot of all pieces of the split tenant `name`. They are downloaded at the same time, into `$TMPDIR`.
+    pub async fn joined_snapshot(&self, name: &str) -> Result<Joined> {
+        let (whole, record) = self.find(name).await?;
+        check_settled(&whole, &record)?;
+        let mut downloads = Vec::new();
+        for (own, place) in record.places(&whole) {
+            downloads.push(async move {
+                let cell = self.cell(&place.cell).await.context(own)?;
+                let client = cell.root.in_tenant(own)?.as_host();
+                let endpoint = source::member_with(&client, &cell.endpoints, &source::header(&client).await?).await?;
+                let file = snapshot::download(&client, &endpoint).await.context(own)?;
+                Ok::<_, Error>((file, cell.expect(own, place).await?))
+            });
+        }
+        let mut files = try_join_all(downloads).await?;
+        let (home, tenant) = files.remove(0);
+        require!(
+            departures(&tenant).iter().all(|departure| record.part(&departure.name).is_some()),
+            Conflict,
+            "{whole} has a part that the directory did not list: try again, or see `daymark fleet status`"
+        );
+        let prefixes = record.parts.iter().map(|part| Bytes::from(part.prefix.clone()));
+        let parts: Vec<_> = prefixes.zip(files).map(|(prefix, (file, _))| (prefix, file)).collect();
+        tokio::task::spawn_blocking(move || Joined::new(&home, &parts, &std::env::temp_dir())).await?
+    }
+
+    /// Restores a tenant from one file with all its keys. Replacing a split tenant joins its parts. Without that option,
+    /// its missing pieces are restored. The name may also be that of one part.
+    pub async fn restore(&self, image: Image, options: &RestoreOptions<'_>) -> Result<Vec<Restored>> {
+        let name = &image.name;
+        let known = self.directory.tenant(name).await?.map(|found| found.record);
+        let Some(record) = known.filter(|record| !record.parts.is_empty()) else {
+            return self.restore_pieces(vec![image], options).await;
+        };
+        check_settled(name, &record)?;
+        let wanted = self.pieces_to_restore(name, &record, options.replace).await?;
+        check_complete(&image, &record, &wanted).await?;
+        if options.replace {
+            return Ok(vec![self.join(image, options).await?]);
+        }
+        let pieces = wanted.into_iter().map(|name| Image { name, ..image.clone() }).collect();
+        self.restore_pieces(pieces, options).await
+    }
+
+    /// The names of all pieces of the tenant `whole`, or without `replace` of the missing ones. Fails if there are none.
+    pub async fn pieces_to_restore(&self, whole: &str, record: &Tenant, replace: bool) -> Result<Vec<String>> {
+        let mut wanted = Vec::new();
+        for (own, place) in Vec::from_iter(record.places(whole)) {
+            if replace || place.cell.is_empty() || !self.cell(&place.cell).await?.serves(own).await? {
+                wanted.push(own.to_owned());
+            }
+        }
+        require!(!wanted.is_empty(), DataExists, "the tenant {whole} exists with all its parts");
+        Ok(wanted)
+    }
+
+    /// Restores a tenant that is not split, or some pieces of one that is. Nothing is replaced before all their cells
+    /// have all data.
+    pub async fn restore_pieces(&self, images: Vec<Image>, options: &RestoreOptions<'_>) -> Result<Vec<Restored>> {
+        let mut all = Vec::<(Restore, Staged)>::new();
+        for image in images {
+            let wish = Wish { cell: options.wish.cell.filter(|_| all.is_empty()), ..options.wish };
+            match self.stage_piece(image, wish, options).await {
+                Ok(staged) => all.push(staged),
+                Err(mut error) => {
+                    for (_, staged) in all {
+                        error = staged.abandon(error).await;
+                    }
+                    return Err(error);
+                }
+            }
+        }
+        let mut restored = Vec::new();
+        for (restore, staged) in all {
+            let ended = self.end_restore(&restore, staged.finish().await).await;
+            let (tenant, revision) = match restored.is_empty() {
+                true => ended?,
+                false => ended.context("only some parts are restored: repeat this command")?,
+            };
+            restored.push(Restored { tenant, revision, cell: restore.cell });
+        }
+        Ok(restored)
+    }
+
+    async fn stage_piece(
+        &self,
+        mut image: Image,
+        wish: Wish<'_>,
+        options: &RestoreOptions<'_>,
+    ) -> Result<(Restore, Staged)> {
+        // A backup must not bring back access that the other pieces have lost since.
+        if let Some(other) = self.serving_piece(&image.name).await? {
+            image.profile.settings = with_access_of(&image.profile.settings, settings(&other));
+        }
+        let restore = self.begin_restore(&image.name, &image.profile, wish).await?;
+        match stage(&restore, image, options).await {
+            Ok(staged) => Ok((restore, staged)),
+            Err(error) => Err(self.end_restore(&restore, Err(error.clone())).await.err().unwrap_or(error)),
+        }
+    }
+
+    /// The first piece that serves, of the tenant that `name` belongs to. The home comes first.
+    async fn serving_piece(&self, name: &str) -> Result<Option<tenant::Tenant>> {
+        let Some((whole, record)) = self.directory.whole_of(name).await? else { return Ok(None) };
+        for (own, place) in Vec::from_iter(record.places(&whole).filter(|(_, place)| !place.cell.is_empty())) {
+            let found = self.cell(&place.cell).await?.find(own).await?.and_then(|listed| listed.tenant);
+            if found.as_ref().is_some_and(is_resident) {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Replaces a split tenant by one that is not split, in the cell of its home.
+    ///
+    /// The old pieces serve until the new tenant has all data, and are deleted before it serves, so no key ever has two
+    /// writers. The directory changes last. After an interruption the same call thus finds what is left, and completes
+    /// the join.
+    async fn join(&self, mut image: Image, options: &RestoreOptions<'_>) -> Result<Restored> {
+        let name = image.name.clone();
+        let mut record = self.find(&name).await?.1;
+        if record.places(&name).any(|(_, place)| place.left.is_some()) {
+            self.settle(&name).await?;
+            record = self.find(&name).await?.1;
+        }
+        let pieces = self.pieces(&name, &record).await?;
+        // After an interruption, the unfinished tenant in the place of the home has the settings.
+        match pieces.first() {
+            Some((_, home)) if home.name == name => image.profile = Profile::of(home),
+            Some((_, part)) => image.profile.settings = with_access_of(&image.profile.settings, settings(part)),
+            None => {}
+        }
+        require!(
+            pieces.iter().all(|(_, piece)| !settings(piece).protected),
+            FailedPrecondition,
+            "the tenant {name} is protected: `daymark tenant update {name} --protected=false --fleet` ends that"
+        );
+        let names = used_keys(Some(&name), &record.client_names);
+        self.mark_used(names.clone(), &name, &record).await?;
+        image.profile.used_revision = self.used(names.clone()).await?.saturating_add(JOIN_REVISIONS);
+        let mut restore = self.begin_restore(&name, &image.profile, options.wish).await?;
+        restore.destination.profile.layout = None;
+        let staged = stage(&restore, image, options).await?;
+
+        let complete = |pieces: &[(Cell, tenant::Tenant)]| {
+            Vec::from_iter(pieces.iter().map(|(_, piece)| piece.clone()).filter(is_resident))
+        };
+        let unchanged = async {
+            let now = self.pieces(&name, &record).await?;
+            let is_same = self.find(&name).await?.1 == record && complete(&now) == complete(&pieces);
+            require!(is_same, Conflict, "{name} was changed during the restore: repeat this command");
+            Ok::<_, Error>(())
+        };
+        if let Err(error) = unchanged.await {
+            return Err(staged.abandon(error).await);
+        }
+        let switched = async {
+            // A tenant that replaced its home would inherit the home's departures, so the home goes, too.
+            for (cell, piece) in pieces.iter().rev() {
+                cell.delete(piece).await?;
+            }
+            let (tenant, revision) = staged.finish().await?;
+            self.raise_used(names, revision).await?;
+            let join = |record: &mut Tenant| {
+                record.parts.clear();
+                describe(record, &restore.cell, &tenant)
+            };
+            self.edit(&name, join).await?;
+            Ok::<_, Error>(Restored { tenant, revision, cell: restore.cell.clone() })
+        };
+        switched.await.with_context(|| format!("{name} may not serve until this command is repeated"))
+    }
+
+    /// What the cells have at the places of `record`, complete or not. The home comes first.
+    async fn pieces(&self, whole: &str, record: &Tenant) -> Result<Vec<(Cell, tenant::Tenant)>> {
+        let mut pieces = Vec::new();
+        for (own, place) in Vec::from_iter(record.places(whole).filter(|(_, place)| !place.cell.is_empty())) {
+            let cell = self.cell(&place.cell).await?;
+            let found = cell.root.tenants().get(own).await?.and_then(|listed| listed.tenant);
+            pieces.extend(found.filter(|found| whole_name(found) == whole).map(|found| (cell, found)));
+        }
+        Ok(pieces)
+    }
+
+    /// Whether the home or part `piece` in `cell` is an old copy that the fleet does not need, as after that cell was
+    /// restored. The cells that serve have to confirm it, because the directory may be the outdated one.
+    pub async fn is_stray(&self, cell: &str, piece: &tenant::Tenant) -> Result<bool> {
+        let whole = whole_name(piece);
+        let Some(record) = self.directory.tenant(whole).await?.map(|found| found.record) else { return Ok(false) };
+        let place = record.place(&piece.name);
+        if place.cell.is_empty() || record.is_changing() {
+            return Ok(false);
+        }
+        let there = self.cell(&place.cell).await?;
+        if is_part(piece) && record.part(&piece.name).is_none() {
+            let home = there.expect(whole, place).await?;
+            return Ok(is_resident(&home) && departures(&home).iter().all(|it| it.name != piece.name));
+        }
+        if place.cell == cell { Ok(unfenced_part(&record, piece).is_some()) } else { there.serves(&piece.name).await }
+    }
+}
+
+async fn stage(restore: &Restore, image: Image, options: &RestoreOptions<'_>) -> Result<Staged> {
+    require!(options.replace || !restore.exists, DataExists, "the tenant {} exists", image.name);
+    let allow_unprotected = options.allow_unprotected || restore.destination.allow_unprotected;
+    let destination = Destination { replace: restore.exists, allow_unprotected, ..restore.destination.clone() };
+    let numbering = restore.numbering(image.numbering);
+    tenants::stage(&restore.cell.root, &destination, image.file, numbering, &options.progress).await
+}
+
+/// Fails if `image` has no key of one of the `wanted` pieces. It may be the snapshot of a single piece, which is what
+/// Daymark 0.4.0 saved of a split tenant.
+async fn check_complete(image: &Image, record: &Tenant, wanted: &[String]) -> Result<()> {
+    if image.file.is_joined() {
+        return Ok(());
+    }
+    let Image { name, file, .. } = image.clone();
+    let all = record.parts.clone();
+    let mut missing = BTreeSet::from_iter(wanted.iter().cloned());
+    let check = move || {
+        file.current_keys(|change| {
+            if change.kv.key != tenants::sieve::PADDING_KEY {
+                let part = all.iter().find(|part| parts::has_key(part.prefix.as_bytes(), &change.kv.key));
+                missing.remove(part.map_or(&name, |part| &part.name));
+            }
+            Ok(())
+        })?;
+        require!(
+            missing.is_empty(),
+            FailedPrecondition,
+            "the snapshot has no keys of {}, so it may be incomplete, and nothing was restored. If it is complete, delete \
+             the tenant first",
+            Vec::from_iter(missing).join(" or ")
+        );
+        Ok(())
+    };
+    tokio::task::spawn_blocking(check).await?
+}
