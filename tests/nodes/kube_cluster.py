@@ -196,7 +196,7 @@ class Cluster:
         ]
         self.run("cat >/etc/kubeadm.yaml; kubeadm init --config /etc/kubeadm.yaml --upload-certs", yaml.dump_all(configuration))
         self.run('cp /etc/kubernetes/admin.conf "$KUBECONFIG.new"; mv "$KUBECONFIG.new" "$KUBECONFIG"')
-        # There is no name server to forward to. As before Kubernetes 1.32, answers are cached, and can be stale.
+        # There is no name server to forward to. Answers are cached, and can be stale.
         corefile = ".:53 {\nerrors\nhealth\nready\nkubernetes cluster.local in-addr.arpa {\nttl 30\n}\ncache 30\nreload\n}\n"
         self.run("kubectl -n kube-system patch configmap coredns --patch-file /dev/stdin", json.dumps({"data": {"Corefile": corefile}}))
         self.apply({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": "kubernetes.io/no-provisioner",

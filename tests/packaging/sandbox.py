@@ -69,11 +69,11 @@ def enter(root: Path, user: str = "0:0", variables: Mapping[str, str] | None = N
             "/usr/bin/unshare", f"--root={root}", f"--wd={directory}", f"--setuid={uid}", f"--setgid={gid}"]
 
 
-def bind(source: Path, target: Path, read_only: bool = False) -> None:
+def bind(source: Path, target: Path) -> None:
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
         (target.mkdir if source.is_dir() else target.touch)()
-    run("mount", "--bind", *(["-o", "ro"] if read_only else []), source, target)
+    run("mount", "--bind", source, target)
 
 
 def add_kernel_files(root: Path) -> None:
