@@ -28,9 +28,6 @@ pub fn note_throttled() {
 /// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
 /// metadata.
 pub trait Handler: 'static {
-    /// Whether the handler itself bounds the memory of complete requests of up to 64 KiB, so that none has to wait.
-    const BOUNDS_MEDIUM_REQUESTS: bool = false;
-
     /// How long a call keeps the transport's memory for its request, if not until it is answered. Other requests wait
     /// for that memory. A handler that sets this has to bound the requests that it holds.
     const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = None;

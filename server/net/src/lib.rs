@@ -95,7 +95,7 @@ impl NetThreads {
         // This queue needs no limit of its own: the distributor evicts from it when too many connections are open.
         let pending = EvictionQueue::new(usize::MAX);
         let distributor = Distributor::new(jobs.clone(), metrics.clone(), pending.clone(), options.host.is_some());
-        let requests = partial_requests::PartialRequests::of_threads(options.threads, !D::BOUNDS_MEDIUM_REQUESTS);
+        let requests = partial_requests::PartialRequests::of_threads(options.threads);
         let mut threads = Vec::new();
         for (number, inbox) in inboxes.into_iter().enumerate() {
             let (options, metrics, build) = (options.clone(), metrics.clone(), build.clone());

@@ -126,16 +126,15 @@ pub(crate) struct PartialRequests {
 
 impl Default for PartialRequests {
     fn default() -> Self {
-        Self::of_threads(1, true)
+        Self::of_threads(1)
     }
 }
 
 impl PartialRequests {
     /// The limits of a server with so many net threads.
-    pub fn of_threads(threads: usize, bounds_medium: bool) -> Self {
+    pub fn of_threads(threads: usize) -> Self {
         let bytes = |of: Use| of.bytes_of_threads(threads);
-        let medium_bytes = if bounds_medium { bytes(Use::MediumRequests) } else { Semaphore::MAX_PERMITS };
-        Self::new(bytes(Use::PartialRequests), medium_bytes, bytes(Use::LargeRequests))
+        Self::new(bytes(Use::PartialRequests), bytes(Use::MediumRequests), bytes(Use::LargeRequests))
     }
 
     pub fn new(waiting_bytes_max: usize, medium_bytes: usize, large_bytes: usize) -> Self {

@@ -115,9 +115,6 @@ fn leases_of(request: &Request) -> BTreeSet<i64> {
 }
 
 impl Handler for Proxy {
-    // In a queue for all tenants, the calls for a cell that is down would hold up the others.
-    const BOUNDS_MEDIUM_REQUESTS: bool = true;
-
     /// Requests that wait for a cell that is down, or for their tenant's rate, must not hold up those of other tenants.
     const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = Some(Duration::from_secs(1));
 

@@ -148,7 +148,7 @@ impl Table {
     pub(crate) fn new(directory: Directory) -> Arc<Self> {
         let backlog = Backlog::new(Use::ProxyBacklog.bytes());
         let (entries, is_following) = Default::default();
-        // More than the large requests that the transport admits at once, so that it slows their clients down first.
+        // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
         let requests = Resource::new((machine::memory_bytes() / 8) as usize);
         let responses = Resource::new(limits::answer_budget(machine::memory_bytes()).0);
         let memory = Memory { backlog, requests, responses };

@@ -330,6 +330,8 @@ impl<D: Handler> Call<D> {
             until_stopped(&self.thread, Box::pin(call)).await?
         } else if D::REQUEST_MEMORY_HOLD_MAX.is_some() && memory.is_some() {
             Box::pin(release_if_slow::<D>(memory.take(), call)).await?
+        } else if memory.is_some() && self.request_bytes <= STREAM_WINDOW_BYTES {
+            Box::pin(release_if_throttled(memory.take(), call)).await?
         } else {
             call.await?
         };
@@ -500,6 +502,20 @@ async fn release_if_slow<D: Handler>(
     }
     drop(memory);
     call.await
+}
+
+/// Awaits `call`, and drops `memory` once the handler has called [`note_throttled`](crate::handler::note_throttled).
+async fn release_if_throttled<T>(mut memory: Option<impl Sized>, call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    poll_fn(|cx| {
+        IS_THROTTLED.set(false);
+        let reply = call.as_mut().poll(cx);
+        if IS_THROTTLED.get() {
+            drop(memory.take());
+        }
+        reply
+    })
+    .await
 }
 
 /// Refuses a message that is too large for its receiver, which would close the whole connection.
