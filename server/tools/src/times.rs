@@ -14,8 +14,6 @@ use jiff::{
 };
 use prost::Message;
 
-use crate::backup::catalog::Time;
-
 /// The most revisions whose times one call returns.
 pub const REVISIONS_MAX: usize = 1000;
 
@@ -28,11 +26,6 @@ impl Second {
     /// time.
     pub fn parse(text: &str) -> Result<Self, String> {
         Self::parse_at(text, Timestamp::now(), local_zone)
-    }
-
-    /// The second that `time` is in.
-    pub fn of(time: Time) -> Self {
-        Self(time.0.div_euclid(1000))
     }
 
     fn parse_at(text: &str, now: Timestamp, local_zone: LocalZone) -> Result<Self, String> {
@@ -48,9 +41,9 @@ impl Second {
             let zone = zone.map_or_else(local_zone, Ok)?;
             let now = zone.to_datetime(now);
             let day = now.date().saturating_sub(i64::from(clock > now.time()).days());
-            Self::of(in_zone(day.to_datetime(clock), &zone)?).0
+            in_zone(day.to_datetime(clock), &zone)?.as_second()
         } else {
-            Self::of(date_and_time(text, local_zone).ok_or(FORMS)??).0
+            date_and_time(text, local_zone).ok_or(FORMS)??.as_second()
         };
         // The API takes 0 for no time.
         Ok(Self(secs.max(2)))
@@ -58,7 +51,7 @@ impl Second {
 
     /// As `2026-03-01T14:05:00Z`, for programs.
     pub fn utc(self) -> String {
-        Time(self.0.saturating_mul(1000)).to_string()
+        format!("{:.0}", Timestamp::from_second(self.0).unwrap_or(Timestamp::MAX))
     }
 }
 
@@ -72,14 +65,14 @@ impl fmt::Display for Second {
 }
 
 /// Reads `2026-03-01T14:05:00Z`, or `2026-03-01 14:05` in the time zone of this machine.
-pub fn parse_date_and_time(text: &str) -> Result<Time, String> {
+pub fn parse_date_and_time(text: &str) -> Result<Timestamp, String> {
     date_and_time(text, local_zone).ok_or("a time is expected, as in \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z")?
 }
 
 /// `None` if `text` has another form.
-fn date_and_time(text: &str, local_zone: LocalZone) -> Option<Result<Time, String>> {
+fn date_and_time(text: &str, local_zone: LocalZone) -> Option<Result<Timestamp, String>> {
     if let Ok(time) = text.parse::<Timestamp>() {
-        return Some(Ok(Time(time.as_millisecond())));
+        return Some(Ok(time));
     }
     let (civil, zone) = split_zone(text);
     // The parser would skip a zone that is still there.
@@ -135,10 +128,9 @@ fn local_zone() -> Result<TimeZone, String> {
     }
 }
 
-fn in_zone(civil: civil::DateTime, zone: &TimeZone) -> Result<Time, String> {
+fn in_zone(civil: civil::DateTime, zone: &TimeZone) -> Result<Timestamp, String> {
     let time = zone.to_ambiguous_timestamp(civil).unambiguous();
-    let time = time.map_err(|_| format!("the clocks of this zone skip or repeat that time: {GIVE_OFFSET}"))?;
-    Ok(Time(time.as_millisecond()))
+    time.map_err(|_| format!("the clocks of this zone skip or repeat that time: {GIVE_OFFSET}"))
 }
 
 /// Calls `Times`. Returns `None` if the server keeps no times: it is etcd, or Daymark before 0.4.0.

@@ -14,6 +14,7 @@ use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
 use super::bundles::Period;
 use super::place::Place;
+use crate::times::{Second, parse_date_and_time};
 
 /// How a time is written in a name, so that names sort by time.
 const TIME_IN_NAME: &str = "%Y%m%dT%H%M%S%.3fZ";
@@ -33,6 +34,16 @@ impl Time {
     /// The current time by the clock of this machine.
     pub fn now() -> Self {
         Self(Timestamp::now().as_millisecond())
+    }
+
+    /// Reads a date with a time.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        parse_date_and_time(text).map(|time| Self(time.as_millisecond()))
+    }
+
+    /// The second that this time is in.
+    pub(crate) fn second(self) -> Second {
+        Second(self.0.div_euclid(1000))
     }
 
     /// The time from `earlier` to `self`, or zero if `earlier` is later.

@@ -21,7 +21,7 @@ const SEE_LIST: &str = "daymark backup list shows what they have";
 #[derive(Args, Copy, Clone, Debug)]
 pub struct Choice {
     /// Restore the state at this time, as in "2026-03-01 14:05" (local) or 2026-03-01T14:05Z. Default: the newest.
-    #[arg(long, value_parser = crate::times::parse_date_and_time)]
+    #[arg(long, value_parser = Time::parse)]
     pub time: Option<Time>,
     /// Restore the state at this revision.
     #[arg(long, conflicts_with = "time", value_parser = clap::value_parser!(i64).range(1..))]

@@ -123,7 +123,7 @@ impl<'a> Timeline<'a> {
         let first = self.known_from(1)?;
         let recorded = self.recordings()?.iter().find(|it| *it.revisions.start() == first).and_then(Recording::times);
         let time = match recorded {
-            Some(times) => Some(Second::of(*times.start())),
+            Some(times) => Some(times.start().second()),
             None => self.times(&[first, first + 1]).await?.into_iter().flatten().next(),
         };
         let time = time.map(|time| format!(" ({time})")).unwrap_or_default();
@@ -239,7 +239,7 @@ impl<'a> Timeline<'a> {
 
     /// The last revision of the recording that ends nearest to `second`, or else of the newest one.
     pub fn recorded_near(&self, second: Option<Second>) -> anyhow::Result<Option<i64>> {
-        let distance = |it: &&Recording| Some(Second::of(*it.times()?.end()).0.abs_diff(second?.0));
+        let distance = |it: &&Recording| Some(it.times()?.end().second().0.abs_diff(second?.0));
         Ok(self.recordings()?.iter().rev().min_by_key(distance).map(|it| *it.revisions.end()))
     }
 
@@ -257,8 +257,8 @@ impl<'a> Timeline<'a> {
         let earlier = self.recordings()?.iter().filter(|it| *it.revisions.start() < revision);
         let Some(recording) = earlier.max_by_key(|it| *it.revisions.end()) else { return Ok(None) };
         Ok(match blocking(|| recording.time_of(revision))? {
-            Some(times) => Some((Second::of(*times.start()), Some(Second::of(*times.end())))),
-            None => recording.times().map(|times| (Second::of(*times.end()), None)),
+            Some(times) => Some((times.start().second(), Some(times.end().second()))),
+            None => recording.times().map(|times| (times.end().second(), None)),
         })
     }
 
@@ -272,7 +272,7 @@ impl<'a> Timeline<'a> {
                 let Some(recording) = recordings.iter().rfind(|it| it.revisions.contains(&(revision - 1))) else {
                     continue;
                 };
-                let bounds = recording.time_of(*revision)?.map(|it| [*it.start(), *it.end()].map(Second::of));
+                let bounds = recording.time_of(*revision)?.map(|it| [*it.start(), *it.end()].map(Time::second));
                 // The earlier bound, so that `--since` with this time includes the revision.
                 *time = bounds.filter(|[from, to]| to.0 - from.0 <= SHOWN_TIME_ERROR_SECS_MAX).map(|[from, _]| from);
             }

@@ -274,7 +274,8 @@ impl Request<'_> {
 /// The revisions of `part` during a deletion that was found in `home`. Only times relate the two.
 async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>) -> anyhow::Result<Option<Deletion>> {
     let (first, last) = deletion.revisions.clone().into_inner();
-    let begun = home.time_bounds(first).await?.map(|(earliest, _)| Second(earliest.0 - 1));
+    let bounds = home.time_bounds(first).await?;
+    let begun = bounds.map(|(earliest, _)| Second(earliest.0 - 1));
     let is_in_gap = home.known_until(first)? != Some(first);
     let base = match begun {
         // The nightly backups of two cells do not run at the same moment.
@@ -282,7 +283,16 @@ async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>
         None => None,
         Some(second) => match choice::moment(part, Some(home), second).await? {
             Moment::At(revision) => Some(revision),
-            _ => part.recorded_at(second)?.map(|revisions| *revisions.start()),
+            _ => match (part.recorded_at(second)?, bounds) {
+                (Some(revisions), _) => Some(*revisions.start()),
+                // The deletion began between two runs of the home's backup, and so did the backup of the part.
+                (None, Some((earliest, Some(latest)))) if earliest < latest && part.recorded_at(latest)?.is_some() => {
+                    let name = part.store.name();
+                    errln!("Warning: the backup of {name} may have begun after the deletion, so check its objects.");
+                    Some(part.known_from(1)?)
+                }
+                (None, _) => None,
+            },
         },
     };
     let end = match home.time_bounds(last).await?.and_then(|(_, latest)| latest).filter(|_| last < home.now) {
