@@ -95,6 +95,10 @@ async fn accept(peers: &Arc<Peers>, (mut reader, write): Halves) {
     let (sender, kind, writer) = match runtime::timeout(HELLO_TIMEOUT, handshake).await {
         Some(Ok(Some(accepted))) => accepted,
         Some(Ok(None)) => return,
+        // An etcd that is not taken over yet sends dozens of HTTP requests a second.
+        Some(Err(FrameError::TooLong { bytes, .. })) if matches!(&(bytes as u32).to_le_bytes(), b"GET " | b"POST") => {
+            return tracing::debug!("closed a connection that speaks HTTP");
+        }
         Some(Err(error)) => return tracing::warn!(%error, "closed a connection without a valid handshake"),
         None => return tracing::warn!("closed a connection whose handshake timed out"),
     };
