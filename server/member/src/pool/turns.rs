@@ -2,7 +2,7 @@
 //! Who has lately used least goes first. So a client that floods a member with lists waits behind its own reads, and
 //! nobody else does. No reader is passed over for more than about two rounds, however many new connections arrive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,11 +24,16 @@ const OVERDUE_TURNS: u64 = 8;
 /// interrupted, and such a connection would otherwise wait for the end of a huge one.
 pub(super) struct Turns(Mutex<Queue>);
 
+/// The connections of one store, with the tickets of their waiting reads.
+type Connections = Flows<Option<SocketAddr>, BTreeMap<u64, Waker>>;
+
 struct Queue {
     /// Includes the turn that is kept.
     free: usize,
-    stores: Flows<u64, Flows<Option<SocketAddr>, BTreeMap<u64, Waker>>>,
+    stores: Flows<u64, Connections>,
     next_ticket: u64,
+    /// The tickets of the running reads whose connections had read little.
+    light: BTreeSet<u64>,
     /// How fast the queue moves.
     pace: Backlog<6>,
 }
@@ -76,6 +81,10 @@ impl<K: Copy + Ord, T: Default> Flows<K, T> {
     /// Whether `flow` has lately had more than the others.
     fn is_heavy(&self, flow: &Flow<T>) -> bool {
         flow.running > 0 || flow.position > self.clock
+    }
+
+    fn is_overdue(&self, flow: &Flow<T>) -> bool {
+        flow.running == 0 && flow.due <= self.turns
     }
 
     /// The waiting flow whose turn it is, among those that are `eligible`.
@@ -134,11 +143,24 @@ impl Queue {
     fn dispatch(&mut self) {
         while self.free > 0 {
             let is_kept = self.free == 1;
-            let first = |of: &Flows<_, _>| of.next(|flow| !is_kept || !of.is_heavy(flow));
-            let Some(store) = self.stores.next(|store| first(&store.inner).is_some()) else { return };
+            // Light reads could take all turns, so that the free one is always the last. While one of them runs, it has the
+            // turn that is kept, and an overdue reader may take the last one.
+            let first = |store: &Flow<Connections>| {
+                let of = &store.inner;
+                of.next(|flow| {
+                    let is_overdue = of.is_overdue(flow) || self.stores.is_overdue(store);
+                    !is_kept || !of.is_heavy(flow) || (is_overdue && !self.light.is_empty())
+                })
+            };
+            let Some(store) = self.stores.next(|store| first(store).is_some()) else { return };
+            let connection = first(&self.stores.flows[&store]).expect("it was chosen for that");
             let connections = self.stores.start(store);
-            let connection = first(connections).expect("it was chosen for that");
-            connections.start(connection).pop_first().expect("it waits").1.wake();
+            let is_light = !connections.is_heavy(&connections.flows[&connection]);
+            let (ticket, waker) = connections.start(connection).pop_first().expect("it waits");
+            if is_light {
+                self.light.insert(ticket);
+            }
+            waker.wake();
             self.free -= 1;
         }
     }
@@ -151,7 +173,13 @@ impl Queue {
 impl Turns {
     /// Lets `reads_max` reads run at a time, and one more of a connection that reads little.
     pub fn new(reads_max: usize) -> Arc<Self> {
-        let queue = Queue { free: reads_max + 1, stores: Flows::default(), next_ticket: 0, pace: Backlog::default() };
+        let queue = Queue {
+            free: reads_max + 1,
+            stores: Flows::default(),
+            next_ticket: 0,
+            light: BTreeSet::new(),
+            pace: Backlog::default(),
+        };
         Arc::new(Self(Mutex::new(queue)))
     }
 
@@ -206,6 +234,7 @@ impl Drop for Turn {
         let took = has_run.then(|| self.elapsed().max(Duration::from_micros(1)));
         queue.stores.flow(store).inner.end(connection, took);
         queue.stores.end(store, took);
+        queue.light.remove(&self.ticket);
         queue.free += usize::from(has_run);
         queue.dispatch();
         match queue.stores.flows.values().any(|store| store.waiting > 0) {
@@ -224,6 +253,27 @@ mod tests {
 
     fn reader(store: u64, port: u16) -> Reader {
         (store, Some(([127, 0, 0, 1], port).into()))
+    }
+
+    #[test]
+    fn new_connections_do_not_keep_all_turns() {
+        for store in [1, 2] {
+            let turns = Turns::new(2);
+            let queue = |reader| {
+                let mut taking = Box::pin(turns.take(reader));
+                ((&mut taking).now_or_never(), taking)
+            };
+            let first = queue(reader(store, 1));
+            let mut scripts: std::collections::VecDeque<_> = (2..14).map(|port| queue(reader(1, port))).collect();
+            let (_, mut second) = queue(reader(store, 1));
+            drop(first);
+            let is_served = (14..80).any(|port| {
+                scripts.push_back(queue(reader(1, port)));
+                scripts.pop_front();
+                (&mut second).now_or_never().is_some()
+            });
+            assert!(is_served, "in store {store}");
+        }
     }
 
     #[test]
