@@ -80,7 +80,9 @@ fn version_and_help_go_to_standard_output() {
     assert!(text.starts_with("etcd Version: 3.7.1\nGit SHA: "), "{text}");
     assert!(text.ends_with(concat!("\nDaymark Version: ", env!("CARGO_PKG_VERSION"), "\n")), "{text}");
     let help = daymark(directory.path(), &["-h"]).output().expect("runs");
-    assert!(help.status.success() && String::from_utf8_lossy(&help.stdout).contains("--listen-client-urls"));
+    let text = String::from_utf8(help.stdout).expect("text");
+    assert!(help.status.success() && text.contains("snapshot") && text.contains("daymark --help"), "{text}");
+    assert!(text.lines().count() < 24 && text.lines().all(|line| line.len() <= 80), "more than a screen: {text}");
 }
 
 #[test]
@@ -96,7 +98,7 @@ fn bad_command_lines_are_refused_with_etcds_exit_codes() {
         let (code, stderr) = refused(directory.path(), &[word], &[]);
         assert_eq!(code, 1, "{word}");
         assert!(stderr.starts_with(&format!("'{word}' is not a valid flag; ")), "{stderr}");
-        assert!(stderr.contains("\n  daymark snapshot ") && stderr.contains("etcdctl"), "{stderr}");
+        assert!(stderr.lines().count() == 2 && stderr.contains("daymark -h"), "{stderr}");
     }
     for (arguments, variables, cause) in [
         (&["--name=a"][..], &[("ETCD_NAME", "a")][..], "is shadowed by corresponding command-line flag"),

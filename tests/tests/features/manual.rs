@@ -8,15 +8,18 @@ use daymark_tests::command::{Run, daymark};
 fn help_names_each_command_and_each_has_its_own() {
     let help = daymark(&["--help"]).run().expect(0, &["--initial-cluster"]).stdout;
     assert_eq!(daymark(&["help"]).run().stdout, help);
-    let listed =
-        help.lines().skip_while(|line| !line.contains("COMMAND")).skip(1).take_while(|line| !line.contains("etcdctl"));
+    let listed = help
+        .lines()
+        .skip_while(|line| !line.contains("COMMAND"))
+        .skip(1)
+        .take_while(|line| !line.contains("daymark etcdctl"));
     let commands: Vec<_> = listed.filter_map(|line| line.split_whitespace().nth(1)).collect();
     assert!(["status", "bench", "bookmark", "snapshot"].iter().all(|name| commands.contains(name)), "{commands:?}");
     let page = daymark(&["man"]).run().expect(0, &[".TH daymark 1", r"\-\-quota\-backend\-bytes", r"\-\-cacert"]);
     let guide =
         std::fs::read_to_string(daymark_tests::package().join("../docs/reference/commands.md")).expect("the guide");
     for command in commands {
-        daymark(&["help", command]).run().expect(0, &[&format!("Usage: daymark {command}")]);
+        daymark(&["help", command]).run().expect(0, &[&format!("Usage: daymark {command}"), "Examples:"]);
         assert!(page.says(&format!(".SS \"daymark {command}\"")), "the manual page lacks {command}");
         assert!(guide.contains(&format!("daymark {command}")), "docs/reference/commands.md lacks {command}");
     }

@@ -71,7 +71,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The sub-commands of `daymark backup`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum BackupCommand {
-    /// Back up a running cluster, of Daymark or etcd, until stopped: first everything, then the changes.
+    /// Take a full backup of Daymark or etcd, then incremental backups until stopped.
     Run(Box<RunArgs>),
     /// Show which times and revisions can be restored.
     List(ListArgs),

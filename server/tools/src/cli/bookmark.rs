@@ -56,7 +56,7 @@ enum Command {
     },
     /// Acknowledge the events up to a revision.
     Advance { name: String, revision: i64 },
-    /// Show who lags by how much.
+    /// List the bookmarks and how far each lags behind.
     List,
     /// Delete a bookmark.
     Delete { name: String },

@@ -54,7 +54,7 @@ enum Command {
         #[arg(long, default_value = "0", value_parser = clap::value_parser!(i64).range(0..))]
         rev: i64,
     },
-    /// Free the space of compacted history in the data directory of a stopped member.
+    /// Reclaim the disk space of compacted history now.
     Defrag {
         #[arg(long)]
         data_dir: PathBuf,
@@ -64,7 +64,7 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         _arguments: Vec<OsString>,
     },
-    /// Print the script that completes commands and flags in a shell.
+    /// Print a shell completion script.
     Completion { shell: clap_complete::Shell },
     /// Show the version of etcdutl that this program follows.
     Version,

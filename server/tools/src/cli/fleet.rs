@@ -35,7 +35,7 @@ pub struct FleetArgs {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Add a cluster as a cell, with the tenants that it has. For a known cell: change it, and take over its tenants.
+    /// Add a cluster to the fleet as a cell, or update a cell, and register its tenants.
     AddCell {
         name: String,
         /// Client addresses of its members or replicas, separated by commas.
@@ -48,14 +48,14 @@ enum Command {
         #[arg(long)]
         allow_unprotected: bool,
     },
-    /// Take an empty cell out of the fleet.
+    /// Remove an empty cell from the fleet.
     RemoveCell {
         name: String,
         /// Its data is gone for good. Its tenants keep their names, and can be restored into other cells.
         #[arg(long)]
         lost: bool,
     },
-    /// Show the cells, and what is wrong with its remedy. Exits with 1 if something is.
+    /// Show the cells, diagnose problems and suggest fixes. Exits with 1 if there is a problem.
     Status,
     /// Move a tenant or a part to another cell, while its clients run.
     Move {
@@ -66,7 +66,7 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Give one Kubernetes resource of a tenant a store of its own, while its API servers run. It cannot be undone.
+    /// Move one Kubernetes resource of a live tenant into a separate store. Only a restore joins them again.
     Split {
         name: String,
         /// As in leases, events, pods or argoproj.io/workflows.
@@ -76,7 +76,7 @@ enum Command {
         /// The flag of the same name of the API servers.
         #[arg(long, value_name = "PREFIX", default_value = "/registry")]
         etcd_prefix: String,
-        /// Also if the resource has no keys, or clients reach the tenant without a proxy.
+        /// Split even if the resource has no keys, or some clients bypass the proxy.
         #[arg(long)]
         force: bool,
     },
@@ -86,7 +86,7 @@ enum Command {
         #[command(flatten)]
         moves: MoveFlags,
     },
-    /// Let a drained cell get tenants again.
+    /// Allow new tenants in a drained cell again.
     Undrain { name: String },
     /// Move tenants until the cells of each pool are about equally full.
     Balance {

@@ -32,7 +32,7 @@ pub struct AlarmArgs {
 enum AlarmCommand {
     /// Show the active alarms.
     List,
-    /// End all alarms. An alarm comes back if its cause is still there.
+    /// Clear all alarms. An alarm is raised again if its cause remains.
     Disarm,
 }
 

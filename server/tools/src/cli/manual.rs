@@ -16,16 +16,51 @@ can be set by an environment variable instead: ETCD_ and its name, as in ETCD_DA
 file counts.\n\nThe commands that connect to a cluster take the flags of etcdctl, and its variables: \
 ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.";
 
+/// The sub-commands by topic, in the order of the help.
+pub const COMMAND_GROUPS: [(&str, &str); 10] = [
+    ("Keys", "put, get, del, txn, lease, watch, bookmark"),
+    ("History", "history, undo, compact, compaction, defrag"),
+    ("Troubleshooting", "status, health, top, alarm, check"),
+    ("Cluster", "member, restart"),
+    ("Backup and restore", "backup, snapshot"),
+    ("Migration", "migrate, mirror"),
+    ("Access control", "auth, user, role"),
+    ("Tenants and sharding", "tenant, fleet, proxy"),
+    ("Other", "demo, bench, completion, man, version"),
+    ("etcd's tools", "etcdctl, etcdutl"),
+];
+
+/// Returns the output of `daymark -h`, which fits a terminal of 80 by 24 characters.
+pub fn overview() -> String {
+    let groups = COMMAND_GROUPS.map(|(title, names)| format!("  {title:25}{names}\n")).concat();
+    format!(
+        "Daymark is a replicated key-value store with the API of etcd.
+
+Usage:
+  daymark [flags]          Start a member, with etcd's flags
+  daymark COMMAND [flags]  Run a command, with etcdctl's connection flags
+
+Commands:
+{groups}
+Getting started:
+  daymark demo --load      Try a three-member cluster on this machine
+  daymark COMMAND -h       Show the flags of a command, and examples
+  daymark --help           Describe all commands, and all flags of a member
+"
+    )
+}
+
 /// Returns the usage text: the ways to call the program, with one line for each sub-command.
 pub fn usage(tree: &Command) -> String {
     let mut text = "Usage:
   daymark [flags]            Start a member
   daymark --config-file f    Start a member with the settings of a YAML file
-  daymark -h | --help        Show all flags of a member
-  daymark help COMMAND       Show the flags of a command
+  daymark -h                 Show a short overview
+  daymark help COMMAND       Show the flags of a command, and examples
 "
     .to_owned();
-    for command in tree.get_subcommands() {
+    let names = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(", "));
+    for command in names.filter_map(|name| tree.find_subcommand(name)) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         text.push_str(&format!("  daymark {:19}{about}\n", command.get_name()));
     }
@@ -71,6 +106,10 @@ fn describe(command: &Command, page: &mut String) -> anyhow::Result<()> {
     *page += &format!(".SS \"{}\"\n", command.get_bin_name().unwrap_or(command.get_name()));
     *page += &without_headings(&body(|out| man.render_description_section(out))?);
     *page += &without_headings(&body(|out| man.render_options_section(out))?);
+    if !command.has_subcommands() {
+        *page += ".PP\n";
+        *page += &without_headings(&body(|out| man.render_extra_section(out))?);
+    }
     command.get_subcommands().try_for_each(|inner| describe(inner, page))
 }
 

@@ -55,17 +55,17 @@ enum Command {
         #[arg(long, conflicts_with = "learner")]
         replica: bool,
     },
-    /// Remove a member for good.
+    /// Remove a member permanently.
     Remove {
         #[arg(value_name = "NAME_OR_ID")]
         member: String,
     },
-    /// Make a learner or a replica a voter.
+    /// Promote a learner or a read replica to a voter.
     Promote {
         #[arg(value_name = "NAME_OR_ID")]
         member: String,
     },
-    /// Make a voter or a learner a replica. It keeps its data.
+    /// Turn a voter or a learner into a read replica, keeping its data.
     Demote {
         #[arg(value_name = "NAME_OR_ID")]
         member: String,

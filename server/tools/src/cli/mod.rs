@@ -2,9 +2,9 @@
 //! its arguments to [`read`], which decides between the two. clap parses the sub-commands, and the module
 //! `config::flags` parses the flags of a member.
 //!
-//! To add a sub-command, add a variant to [`Command`] and an arm to [`Command::run`]. The help, the shell completion
-//! and the manual page are generated from that enum. A sub-command that has the flags for connecting to a cluster,
-//! [`ClientFlags`], also reads etcdctl's `ETCDCTL_*` environment variables.
+//! To add a sub-command, add a variant to [`Command`] and an arm to [`Command::run`], list it in a group in `manual`,
+//! and add a row to `examples`. The help, the shell completion and the manual page are generated from these. A
+//! sub-command with the connection flags, [`ClientFlags`], also reads etcdctl's `ETCDCTL_*` environment variables.
 
 mod bench;
 mod bookmark;
@@ -15,6 +15,7 @@ mod demo;
 mod ensure;
 mod etcdctl;
 mod etcdutl;
+mod examples;
 mod fleet;
 mod founding;
 mod health;
@@ -67,57 +68,57 @@ const LONG_RUNNING: [&[&str]; 11] = [
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
-    /// Try it out: three members with the console on this machine, until Ctrl-C.
+    /// Run a three-member cluster with the web console on this machine, until Ctrl-C.
     Demo(demo::DemoArgs),
     #[command(flatten)]
     Data(data::Command),
-    /// Show the members, and what is wrong with cause and remedy.
+    /// Show the members, diagnose problems and suggest fixes.
     Status(status::StatusArgs),
-    /// Exit with 0 if a member serves, and with 1 if not. Needs no password.
+    /// Check whether members are healthy, and exit with 1 if not. Needs no password.
     Health(health::HealthArgs),
-    /// Show who and what loads the cluster: prefixes, clients, users, slow requests and slow watchers.
+    /// Show the load by prefix, client and user, and slow requests and watchers.
     Top(top::TopArgs),
     /// List, add, remove, promote or update members.
     Member(members::MemberArgs),
     /// List or disarm alarms.
     Alarm(maintenance::AlarmArgs),
-    /// Give up the history before a revision.
+    /// Discard the history before a revision.
     Compact(maintenance::CompactArgs),
-    /// Free the space of compacted history now.
+    /// Reclaim the disk space of compacted history now.
     Defrag(maintenance::DefragArgs),
     /// Check the settings of a member without starting it.
     Check(check::CheckArgs),
-    /// Restart the members one after the other, while the cluster serves.
+    /// Perform a rolling restart, one member at a time.
     Restart(restart::RestartArgs),
-    /// Named bookmarks: a consumer resumes by name and gets the events that it missed.
+    /// Manage bookmarks: durable watches that a consumer resumes by name.
     Bookmark(bookmark::BookmarkArgs),
-    /// Tenants, each an etcd of its own: create, change, branch, save, restore, move.
+    /// Manage tenants: isolated stores with their own keys, users and limits.
     Tenant(tenant::TenantArgs),
-    /// Several clusters behind one address: add and drain cells, move and split tenants.
+    /// Shard tenants across several clusters (cells) behind one address.
     Fleet(fleet::FleetArgs),
-    /// Serve the tenants of a fleet at one address, until stopped.
+    /// Run the proxy that routes a fleet's clients to their tenants.
     Proxy(proxy::ProxyArgs),
-    /// The state of a cluster as one file, in etcd's form.
+    /// Save, inspect and restore snapshots in etcd's format.
     #[command(subcommand)]
     Snapshot(etcd_snapshot::cli::SnapshotCommand),
-    /// Continuous backups, and the restore of any time or revision.
+    /// Run continuous backups and point-in-time recovery.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Move a running cluster into a new one with every revision: from etcd to Daymark, or back.
+    /// Migrate a live cluster from etcd to Daymark or back, keeping every revision.
     Migrate(migrate::MigrateArgs),
-    /// Keep a copy of a prefix in another cluster.
+    /// Continuously replicate a prefix to another cluster.
     Mirror(mirror::MirrorArgs),
-    /// Load a server and measure it.
+    /// Benchmark a Daymark or etcd cluster.
     Bench(bench::BenchArgs),
-    /// Print the script that completes commands and flags in a shell.
+    /// Print a shell completion script.
     Completion { shell: clap_complete::Shell },
     /// Print the manual page, in roff.
     Man,
     /// Show versions.
     Version,
-    /// Be etcdctl, with its commands, output and exit codes. So is this program under that name.
+    /// Run an etcdctl command, with the same output and exit codes.
     Etcdctl(etcdctl::EtcdctlArgs),
-    /// Run the commands of etcdutl, as this program does under that name.
+    /// Run an etcdutl command.
     Etcdutl(etcdutl::EtcdutlArgs),
 }
 
@@ -211,7 +212,7 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
 fn tree() -> clap::Command {
     let root = Command::augment_subcommands(clap::Command::new("daymark"));
     let root = root.about("a replicated key-value store with the API of etcd").long_about(None);
-    root.args_override_self(true).subcommand_required(true).mut_subcommands(|command| {
+    let root = root.args_override_self(true).subcommand_required(true).mut_subcommands(|command| {
         if !connects(&command) {
             return command;
         }
@@ -225,7 +226,8 @@ fn tree() -> clap::Command {
             }
             false => command,
         }
-    })
+    });
+    examples::add(root, "")
 }
 
 /// Whether a command has [`ClientFlags`] that take effect.
@@ -294,10 +296,13 @@ fn member(given: &[OsString]) -> Invocation {
     };
     match (1..).zip(given).map(text).collect::<Result<Vec<_>, _>>().and_then(flags::parse) {
         Ok(Parsed::Start(given)) => Invocation::Member(given),
+        Ok(Parsed::Help) if given.iter().any(|argument| argument == "-h") => {
+            Invocation::Exit(output::exit_code(output::print(&manual::overview()).is_ok()))
+        }
         Ok(Parsed::Help) => help(),
         Ok(Parsed::Version) => Invocation::Command(Box::new(Command::Version)),
         Err(ParseError::Flag(message)) => {
-            errln!("{message}; see daymark --help for the flags\n{}", manual::usage(&tree()));
+            errln!("{message}; see daymark --help for the flags");
             Invocation::Exit(ExitCode::from(2))
         }
         Err(ParseError::Positional(argument)) => {
@@ -313,7 +318,7 @@ fn member(given: &[OsString]) -> Invocation {
                 (None, Some(command)) if is_first => format!("did you mean `daymark {command}`?"),
                 _ => "flags begin with dashes and take values as --name=value".into(),
             };
-            errln!("'{argument}' is not a valid flag; {form}\n{}", manual::usage(&tree()));
+            errln!("'{argument}' is not a valid flag; {form}\n  daymark -h lists the commands");
             // etcd returns the same exit code.
             Invocation::Exit(ExitCode::FAILURE)
         }
@@ -345,6 +350,37 @@ mod tests {
     #[test]
     fn the_tree_is_consistent() {
         tree().debug_assert();
+    }
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let tree = tree();
+        let mut names: Vec<_> = tree.get_subcommands().map(clap::Command::get_name).collect();
+        let mut grouped: Vec<_> = manual::COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(", ")).collect();
+        names.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, names);
+    }
+
+    #[test]
+    fn every_command_has_a_summary_and_an_example() {
+        fn check(parent: &clap::Command, path: &str) {
+            for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+                let path = format!("{path} {}", command.get_name());
+                assert!(command.get_about().is_some(), "{path} has no summary");
+                let examples = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(examples.contains(&format!("\n  {path}")), "{path} has no example");
+                check(command, &path);
+            }
+        }
+        check(&tree(), "daymark");
+    }
+
+    #[test]
+    fn every_example_parses() {
+        let rejected: Vec<_> =
+            examples::arguments().filter(|example| !matches!(read(example, []), Invocation::Command(_))).collect();
+        assert!(rejected.is_empty(), "{rejected:?}");
     }
 
     #[test]

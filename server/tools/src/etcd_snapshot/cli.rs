@@ -22,11 +22,11 @@ pub enum SnapshotCommand {
     ///
     /// As with etcdctl, environment variables can set the flags: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT and so on.
     Save(SaveArgs),
-    /// Check a file and print a summary.
+    /// Verify a snapshot and print a summary.
     Status(StatusArgs),
     /// Create the data directory of one member from a file. For a cluster, repeat it for each member.
     Restore(RestoreArgs),
-    /// Make a file from a copied or damaged data directory, and say what may be missing.
+    /// Make a snapshot from a copied or damaged data directory, and report what may be missing.
     #[cfg(feature = "rocksdb")]
     Salvage(super::salvage::SalvageArgs),
 }

@@ -58,9 +58,9 @@ enum UserCommand {
         #[command(flatten)]
         prompt: PromptArgs,
     },
-    /// Give a role to a user.
+    /// Grant a role to a user.
     GrantRole { name: String, role: String },
-    /// Take a role from a user.
+    /// Revoke a role from a user.
     RevokeRole { name: String, role: String },
 }
 
@@ -170,7 +170,7 @@ pub struct RoleArgs {
 enum RoleCommand {
     /// Add a role without permissions.
     Add { role: String },
-    /// Delete a role, and take it from all users.
+    /// Delete a role and revoke it from all users.
     Delete { role: String },
     /// Show the permissions of a role.
     Get { role: String },
@@ -184,7 +184,7 @@ enum RoleCommand {
         #[command(flatten)]
         range: RangeArgs,
     },
-    /// Take from a role its permission for exactly this key or range.
+    /// Revoke a role's permission for exactly this key or range.
     RevokePermission {
         role: String,
         #[command(flatten)]
@@ -289,9 +289,9 @@ pub struct AuthArgs {
 
 #[derive(Subcommand)]
 enum AuthCommand {
-    /// From now on, every request needs a user. The user root must exist, and gets the role root.
+    /// Enable authentication. The user root must exist, and is granted the role root.
     Enable,
-    /// From now on, every client may do everything.
+    /// Disable authentication, which gives every client full access.
     Disable,
     /// Show whether authentication is on.
     Status,

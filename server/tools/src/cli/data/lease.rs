@@ -20,12 +20,12 @@ pub struct LeaseArgs {
 enum Command {
     /// Create a lease. Its keys are deleted when it has not been renewed for TTL seconds.
     Grant { ttl: i64 },
-    /// End a lease, and delete its keys.
+    /// Revoke a lease and delete its keys.
     Revoke {
         #[arg(value_parser = lease_id)]
         id: i64,
     },
-    /// Show how long a lease still lasts.
+    /// Show the remaining time to live of a lease.
     Timetolive {
         #[arg(value_parser = lease_id)]
         id: i64,

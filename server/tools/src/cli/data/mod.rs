@@ -39,10 +39,9 @@ pub enum Command {
     Del(Connected<keys::DelArgs>),
     /// Print the changes of a key, or of a range of keys, as they happen.
     Watch(Connected<watch::WatchArgs>),
-    /// Show the past values of a key, or when which keys of a range have changed.
+    /// Show the past values of a key, or the changes to a range of keys.
     History(Connected<history::HistoryArgs>),
-    /// Take back a wrong delete or other changes in a range, from history or a backup.
-    #[command(after_help = undo::EXAMPLES)]
+    /// Revert an accidental delete or other changes, from history or a backup.
     Undo(Connected<undo::UndoArgs>),
     /// Run a transaction from standard input.
     #[command(long_about = txn::HELP)]
@@ -59,7 +58,7 @@ pub enum Command {
     /// Turn authentication on or off, or show whether it is on.
     #[command(infer_subcommands = true)]
     Auth(Connected<auth::AuthArgs>),
-    /// Give up the history before a revision, with the arguments and the output of etcd's tool.
+    /// Discard the history before a revision, with etcdctl's arguments and output.
     Compaction(Connected<keys::CompactionArgs>),
 }
 

@@ -46,7 +46,7 @@ pub enum Dialect {
 #[command(mut_arg("hex", |flag| flag.hide(false).help_heading(None).help("Print keys, values and ids in hexadecimal")))]
 pub struct SessionArgs {
     /// Output format. With json, keys and values are in base64.
-    #[arg(short, long, value_enum, default_value = "simple")]
+    #[arg(short, long, value_enum, default_value = "simple", help_heading = None)]
     write_out: Format,
     #[command(flatten, next_help_heading = "Connection")]
     flags: ClientFlags,

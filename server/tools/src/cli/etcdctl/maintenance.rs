@@ -29,7 +29,7 @@ pub struct AlarmArgs {
 enum AlarmCommand {
     /// Show the active alarms.
     List,
-    /// End all alarms, and show them. An alarm comes back if its cause is still there.
+    /// Clear all alarms. An alarm is raised again if its cause remains.
     Disarm,
 }
 

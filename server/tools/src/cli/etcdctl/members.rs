@@ -39,7 +39,7 @@ enum Command {
         #[arg(long)]
         learner: bool,
     },
-    /// Remove a member for good.
+    /// Remove a member permanently.
     Remove {
         #[arg(value_parser = member_id)]
         id: u64,

@@ -49,20 +49,20 @@ enum Command {
     Endpoint(Connected<endpoints::EndpointArgs>),
     /// List or disarm alarms.
     Alarm(Connected<maintenance::AlarmArgs>),
-    /// Free the space of compacted history at each endpoint.
+    /// Reclaim the disk space of compacted history now.
     Defrag(Connected<endpoints::DefragArgs>),
     /// Hand the leadership to another voter. The leader must be among the endpoints.
     MoveLeader(Connected<maintenance::MoveLeaderArgs>),
     /// Check, begin or cancel the downgrade of a cluster of etcd.
     Downgrade(Connected<maintenance::DowngradeArgs>),
-    /// The state of a cluster as one file.
+    /// Save, inspect and restore snapshots in etcd's format.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Hold a lock while a program runs, or until Ctrl-C.
     Lock(Connected<concurrency::LockArgs>),
     /// Lead an election until Ctrl-C, or print its leaders.
     Elect(Connected<concurrency::ElectArgs>),
-    /// Print the script that completes commands and flags in a shell.
+    /// Print a shell completion script.
     Completion {
         shell: clap_complete::Shell,
         #[command(flatten)]

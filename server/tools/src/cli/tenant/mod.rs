@@ -57,7 +57,7 @@ enum Command {
         #[command(flatten)]
         new: NewFlags,
     },
-    /// Make the tenants and the defaults as a file describes them.
+    /// Create and update tenants and their defaults to match a file.
     Apply(ApplyArgs),
     /// Show or change the cluster's defaults for limits and history. They change no existing tenant.
     #[command(mut_arg("client_name", |flag| flag.hide(true)), mut_arg("open", |flag| flag.hide(true)))]
@@ -74,7 +74,7 @@ enum Command {
     },
     /// Show the settings of a tenant, and what it uses.
     Show { name: String },
-    /// Change settings. The others stay.
+    /// Change a tenant's quota, rate limits or other settings.
     Update {
         name: String,
         /// Clients whose certificate has this common name no longer reach the tenant. May be repeated.
@@ -83,11 +83,11 @@ enum Command {
         #[command(flatten)]
         settings: SettingsFlags,
     },
-    /// Refuse the calls of a tenant, and stop the clocks of its leases.
+    /// Reject a tenant's requests and pause the expiry of its leases.
     Suspend { name: String },
-    /// Let a suspended tenant serve again.
+    /// Resume a suspended tenant.
     Resume { name: String },
-    /// Give a tenant another name. Its certificates still reach it.
+    /// Rename a tenant. Its client certificates keep working.
     Rename { name: String, new_name: String },
     /// Delete a tenant with all its data.
     Delete {
@@ -116,7 +116,7 @@ enum Command {
     Restore(RestoreArgs),
     /// Move a running tenant to another cluster, or a running etcd into a tenant, with every revision.
     Move(Box<MoveArgs>),
-    /// Let a tenant serve that has moved away or is arriving, because the other side of its move is lost for good.
+    /// Activate this copy of a tenant after the other cluster of its move was permanently lost.
     Adopt { name: String },
 }
 

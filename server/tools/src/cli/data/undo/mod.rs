@@ -30,11 +30,6 @@ use objects::Container;
 use plan::{Plan, Request};
 use report::Report;
 
-pub const EXAMPLES: &str = "Examples:
-  daymark undo jobs/ --prefix --revision 48211
-  daymark undo jobs/ --prefix --since 14:05 --until 14:06 --apply
-  daymark undo /registry/ --prefix --namespace shop --from /var/backups/daymark";
-
 #[derive(Args)]
 #[command(group(
     ArgGroup::new("selection").required(true).multiple(true).args(["revision", "since", "since_revision", "namespace"])
@@ -48,7 +43,7 @@ pub struct UndoArgs {
     /// Without a time or a revision, the last deletion of the Namespace is undone.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     namespace: Option<String>,
-    /// Write. Without this, the command only shows what it would do.
+    /// Make the changes. Without this flag, the command only shows what it would do.
     #[arg(long)]
     apply: bool,
     /// Only show what would be done. This is the default.
@@ -60,7 +55,7 @@ pub struct UndoArgs {
     /// Restore owners and their dependents even while kube-controller-manager runs. It may delete them again.
     #[arg(long)]
     ignore_controllers: bool,
-    /// Also put back the keys that somebody has changed afterwards.
+    /// Also revert keys that have been changed again since.
     #[arg(long)]
     force: bool,
     /// Show all keys, and not only the first 20 of each kind.
