@@ -54,7 +54,7 @@ enum Command {
         #[arg(long, default_value = "0", value_parser = clap::value_parser!(i64).range(0..))]
         rev: i64,
     },
-    /// Reclaim the disk space of compacted history now.
+    /// Reclaim the disk space of compacted history in the data directory of a stopped member.
     Defrag {
         #[arg(long)]
         data_dir: PathBuf,

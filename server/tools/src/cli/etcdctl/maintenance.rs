@@ -29,7 +29,7 @@ pub struct AlarmArgs {
 enum AlarmCommand {
     /// Show the active alarms.
     List,
-    /// Clear all alarms. An alarm is raised again if its cause remains.
+    /// Clear all alarms, and list them. An alarm is raised again if its cause remains.
     Disarm,
 }
 

@@ -49,7 +49,7 @@ enum Command {
     Endpoint(Connected<endpoints::EndpointArgs>),
     /// List or disarm alarms.
     Alarm(Connected<maintenance::AlarmArgs>),
-    /// Reclaim the disk space of compacted history now.
+    /// Reclaim the disk space of compacted history at each endpoint.
     Defrag(Connected<endpoints::DefragArgs>),
     /// Hand the leadership to another voter. The leader must be among the endpoints.
     MoveLeader(Connected<maintenance::MoveLeaderArgs>),
