@@ -2,7 +2,7 @@
 //! time, while clients write. At any call, a command may crash or stall, the request or its response may be lost, or
 //! the request may arrive much later. Freezes expire, proxies open copies, and a cell may be lost.
 //!
-//! `DAYMARK_TRANSFERS` (2,000) sets how many transfers run, and `DAYMARK_SEED` the first seed.
+//! `DAYMARK_TRANSFERS` (5,000) sets how many transfers run, and `DAYMARK_SEED` the first seed.
 
 mod world;
 
@@ -49,6 +49,8 @@ struct Network {
     fault_percent: usize,
     delayed: Vec<Request>,
     has_crashed: bool,
+    /// The running command has decided on a write, which is the most dangerous moment to stall.
+    is_about_to_write: bool,
     violation: Option<Violation>,
     coverage: Coverage,
     transfers: u64,
@@ -130,6 +132,7 @@ impl Link {
         step: &'static str,
         request: impl FnOnce(&mut World) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        self.0.lock().is_about_to_write = true;
         futures_util::pending!();
         let mut network = self.0.lock();
         let fate = if network.below(100) < network.fault_percent { FAULTS[network.below(4)] } else { Fate::Delivered };
@@ -263,7 +266,7 @@ fn run_commands(link: &Link, decide: Decide) {
         }
         // One command makes a few calls or many, while the other stalls.
         let index = network.below(commands.len());
-        let bound = [3, 15, 60][network.below(3)];
+        let bound = [5, 40, 150][network.below(3)];
         let calls = network.below(bound);
         drop(network);
         for _ in 0..=calls {
@@ -276,6 +279,9 @@ fn run_commands(link: &Link, decide: Decide) {
                 drop(commands.swap_remove(index));
                 break;
             }
+            if std::mem::take(&mut network.is_about_to_write) && network.below(5) == 0 {
+                break;
+            }
         }
     }
 }
@@ -285,10 +291,10 @@ fn settles(link: &Link, decide: Decide) -> bool {
     let mut network = link.0.lock();
     network.fault_percent = 0;
     std::mem::take(&mut network.delayed).into_iter().for_each(|request| network.change(request));
-    network.change(World::expire_freezes);
     let is_fleet = network.world.directory.is_some();
     // Outside a fleet, declaring a cluster lost gives up its writes by design. So it comes back instead.
     network.world.lost.take_if(|_| !is_fleet);
+    network.change(World::expire_freezes);
     let lost = network.world.lost;
     drop(network);
     let run = |intent| link.run_alone(intent, decide);
@@ -312,6 +318,7 @@ fn simulate(seed: u64, decide: Decide) -> Network {
         fault_percent: [5, 15, 30][(seed % 3) as usize],
         delayed: Vec::new(),
         has_crashed: false,
+        is_about_to_write: false,
         violation: None,
         coverage: Coverage::new(),
         transfers: 0,
@@ -333,7 +340,7 @@ fn transfers_keep_one_writer_and_the_last_copy() {
     let mut transfers = 0;
     let mut lost_cells = 0;
     let mut seed = setting("DAYMARK_SEED", 0);
-    while transfers < setting("DAYMARK_TRANSFERS", 2_000) {
+    while transfers < setting("DAYMARK_TRANSFERS", 5_000) {
         let ended = simulate(seed, next);
         assert_eq!(ended.violation, None, "seed {seed}: {:#?}", ended.world);
         ended.coverage.into_iter().for_each(|(key, count)| *coverage.entry(key).or_default() += count);
@@ -375,9 +382,9 @@ fn finds_a_take_back_that_leaves_the_copy_arriving() {
 }
 
 #[test]
-fn finds_a_rollback_that_deletes_an_arriving_copy() {
+fn finds_a_rollback_that_overlooks_the_handover() {
     let bug: Decide = |intent, run, seen| match (next(intent, run, seen)?, intent) {
-        (Step::Abandon(_), Intent::Fleet { .. }) => Ok(Step::Delete(Side::Target)),
+        (Step::Record(Edit::Switch, _), Intent::Fleet { goal: Goal::Settle, .. }) => Ok(Step::Delete(Side::Target)),
         (step, _) => Ok(step),
     };
     assert_found(bug, Violation::LastCopyDeleted);
