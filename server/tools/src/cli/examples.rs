@@ -49,7 +49,7 @@ member demote d
 member update d --peer-urls https://10.0.0.5:2380
 member remove d
 member ensure --peer-urls http://a:2380 --data-dir data --initial-cluster a=http://a:2380,b=http://b:2380
-member ensure-replica --peer-urls https://read-2.example.org:2380 --data-dir /var/lib/daymark
+member ensure-replica --peer-urls https://read-2.example.org:2380 --data-dir /var/lib/daymark/data
 member prune-replicas --hosts 'read-{}.example.org' --keep 2
 member prune-voters --from a=http://a:2380,b=http://b:2380 --to a=http://a:2380
 alarm list
