@@ -6,7 +6,7 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 use daymark_client::kv::GetOptions;
 use daymark_client::tenant::{CreateTenantRequest, FenceAction, FenceRequest, ListedTenant, Tenant};
-use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_client::{Client, ClientError, Config, KeyRange, Refusal};
 use daymark_core::error::Code;
 use daymark_core::messages::SWITCH_MEMBER_ID;
 use daymark_state::apply::state::auth::StoredAuth;
@@ -215,7 +215,12 @@ impl Site {
     /// Reads the users and roles from a snapshot, because no other call shows passwords.
     pub async fn read_auth(&self, progress: &Progress<Event>) -> Result<StoredAuth> {
         let auth = self.store.auth();
-        if auth.user_list().await?.is_empty() && auth.role_list().await?.is_empty() {
+        let is_empty = match auth.user_list().await {
+            // A whole cluster that has moved lists nothing, but still has a status and snapshots.
+            Err(error) if error.refusal() == Some(Refusal::Moved) => auth.status().await?.auth_revision <= 1,
+            users => users?.is_empty() && auth.role_list().await?.is_empty(),
+        };
+        if is_empty {
             return Ok(StoredAuth {
                 is_enabled: false,
                 revision: 0,
