@@ -67,7 +67,10 @@ pub async fn run(session: &Session, steps: &mut [Step], is_forced: bool) -> anyh
         // An earlier undo may have created a Namespace or a definition later than the objects in it.
         let is_content =
             |step: &Step| step.before.is_some() && !(Container::at(&step.key).is_some() && step.is_object());
-        due.sort_by_cached_key(|step| (is_content(step), created(&step.before), Reverse(created(&step.now))));
+        // A kubelet starts a Pod at once, so its Secrets, claims and Events have to be back by then.
+        due.sort_by_cached_key(|step| {
+            (is_content(step), step.is_of("pods"), created(&step.before), Reverse(created(&step.now)))
+        });
         let (mut rest, mut keys_max) = (&mut due[..], KEYS_MAX);
         while !rest.is_empty() {
             let mut bytes = 0;

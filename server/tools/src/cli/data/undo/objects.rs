@@ -58,6 +58,11 @@ pub fn is_object(value: &[u8]) -> bool {
     value.starts_with(b"k8s\0") || kubernetes::decode(value).is_some()
 }
 
+/// Whether `key` has the form of an object of this built-in resource in a Namespace.
+pub fn is_of_resource(key: &[u8], resource: &str) -> bool {
+    key.rsplit(|byte| *byte == b'/').nth(2) == Some(resource.as_bytes())
+}
+
 fn decode(value: &[u8]) -> Option<Object> {
     if let Stored::Object(object) = kubernetes::decode(value)? { Some(object) } else { None }
 }

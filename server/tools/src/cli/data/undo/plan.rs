@@ -66,6 +66,11 @@ impl Step {
         self.before.iter().chain(&self.now).any(|pair| objects::is_object(&pair.value))
     }
 
+    /// Whether it holds one of this built-in resource, such as `pods`.
+    pub fn is_of(&self, resource: &str) -> bool {
+        objects::is_of_resource(&self.key, resource) && self.is_object()
+    }
+
     /// Whether the key existed before, and is now gone or being deleted.
     pub fn is_missing(&self) -> bool {
         self.before.is_some() && self.now.as_ref().is_none_or(is_terminating)

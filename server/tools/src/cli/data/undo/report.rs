@@ -62,6 +62,8 @@ impl Report<'_> {
         let lost = self.steps().filter(|step| step.fate == Fate::DeletedAgain).count();
         ensure!(lost == 0, "{lost} of the objects were deleted again. Repeat the undo with --force. {STOP}");
         let is_left = |step: &&Step| match step.fate {
+            // A kubelet that repeats an Event creates it again, under the same name.
+            Fate::ChangedLater(_) | Fate::LeaseEnded if step.is_of("events") => false,
             Fate::ChangedLater(_) | Fate::TooLarge | Fate::Forbidden | Fate::Terminating | Fate::DeletedAgain => true,
             Fate::LeaseEnded => step.now.is_some(),
             Fate::Due | Fate::Written(_) | Fate::Same | Fate::Transient => false,
