@@ -234,17 +234,7 @@ impl Deletes {
     /// small, but apply holds the values of a whole batch at once. So if the store has large values, fewer share a batch.
     #[inline]
     pub fn weight_of_old_values(&self, request: &Request) -> usize {
-        let reads_value = |op: &&Op| match op {
-            Op::RequestPut(put) => put.prev_kv || put.ignore_value,
-            Op::RequestDeleteRange(delete) => delete.prev_kv,
-            Op::RequestRange(_) | Op::RequestTxn(_) => false,
-        };
-        let values = match request {
-            Request::Put(put) => usize::from(put.prev_kv || put.ignore_value),
-            Request::DeleteRange(delete) => usize::from(delete.prev_kv),
-            Request::Txn(txn) => all_ops(txn).filter(reads_value).count(),
-            _ => 0,
-        };
+        let values = old_values(request);
         if values == 0 {
             return 0;
         }
@@ -543,10 +533,49 @@ impl<'a> SizeMeter<'a> {
     }
 }
 
+/// The number of operations in `request` that return or rewrite a stored value.
+#[inline]
+fn old_values(request: &Request) -> usize {
+    let txn = match request {
+        Request::Put(put) => return usize::from(put.prev_kv || put.ignore_value),
+        Request::DeleteRange(delete) => return usize::from(delete.prev_kv),
+        Request::Txn(txn) => txn,
+        _ => return 0,
+    };
+    // A compare-and-swap returns a value about as large as the one that it brings, and the bytes of a batch are bounded.
+    let put_key = match txn.success.first().and_then(|op| op.request.as_ref()) {
+        Some(Op::RequestPut(put)) => Some(&put.key),
+        _ => None,
+    };
+    let mut values = 0;
+    for op in all_ops(txn) {
+        values += usize::from(match op {
+            Op::RequestPut(put) => put.prev_kv || put.ignore_value,
+            Op::RequestDeleteRange(delete) => delete.prev_kv,
+            Op::RequestRange(range) => !range.keys_only && !range.count_only && put_key != Some(&range.key),
+            Op::RequestTxn(_) => false,
+        });
+    }
+    values
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use daymark_api::etcdserverpb as pb;
     use daymark_state::published::journals::JournalRef;
+
+    #[test]
+    fn reads_in_a_transaction_count_unless_it_brings_a_value_for_their_key() {
+        let branch = |op| vec![pb::RequestOp { request: Some(op) }];
+        let put = |key: &'static str| Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
+        let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
+        for (write, values) in [(put("a"), 0), (put("b"), 1), (delete, 1)] {
+            let read = Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() });
+            let txn = pb::TxnRequest { success: branch(write), failure: branch(read), ..Default::default() };
+            assert_eq!(old_values(&Request::Txn(txn)), values);
+        }
+    }
 
     #[test]
     fn a_journal_counts_only_up_to_its_limit_for_a_revision() {

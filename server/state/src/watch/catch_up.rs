@@ -57,6 +57,9 @@ mod bounds {
 
 /// Why a watcher is cancelled although its history is not compacted. Clients treat both alike: they list again.
 const TOO_LARGE: &str = "daymark: the previous values of one revision exceed the memory of this member";
+const MEMORY_HELD: &str = "daymark: unread responses of other watchers hold the memory for previous values";
+/// A watcher asks for that memory at so many ticks (a minute). A client that has stopped reading never releases it.
+pub(super) const DEFERRALS_MAX: u32 = 600;
 
 /// A thread pool for jobs that may wait for a disk. Such jobs must not run on the thread that serves connections.
 pub trait BlockingPool {
@@ -109,6 +112,8 @@ pub struct CatchUp {
     /// The memory for large revisions, and the watchers that ask for it again at the next tick.
     pub(super) memory: Arc<Budget>,
     deferred: Vec<SlotKey>,
+    /// How often each watcher has been deferred at its next revision.
+    deferrals: HashMap<(SlotKey, i64), u32>,
 }
 
 /// One read of history.
@@ -156,6 +161,7 @@ impl CatchUp {
             payload_cache: PayloadCache::default(),
             memory,
             deferred: Vec::new(),
+            deferrals: HashMap::new(),
         }
     }
 
@@ -442,15 +448,13 @@ impl Engine {
             });
             left_out.retain(|key| {
                 let watcher = &self.watchers[*key];
-                match chunk.unserved.get(&watcher.group).filter(|_| watcher.next_revision == from) {
-                    Some(Shortage::ForNow) => self.catch_up.deferred.push(*key),
-                    Some(Shortage::ForGood) => {
-                        tracing::warn!(revision = from, reason = TOO_LARGE, "cancelled a watcher");
-                        self.cancel_compacted(*key, from + 1, TOO_LARGE);
-                    }
-                    None => return true,
-                }
+                let shortage = chunk.unserved.get(&watcher.group).filter(|_| watcher.next_revision == from);
+                let Some(&shortage) = shortage else { return true };
+                self.defer_or_cancel(*key, from, shortage);
                 false
+            });
+            self.catch_up.deferrals.retain(|(key, revision), _| {
+                self.watchers.get(*key).is_some_and(|watcher| watcher.next_revision == *revision)
             });
             for key in self.catch_up.adopt(chunk, watchers).into_iter().chain(left_out) {
                 if self.watchers.get(key).is_some() {
@@ -458,6 +462,19 @@ impl Engine {
                 }
             }
         }
+    }
+
+    /// Handles a watcher that is in no list, and has got no memory for the previous values of `revision`.
+    fn defer_or_cancel(&mut self, key: SlotKey, revision: i64, shortage: Shortage) {
+        let deferrals = self.catch_up.deferrals.entry((key, revision)).or_insert(0);
+        *deferrals += 1;
+        let reason = match shortage {
+            Shortage::ForNow if *deferrals <= DEFERRALS_MAX => return self.catch_up.deferred.push(key),
+            Shortage::ForNow => MEMORY_HELD,
+            Shortage::ForGood => TOO_LARGE,
+        };
+        tracing::warn!(revision, reason, "cancelled a watcher");
+        self.cancel_compacted(key, revision + 1, reason);
     }
 
     /// Delivers the chunk to the next watchers that wait for it.

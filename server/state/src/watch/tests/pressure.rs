@@ -5,6 +5,7 @@ use daymark_core::budget::Budget;
 
 use super::world::{Client, World, on_key, on_range};
 use crate::published::mailbox::leave_out_previous;
+use crate::watch::catch_up::DEFERRALS_MAX;
 use crate::watch::kept_history::{STALLED_TICKS_MAX, is_kept};
 
 fn watch(world: &World, request: pb::WatchCreateRequest, prev_kv: bool) -> Client {
@@ -93,4 +94,22 @@ fn large_revisions_take_turns_within_their_memory() {
         world.run_with_ticks();
     }
     assert_eq!(memory.used(), 0);
+}
+
+#[test]
+fn a_watcher_does_not_wait_forever_behind_one_that_has_stopped_reading() {
+    let mut world = World::new();
+    world.engine.borrow_mut().catch_up.memory = Budget::new(3 << 20, usize::MAX);
+    let keys = ["a1", "a2", "b1", "b2"];
+    keys.iter().for_each(|key| world.put(key, &"v".repeat(5 << 18)));
+    let [_stalled, waiting] = [("a", "b"), ("b", "c")].map(|(from, to)| watch(&world, on_range(from, to), true));
+    delete_unread(&mut world, &keys);
+    world.run_with_ticks();
+    assert!(waiting.next().is_none());
+    for _ in 0..DEFERRALS_MAX {
+        world.tick();
+        world.run_until_idle();
+    }
+    let cancelled = waiting.next().expect("it is told");
+    assert!(cancelled.canceled && cancelled.compact_revision == 7 && cancelled.cancel_reason.contains("unread"));
 }
