@@ -14,7 +14,16 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 
 from apiserver import KUBEADM_FLAGS, Certificates, TlsMember
-from members import ETCD_TUNING, TOOLS, Report, Results, bench, clean_up_at_sigterm, default_daymark, figures
+from members import (
+    ETCD_TUNING,
+    TOOLS,
+    Report,
+    Results,
+    bench,
+    clean_up_at_sigterm,
+    default_daymark,
+    figures,
+)
 from objects import PODS_ON_NODE
 
 P99_US_MAX = 100_000

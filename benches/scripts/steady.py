@@ -17,7 +17,16 @@ from collections.abc import Callable, Sequence
 
 from gateway import call, encoded
 from grpc_client import Connection, field
-from members import ETCD_TUNING, TOOLS, Results, Server, clean_up_at_sigterm, default_daymark, machine, run
+from members import (
+    ETCD_TUNING,
+    TOOLS,
+    Results,
+    Server,
+    clean_up_at_sigterm,
+    default_daymark,
+    machine,
+    run,
+)
 
 POD_BYTES = 5120
 LEASE_BYTES = 512
