@@ -24,7 +24,7 @@ from checkout_copy import ROOT, TARGET, CheckoutCopy
 from long import ci_filter
 from members import clean_up_at_sigterm
 
-BUGS_PER_SLICE = 4
+BUGS_PER_SLICE = 2
 # The crates whose tests need no other program, in the order in which they run, and the folders whose code they test.
 QUICK = {
     "daymark-storage": ("storage/",),

@@ -21,8 +21,8 @@ from apiserver import (
     TlsMember,
     request,
 )
-from fleet_site import FleetSite
 from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
+from tenant_site import FleetSite
 
 ETCD = f"{TOOLS}/etcd-3.7.1"
 KUBECTL = f"{TOOLS}/kubectl-1.34.3/bin/kubectl"
