@@ -28,9 +28,9 @@ class Reader:
     title: str = ""
     machines: dict[str, Machine] = field(default_factory=dict)
 
-    def machine(self, name: str, program: Path | None = None) -> Machine:
+    def machine(self, name: str, program: Path | None = None, address: str = "") -> Machine:
         if name not in self.machines:
-            self.machines[name] = Machine(self.site, name, program or self.daymark)
+            self.machines[name] = Machine(self.site, name, program or self.daymark, address)
         return self.machines[name]
 
     def members(self) -> list[Machine]:

@@ -3,13 +3,16 @@
 A site is a process with its own network, mounts and process ids, so everything ends with it. Each machine has its own
 network and mounts within the site. A bridge joins them, and nothing leads outside. What a machine writes to /etc,
 /usr/bin, /var and /run stays in memory."""
+import contextlib
 import os
 import re
 import select
 import shlex
 import subprocess
 import sys
+import tempfile
 import termios
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -61,8 +64,8 @@ def open_site(directory: Path) -> None:
 class Machine:
     """A machine on which the package is installed with DAYMARK_START=no. a has the address 10.0.0.1, b 10.0.0.2."""
 
-    def __init__(self, site: Path, name: str, program: Path) -> None:
-        self.name, self.address = name, f"10.0.0.{ord(name) - ord('a') + 1}"
+    def __init__(self, site: Path, name: str, program: Path, address: str = "") -> None:
+        self.name, self.address = name, address or f"10.0.0.{ord(name) - ord('a') + 1}"
         self.directory = site / self.address
         (self.directory / "home").mkdir(parents=True)
         (self.directory / "exported").touch()
@@ -73,7 +76,7 @@ class Machine:
         (self.directory / "pid").write_text(str(self.holder.pid))
         cable = f"ip link add to-{name} master site up type veth peer name eth0 netns {self.holder.pid}"
         subprocess.run(cable.split(), check=True)
-        self.run(f"ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up")
+        self.run(f"ip link set lo up; ip address add {self.address}/8 dev eth0; ip link set eth0 up")
         self.install(program)
         self.run(f"""cd {shlex.quote(str(ROOT / "packaging"))}
             cp systemd/daymark.service /run/systemd/system/
@@ -84,9 +87,8 @@ class Machine:
         """Puts a program in place, as a package does. A running member keeps its old one."""
         self.run(f"mount --bind {shlex.quote(str(program))} /usr/bin/daymark")
 
-    def attempt(self, commands: str) -> tuple[int, str]:
-        """Types commands into a root shell on a terminal, up to the first that fails. Returns the exit code and all
-        output. Exported variables stay for the next call."""
+    def open_shell(self, commands: str) -> tuple[subprocess.Popen[bytes], int]:
+        """Starts a root shell that runs commands up to the first that fails. Returns it and its terminal."""
         home, exported = (shlex.quote(str(self.directory / name)) for name in ["home", "exported"])
         script = f". {exported}; cd {home}\n{commands}\nexport -p >{exported}"
         enter = ["nsenter", "--target", str(self.holder.pid), "--net", "--mount", "setsid", "--ctty"]
@@ -94,6 +96,11 @@ class Machine:
         shell = subprocess.Popen([*enter, "bash", "-euo", "pipefail", "-c", script], env=self.variables,
                                  stdin=line, stdout=line, stderr=line)
         os.close(line)
+        return shell, terminal
+
+    def attempt(self, commands: str) -> tuple[int, str]:
+        """Runs commands in a new shell. Returns the exit code and all output. Exported variables stay for the next call."""
+        shell, terminal = self.open_shell(commands)
         try:
             output = converse(terminal)
             return shell.wait(), output
@@ -120,6 +127,59 @@ class Machine:
     def fail(self) -> None:
         """The machine is lost for good."""
         self.run(f"ip link set eth0 down; kill -KILL {self.member_pid()}")
+
+
+class Terminal:
+    """A shell that stays open, for commands that keep running, read input, or need the functions of earlier ones."""
+    PROMPT = "<prompt>"
+
+    def __init__(self, machine: Machine, commands: str = "") -> None:
+        """Starts `commands`. Without any, the shell waits for `run`."""
+        self.directory = machine.directory
+        self.unread = bytearray()
+        self.shell, self.terminal = machine.open_shell(
+            commands or f'stty -echo; while echo "{self.PROMPT}"; read -r typed; do . "$typed"; done')
+        self.listener = threading.Thread(target=self.listen, daemon=True)
+        self.listener.start()
+        if not commands:
+            self.expect(self.PROMPT)
+
+    def listen(self) -> None:
+        # Linux reports the end as an error.
+        with contextlib.suppress(OSError):
+            while output := os.read(self.terminal, 65536):
+                self.unread.extend(output.replace(b"\r", b""))
+
+    def type(self, line: str) -> None:
+        os.write(self.terminal, f"{line}\n".encode())
+
+    def expect(self, pattern: str) -> str:
+        """Waits for output that matches, and returns what came before it."""
+        deadline = time.monotonic() + DEADLINE_SECONDS
+        while not (found := re.search(pattern.encode(), bytes(self.unread))):
+            may_come = self.shell.poll() is None and time.monotonic() < deadline
+            assert may_come, f"no {pattern!r}, exit code {self.shell.poll()}:\n{self.unread.decode(errors='replace')}"
+            time.sleep(0.05)
+        del self.unread[:found.end()]
+        return found.string[:found.start()].decode(errors="replace")
+
+    def run(self, commands: str) -> str:
+        with tempfile.NamedTemporaryFile(dir=self.directory) as file:
+            Path(file.name).write_text(commands)
+            self.type(file.name)
+            return self.expect(self.PROMPT)
+
+    def wait(self) -> None:
+        """The commands have to end, with success."""
+        self.listener.join(DEADLINE_SECONDS)
+        assert not self.listener.is_alive() and self.shell.wait() == 0, self.unread.decode(errors="replace")
+
+    def interrupt_at(self, pattern: str) -> None:
+        """Presses Ctrl-C once the output matches."""
+        self.expect(pattern)
+        assert self.shell.poll() is None, f"the commands have ended:\n{self.unread.decode(errors='replace')}"
+        os.write(self.terminal, b"\x03")
+        self.shell.wait(DEADLINE_SECONDS)
 
 
 def converse(terminal: int) -> str:

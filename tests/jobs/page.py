@@ -1,10 +1,12 @@
 """Reads the jobs of a page of the manual: each heading of the second level, with its blocks of code."""
 import re
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/guides/operations.md"
+GUIDES = {"readme": ROOT / "README.md"} | {path.stem: path for path in PAGE.parent.glob("*.md")}
 # The first line of a block that is for each machine in turn.
 FOR_EACH_MACHINE = "name=a address=10.0.0.1\n"
 
@@ -20,6 +22,16 @@ class Block:
         """The only change that the page asks its reader to make."""
         assert self.text.startswith(FOR_EACH_MACHINE), f"the block in line {self.line} is not for each machine"
         return f"name={name} address={address}\n" + self.text.removeprefix(FOR_EACH_MACHINE)
+
+
+def commands(text: str) -> list[Block]:
+    """The `sh` blocks of any page, and the lines after a `$` prompt in its other blocks."""
+    blocks = []
+    for found in re.finditer(r"(?ms)^ *```(\S*)\n(.*?)^ *```$", text):
+        code = textwrap.dedent(found[2])
+        if typed := code if found[1] == "sh" else "".join(re.findall(r"(?m)^\$ (.*\n)", code)):
+            blocks.append(Block(text.count("\n", 0, found.start()) + 1, typed))
+    return blocks
 
 
 def jobs(text: str) -> dict[str, list[Block]]:

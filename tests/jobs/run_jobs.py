@@ -1,6 +1,7 @@
 """Runs the jobs of docs/guides/operations.md as they are written, from top to bottom on one cluster, and checks their results.
+With --guides, runs the commands of the README and the other guides instead, each page on machines of its own.
 
-Fails if the page has a job without a check, or a block that its check does not run. Needs root."""
+Fails if a page has a job without a check, or a block that its check does not run. Needs root."""
 import argparse
 import contextlib
 import subprocess
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import page
+from guide_checks import ELSEWHERE, GUIDES, follow
 from job_checks import CHECKS, VARIANTS, Reader
 from machines import SITE, open_site
 
@@ -35,11 +37,13 @@ def follow_the_page(reader: Reader) -> None:
 
 
 def run_in_site(title: str, arguments: argparse.Namespace) -> None:
-    """Runs the whole page or a variant. This process is its site."""
+    """Runs the whole page, a variant or a guide. This process is its site."""
     open_site(arguments.site)
     jobs = page.jobs(arguments.page.read_text())
     reader = Reader(jobs, arguments.site, arguments.daymark, arguments.released or arguments.daymark)
     try:
+        if title in GUIDES:
+            return follow(title, reader)
         (follow_the_page if title == WHOLE_PAGE else VARIANTS[title])(reader)
     except AssertionError:
         for machine in reader.machines.values():
@@ -67,7 +71,8 @@ def main() -> None:
     parser.add_argument("--daymark", type=path, required=True, help="the program")
     parser.add_argument("--released", type=path, help="the program that is upgraded; default: the same")
     parser.add_argument("--page", type=path, default=page.PAGE)
-    parser.add_argument("--only", choices=[WHOLE_PAGE, *VARIANTS])
+    parser.add_argument("--only", choices=[WHOLE_PAGE, *VARIANTS, *GUIDES])
+    parser.add_argument("--guides", action="store_true", help="needs `tests/tools/install.sh etcd api-server`")
     parser.add_argument("--site", type=path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.site:
@@ -76,13 +81,17 @@ def main() -> None:
     titles = page.jobs(arguments.page.read_text()).keys()
     if unmatched := titles ^ CHECKS.keys():
         sys.exit(f"each job of the page needs a check in job_checks.py, and each check a job: {sorted(unmatched)}")
+    with_commands = {name for name, file in page.GUIDES.items() if page.commands(file.read_text())}
+    if unmatched := with_commands ^ {*GUIDES, *ELSEWHERE}:
+        sys.exit(f"each guide with commands needs a check in guide_checks.py, and each check a guide: {sorted(unmatched)}")
     with tempfile.TemporaryDirectory(prefix="daymark-jobs-") as site:
         probe = subprocess.run([*SITE, "sh", "-c", PROBE, site], capture_output=True, text=True, check=False)
     if probe.returncode != 0:
         print(f"machines cannot be made of namespaces here: {' '.join(probe.stderr.split())}", file=sys.stderr)
         sys.exit(UNABLE)
+    sites = list(GUIDES) if arguments.guides else [WHOLE_PAGE, *VARIANTS]
     with ThreadPoolExecutor(SITES_AT_ONCE) as pool:
-        passed = list(pool.map(run_site, [arguments.only] if arguments.only else [WHOLE_PAGE, *VARIANTS]))
+        passed = list(pool.map(run_site, [arguments.only] if arguments.only else sites))
     sys.exit(0 if all(passed) else 1)
 
 
