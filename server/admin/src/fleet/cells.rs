@@ -131,6 +131,7 @@ impl Fleet {
             let is_there = |record: &records::Tenant| record.places("").any(|(_, at)| at.cells().any(|it| it == name));
             let there: Vec<_> = contents.tenants.iter().filter(|(_, tenant)| is_there(&tenant.record)).collect();
             if there.is_empty() && self.directory.delete_cell(name, contents.revision).await? {
+                self.cells.lock().remove(name);
                 return Ok(lost);
             }
             require!(
