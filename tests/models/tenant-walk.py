@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
 
-from apiserver import Certificates
 from command_tree import commands, rejected_advice, rejected_in_source
 from members import clean_up_at_sigterm, default_daymark
 from tenant_site import FleetSite, key_range
@@ -55,7 +54,7 @@ class Walk:
     def __init__(self, program: str, state: str, cleanup: contextlib.ExitStack) -> None:
         self.state = state
         self.directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tenant-walk-"))
-        self.site = FleetSite(program, Certificates(self.directory), cleanup, 3 if state == "member-down" else 1, ["outside"])
+        self.site = FleetSite(program, EcCertificates(self.directory), cleanup, 3 if state == "member-down" else 1, ["outside"])
         self.values = {"proxy": self.site.proxy.client_url(), "outside": self.site.clusters["outside"].endpoints}
         self.trials = 0
         self.is_fresh = False
@@ -246,7 +245,7 @@ def walk(options: argparse.Namespace, state: str) -> int:
 def unknown_commands(program: str) -> Iterator[str]:
     exempt = [pattern for names in EXEMPT.values() for pattern in names.split(", ")]
     for command in commands(program):
-        name = command.removeprefix("etcdctl ")
+        name = command.removeprefix("etcdctl ").removeprefix("etcdutl ")
         if not any(f"{row.line} ".startswith(f"{name} ") for row in ROWS) and not any(fnmatch.fnmatch(name, it) for it in exempt):
             yield f"walk_commands.py does not know `daymark {command}`"
 

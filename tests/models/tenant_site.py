@@ -23,6 +23,13 @@ def key_range(prefix: str) -> dict[str, str]:
     return {"key": encoded(prefix), "range_end": encoded(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
+class EcCertificates(Certificates):
+    """Their keys and handshakes cost far less than those of RSA."""
+
+    def issue(self, name: str, subject: str, *flags: str) -> None:
+        super().issue(name, subject, "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", *flags)
+
+
 class Proxy(TlsMember):
     def command(self) -> list[str]:
         flags = [flag for flag in self.flags if not flag.startswith("--peer-")]

@@ -95,10 +95,10 @@ ROWS = [
     Row("fleet remove-cell c1", DIRECTORY, leaves="c1", is_for_other_states=True),
 ]
 
-# `daymark etcdctl X` counts as X, unless it is named here or above.
+# `daymark etcdctl X` and `daymark etcdutl X` count as X.
 EXEMPT = {
     "needs no cluster": "demo, check, completion, man, version, options, snapshot status, snapshot restore, snapshot salvage, "
-                        "backup list, backup verify",
+                        "hashkv, backup list, backup verify",
     "concerns members or cells": "status, health, top, restart, proxy, bench *, defrag, move-leader, member *, endpoint *, downgrade *, "
                                  "tenant list, tenant defaults, fleet status, fleet undrain",
     "concerns the revisions or the quota of one store": "compact, compaction, alarm list, alarm disarm",
