@@ -22,7 +22,7 @@ sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../..
 
 from command_tree import commands, rejected_advice, rejected_in_source
 from members import clean_up_at_sigterm, default_daymark
-from tenant_site import FleetSite, key_range
+from tenant_site import EcCertificates, FleetSite, key_range
 from walk_commands import CELL, CURRENT, EXEMPT, OLD, POD, ROWS, SECRET, Row
 
 # These are the states of a split tenant. `restored` is from the backups, and `joined` from a file.
