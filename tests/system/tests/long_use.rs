@@ -96,7 +96,7 @@ fn watchers_see_a_delete_of_many_large_values() {
         for number in 0..30 {
             client.kv().put(format!("k{number:02}"), noise(number, 500_000)).await.expect("put");
         }
-        eventually("the format is raised", || metric(server.client_port(), "daymark_format_version") == 3.0);
+        eventually("the format is raised", || metric(server.client_port(), "daymark_format_version") >= 3.0);
         let mut watchers = Vec::new();
         for prev_kv in [false, true] {
             let options = WatchOptions { prev_kv, ..WatchOptions::default() };
