@@ -110,8 +110,10 @@ def random_call(client: Client, chance: random.Random, is_3_4: bool) -> Callable
     def txn(depth: int) -> dict[str, object]:
         operations = [{"request_put": put()}, {"request_delete_range": {"key": key()}}, {"request_range": {"key": key()}}]
         operations += [{"request_txn": txn(depth - 1)}] if depth else []
+        # During a NOSPACE alarm, versions of etcd disagree on a transaction whose puts are all nested, so a take-over refuses it.
+        outer_put = [{"request_put": {"key": encoded("k")}}] if depth else []
         return {"compare": [{"key": key(), "target": "VERSION", "result": "GREATER", "version": 1}],
-                "success": chance.sample(operations, 2), "failure": chance.sample(operations, 1)}
+                "success": chance.sample(operations, 2), "failure": [*chance.sample(operations, 1), *outer_put]}
 
     def raise_alarm() -> None:
         for action in ("DEACTIVATE",) if is_3_4 else ("ACTIVATE", "DEACTIVATE"):

@@ -65,6 +65,14 @@ fn a_damaged_log_of_etcd_is_refused_without_a_change() {
     Command::new("diff").arg("-r").args([original, cluster.data_dir(0)]).run().expect(0, &[]);
 }
 
+#[test]
+fn a_member_does_not_start_empty_beside_a_log_of_etcd() {
+    let mut cluster = on_data_of_etcd("killed");
+    fs::remove_dir_all(cluster.data_dir(0).join("member/snap")).expect("removed");
+    cluster.add_flag("--daymark-take-over");
+    assert_refused(&mut cluster, "holds a log of etcd");
+}
+
 #[tokio::test]
 async fn a_directory_that_etcdutl_restored_needs_no_flag() {
     let mut cluster = on_data_of_etcd("restored");

@@ -24,7 +24,7 @@ use daymark_storage::snapshot;
 use daymark_storage::wal::{Identity, Recovered, Wal};
 
 use super::cluster_mismatch::{self, ClusterInfo, LocalMember, sorted};
-use super::etcd_files::EtcdFiles;
+use super::etcd_files::{EtcdFiles, log_files};
 use super::ids::{derive_identity, derive_member_id, restored_identity};
 use super::pairing::Pairing;
 use super::start_error::{REPLACE, StartError};
@@ -246,6 +246,14 @@ pub fn refuse_second_log(config: &Config, disk: &dyn Disk, identity: Identity) -
 /// Fails if the data directory has been used before, although `wal_dir` has no log. The log is created first, so it is
 /// elsewhere or lost, together with votes and entries that this member has acknowledged.
 fn refuse_lost_log(config: &Config, disk: &dyn Disk, wal_dir: &Path) -> Result<(), StartError> {
+    if !log_files(disk, wal_dir)?.is_empty() {
+        let (wal_dir, dir) = (wal_dir.display(), config.data_dir.display());
+        return Err(StartError::new(
+            format!("{wal_dir} holds a log of etcd, but etcd's database is not in {dir}/member/snap"),
+            "check --data-dir and its mount; if the database is lost, replace the member or restore a snapshot; if \
+             etcd's data is no longer needed, move its log away",
+        ));
+    }
     if let Some((inner, _)) = inner_log(config, disk) {
         let (wal_dir, inner) = (wal_dir.display(), inner.display());
         return Err(StartError::new(

@@ -120,11 +120,15 @@ impl Replay<'_> {
             }
             _ => {}
         }
+        let may_pass_alarm = may_pass_space_alarm(&command);
         match self.state.apply(&mut self.writer, caller.as_ref(), command)? {
             Ok(Reply::LeaseGrant(granted)) => _ = self.remaining_secs.remove(&granted.id),
             Err(Error::AnswerTooLarge(_)) => return Err(refuse("has a larger response than Daymark allows")),
             Err(Error::PermissionDenied | Error::UserNameEmpty | Error::OldAuthRevision) if may_be_permitted => {
                 return Err(refuse("is a transaction that only some versions of etcd permit"));
+            }
+            Err(Error::NoSpace) if may_pass_alarm => {
+                return Err(refuse("is a transaction that only some versions of etcd permit during a NOSPACE alarm"));
             }
             // etcd has refused the others, too.
             Ok(_) | Err(_) => {}
@@ -146,6 +150,12 @@ fn always_checked(txn: &pb::TxnRequest) -> Command {
         }
     }
     Command::Txn(txn)
+}
+
+/// Up to 3.7.0, etcd's NOSPACE alarm overlooks the puts of nested transactions. Its files do not record the patch version.
+fn may_pass_space_alarm(command: &Command) -> bool {
+    let Command::Txn(txn) = command else { return false };
+    !txn.success.iter().chain(&txn.failure).any(|op| matches!(op.request, Some(Op::RequestPut(_))))
 }
 
 /// The content of a log entry, etcd's `InternalRaftRequest`.
@@ -221,6 +231,14 @@ fn parse<M: Message + Default>(message: Bytes) -> Option<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_nested_put_may_have_passed_the_space_alarm() {
+        let txn = |op: Op| pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(op) }], ..Default::default() };
+        let direct = txn(Op::RequestPut(pb::PutRequest::default()));
+        assert!(may_pass_space_alarm(&Command::Txn(txn(Op::RequestTxn(direct.clone())))));
+        assert!(!may_pass_space_alarm(&Command::Txn(direct)));
+    }
 
     #[test]
     fn an_unknown_request_is_not_skipped() {

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use daymark_api::etcdserverpb as pb;
 use daymark_storage::bbolt::BboltReader;
 use daymark_storage::disk::{Disk, DiskFile, OpenMode};
 use daymark_storage::{LogId, StorageError};
+use prost::Message;
 
 use super::etcd_log::EtcdLog;
 use super::etcd_members::EtcdMembers;
@@ -43,6 +45,7 @@ pub(super) struct Database {
     pub minor_version: u32,
     /// `None` if they cannot be decoded.
     members: Option<EtcdMembers>,
+    alarms: Vec<pb::AlarmMember>,
 }
 
 impl EtcdData {
@@ -128,8 +131,19 @@ impl EtcdData {
         is_restored(&self.log)
     }
 
-    /// Fails if the voters are not known for certain, so that no majority of them can be counted.
-    pub fn check_membership(&self) -> Result<(), StartError> {
+    /// Fails if the voters are not known for certain, so that no majority of them can be counted. Also fails if etcd has
+    /// found this member corrupt, because its data could replace the intact data of the others.
+    pub fn check_may_vote(&self) -> Result<(), StartError> {
+        let id = self.log.identity.member_id;
+        let corrupt = pb::AlarmType::Corrupt as i32;
+        let is_corrupt = self.database.alarms.iter().any(|it| it.member_id == id && it.alarm == corrupt);
+        if is_corrupt && self.members.current.len() > 1 && !self.is_restored() {
+            return Err(StartError::new(
+                format!("etcd has raised the CORRUPT alarm for this member, {id:x}"),
+                "etcd's files are unchanged: take over a majority without this member, then start it again to fetch \
+                 their data; or start etcd again and resolve the alarm",
+            ));
+        }
         let pending = self.log.after(self.committed()).iter().find(|entry| entry.is_membership_change);
         let Some(entry) = pending else { return Ok(()) };
         let cause = format!("etcd's log has a membership change, entry {}, that may not be committed", entry.id);
@@ -175,6 +189,7 @@ impl Database {
             revision: number(last_key.as_ref()),
             minor_version: minor_version(rows("cluster")?.get(&b"clusterVersion"[..]))?,
             members: EtcdMembers::of_buckets(&rows("members")?, &rows("members_removed")?),
+            alarms: rows("alarm")?.keys().filter_map(|key| pb::AlarmMember::decode(key.as_slice()).ok()).collect(),
         })
     }
 }
@@ -201,4 +216,35 @@ pub(super) fn unusable(error: &dyn std::fmt::Display) -> StartError {
         "etcd's files are unchanged, so etcd can be started again; if they are damaged, take over the other members and \
          then replace this one, or restore a snapshot",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_corrupt_member_cannot_become_the_source_of_others() {
+        for (size, member_id, alarm, may_vote) in [
+            (3_u64, 1_u64, pb::AlarmType::Corrupt, false),
+            (3, 2, pb::AlarmType::Corrupt, true),
+            (3, 1, pb::AlarmType::Nospace, true),
+            (1, 1, pb::AlarmType::Corrupt, true),
+        ] {
+            let rows: BTreeMap<Vec<u8>, Vec<u8>> =
+                (1..=size).map(|id| (id.to_string().into_bytes(), br#"{"peerURLs":[]}"#.to_vec())).collect();
+            let members = EtcdMembers::of_buckets(&rows, &BTreeMap::new()).unwrap();
+            let database = Database {
+                path: PathBuf::new(),
+                bytes: 0,
+                applied: LogId::default(),
+                revision: 1,
+                minor_version: MINOR_VERSION_MAX,
+                members: None,
+                alarms: vec![pb::AlarmMember { member_id, alarm: alarm as i32 }],
+            };
+            let mut data = EtcdData { log: EtcdLog::default(), database, members };
+            data.log.identity.member_id = 1;
+            assert_eq!(data.check_may_vote().is_ok(), may_vote);
+        }
+    }
 }

@@ -98,7 +98,7 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
         }
         _ => {
             let data = read_if_wanted(config, &directory)?;
-            data.check_membership()?;
+            data.check_may_vote()?;
             check_room(&directory, data.database.bytes)?;
         }
     }
@@ -234,7 +234,7 @@ impl<'a> TakeOver<'a> {
                 return Ok(Outcome { is_source: false, applied });
             }
             if !self.config.force_new_cluster {
-                self.data.check_membership()?;
+                self.data.check_may_vote()?;
             }
             let step = agreement::decide(&self.status, self.is_converted, &survey.others);
             if let Step::Pledge(id) = step {
