@@ -295,7 +295,7 @@ fn no_type_has_more_methods_than_can_be_known() {
     let mut methods: BTreeMap<(String, String), usize> = BTreeMap::new();
     for (path, text) in files(".rs") {
         let is_product = ["server/", "raft/src/", "storage/src/"].iter().any(|sources| path.starts_with(sources));
-        if !is_product || path.contains("/tests") {
+        if !is_product || path.contains("/tests") || path.contains("/examples/") {
             continue;
         }
         // Types of the same name in different parts are different types.

@@ -111,6 +111,27 @@ pub struct SharedWork {
 }
 
 impl Shared {
+    /// Who pays for the long reads of a call. In a tenant, the router has said so.
+    fn payer(&self, context: &Context) -> Payer {
+        match self.published.tenant {
+            Some(_) => Payer::current(),
+            None => Payer { connection: context.peer, ..Payer::default() },
+        }
+    }
+
+    /// Fails if the store has moved, unless the host looks at what a tenant has left.
+    #[inline]
+    fn check_not_moved(&self, context: &Context) -> Result<(), Error> {
+        let has_moved = self.published.fence.state() == FenceState::Moved;
+        if has_moved && !context.reads_remains() { Err(Error::Moved) } else { Ok(()) }
+    }
+
+    /// Fails if a split has taken a key of `range` from this tenant, unless the host looks at what is left.
+    fn check_not_split_off(&self, context: &Context, range: WireRange<'_>) -> Result<(), Error> {
+        let tenancy = self.published.tenant.as_ref();
+        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range).or_else(|_| context.check_split_off()))
+    }
+
     /// The samples and the happenings of this member, for the console of any member.
     pub fn last_hour(&self) -> serde_json::Value {
         let mut json = self.work.samples.to_json();
@@ -385,13 +406,13 @@ impl Frontend {
             // to take a move back.
             let is_login = matches!(*request, Request::Authenticate(_) | Request::AuthStatus(_));
             if !is_login && request.rpc().scope() == Scope::Store {
-                self.check_not_moved(context)?;
+                self.shared.check_not_moved(context)?;
             }
         }
         let identity = self.access.admit(context, &request).await?;
         let mut reply = match &*request {
             call if audit::may_destroy(call) => {
-                Box::pin(self.payer(context).pays_for(self.audited(context, identity, request))).await?
+                Box::pin(self.shared.payer(context).pays_for(self.audited(context, identity, request))).await?
             }
             write if check::is_write_to_keys(write) => self.kv.write(identity, request).await?,
             Request::Range(range) => {
@@ -399,7 +420,7 @@ impl Frontend {
                 // One key is no long read, and naming a payer would cost it 1 %.
                 let reply = match range.range_end.is_empty() {
                     true => read.await?,
-                    false => Box::pin(self.payer(context).pays_for(read)).await?,
+                    false => Box::pin(self.shared.payer(context).pays_for(read)).await?,
                 };
                 // A client that reads and watches the same keys may wait for its watch to reach this revision.
                 if let Some(peer) = context.peer.filter(|_| !range.serializable) {
@@ -407,7 +428,10 @@ impl Frontend {
                 }
                 reply
             }
-            _ => Box::pin(self.payer(context).pays_for(self.answer_infrequent(context, identity, *request))).await?,
+            _ => {
+                Box::pin(self.shared.payer(context).pays_for(self.answer_infrequent(context, identity, *request)))
+                    .await?
+            }
         };
         if added_bytes > 0 && !self.quota.fits(0) {
             // The write is kept, but its caller learns that the data now exceeds the quota.
@@ -419,27 +443,6 @@ impl Frontend {
             *header = self.reader.full_header(header.revision);
         }
         Ok(reply)
-    }
-
-    /// Who pays for the long reads of a call. In a tenant, the router has said so.
-    fn payer(&self, context: &Context) -> Payer {
-        match self.shared.published.tenant {
-            Some(_) => Payer::current(),
-            None => Payer { connection: context.peer, ..Payer::default() },
-        }
-    }
-
-    /// Fails if the store has moved, unless the host looks at what a tenant has left.
-    #[inline]
-    fn check_not_moved(&self, context: &Context) -> Result<(), Error> {
-        let has_moved = self.shared.published.fence.state() == FenceState::Moved;
-        if has_moved && !context.reads_remains() { Err(Error::Moved) } else { Ok(()) }
-    }
-
-    /// Fails if a split has taken a key of `range` from this tenant, unless the host looks at what is left.
-    fn check_not_split_off(&self, context: &Context, range: WireRange<'_>) -> Result<(), Error> {
-        let tenancy = self.shared.published.tenant.as_ref();
-        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range).or_else(|_| context.check_split_off()))
     }
 
     /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
@@ -573,7 +576,7 @@ impl Frontend {
         if self.shared.published.role() == Role::Learner {
             Err(Error::NotForLearners)
         } else {
-            self.check_not_moved(context)?;
+            self.shared.check_not_moved(context)?;
             self.check_context(context)
         }
     }
@@ -607,7 +610,7 @@ impl Frontend {
         // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
         let (is_snapshot, requires_leader) = (matches!(request, StreamRequest::Snapshot(_)), context.requires_leader);
         let is_range = matches!(request, StreamRequest::RangeStream(_));
-        let served = self.payer(&context).pays_for(self.answer_with_stream(context, request, &sink));
+        let served = self.shared.payer(&context).pays_for(self.answer_with_stream(context, request, &sink));
         let served = std::pin::pin!(served);
         let end = if is_snapshot { served.await } else { self.while_served(served, requires_leader).await };
         if let Some((outcome, error)) = end.as_ref().err().and_then(|error| Some((error.outcome()?, error)))
@@ -648,15 +651,15 @@ impl Frontend {
         check::stream(&request)?;
         if check::stream_needs_read_barrier(&request) {
             self.reader.read_barrier().await?;
-            self.check_not_moved(&context)?;
+            self.shared.check_not_moved(&context)?;
         }
         let caller = self.access.admit_stream(&context, Streaming::Call(&request)).await?;
         match request {
             StreamRequest::RangeStream(request) => {
                 let (key, range_end) = (request.key.clone(), request.range_end.clone());
-                self.check_not_split_off(&context, (&key, &range_end))?;
+                self.shared.check_not_split_off(&context, (&key, &range_end))?;
                 self.kv.range_stream(caller, request, sink).await?;
-                self.check_not_split_off(&context, (&key, &range_end))
+                self.shared.check_not_split_off(&context, (&key, &range_end))
             }
             StreamRequest::Snapshot(_) => {
                 let is_forwarded = context.route.as_ref().is_some_and(|route| route.forwarded_to.is_some());
@@ -672,7 +675,7 @@ impl Frontend {
                 check_whole()
             }
             StreamRequest::Observe(request) => {
-                self.check_not_split_off(&context, ALL_KEYS)?;
+                self.shared.check_not_split_off(&context, ALL_KEYS)?;
                 let observing = self.queues.observe(&context, request, sink);
                 self.access.with_token_in_use(&context, observing).await.map_err(Error::inside)
             }
@@ -703,7 +706,7 @@ impl Frontend {
         if !serializable {
             self.reader.read_barrier().await?;
             // A load balancer has to send clients elsewhere.
-            self.check_not_moved(&Context::default())?;
+            self.shared.check_not_moved(&Context::default())?;
         }
         self.reader.range(&request).await.map(|_| ())
     }

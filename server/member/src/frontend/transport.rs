@@ -55,7 +55,7 @@ impl Handler for Frontend {
             Box::pin(async move {
                 let admitted = this.access.admit_watch(context, create).await;
                 admitted.inspect_err(|_| this.count_if_unknown(context, this.access.client(context)))?;
-                this.check_not_split_off(context, (&create.key, &create.range_end))?;
+                this.shared.check_not_split_off(context, (&create.key, &create.range_end))?;
                 if let Some(tenant) = &this.shared.published.tenant {
                     let stats = this.engine.borrow().stats();
                     tenant.set_watchers(this.thread, stats.watchers, stats.behind);
@@ -84,7 +84,7 @@ impl Handler for Frontend {
     async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
         let served = async {
             self.check_stream_context(&context)?;
-            self.check_not_split_off(&context, ALL_KEYS)?;
+            self.shared.check_not_split_off(&context, ALL_KEYS)?;
             self.note_client(&context, &sink);
             let requests = self.counted(Rpc::BookmarkWatch, requests, &sink, |_| Subject::default());
             let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
@@ -101,7 +101,7 @@ impl Handler for Frontend {
     ) {
         let served = async {
             self.check_stream_context(&context)?;
-            self.check_not_split_off(&context, ALL_KEYS)?;
+            self.shared.check_not_split_off(&context, ALL_KEYS)?;
             self.note_client(&context, &sink);
             let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
             self.leases.keep_alive_stream(&context, requests, &sink).await

@@ -13,9 +13,7 @@ use super::frame::{
 use super::head::Head;
 use super::hpack::{self, Decoder};
 use super::streams::{Event, Owner, Streams};
-
-/// The bytes that every HTTP/2 connection begins with.
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) use crate::listen::socket::PREFACE;
 
 // A client that exceeds one of the limits below loses its connection. Each is far above what official clients do.
 

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::eviction::EvictionQueue;
 use super::listener::Role;
-use crate::http2::PREFACE;
+use super::socket::PREFACE;
 
 /// The most connections beyond the limit. They use some of the files of `limits::FILES_RESERVED`.
 const PLACES: usize = 64;

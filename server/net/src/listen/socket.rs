@@ -8,6 +8,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
+/// The bytes that every HTTP/2 connection begins with.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
 /// How long a client may take to read the last bytes of a connection. The server then waits equally long for a silent
 /// client to close the client's side.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -19,7 +19,7 @@ use super::output;
 use crate::etcd_snapshot::cli::{Form, SnapshotCommand};
 use crate::etcd_snapshot::reader::Checksum;
 use crate::etcd_snapshot::status::bordered_table;
-use crate::etcd_snapshot::{self, import, input};
+use crate::etcd_snapshot::{import, input};
 
 #[derive(Args)]
 pub struct EtcdutlArgs {
@@ -78,7 +78,7 @@ impl EtcdutlArgs {
             Err(error) => return Ok(output::exit_code(error.print().is_ok() && !error.use_stderr())),
         };
         match parsed.command {
-            Command::Snapshot(command) => etcd_snapshot::cli::run(command)?,
+            Command::Snapshot(command) => super::snapshot::run(command)?,
             Command::Hashkv { file, rev } => print_hash(hash(&file, rev)?, parsed.write_out)?,
             Command::Defrag { data_dir } => defragment(&data_dir)?,
             Command::Migrate { .. } => bail!("Daymark's etcdutl has no migrate; a member upgrades its data by itself"),

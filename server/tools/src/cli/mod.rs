@@ -29,6 +29,7 @@ mod proxy;
 mod prune_voters;
 mod replicas;
 mod restart;
+mod snapshot;
 mod status;
 mod tenant;
 mod top;
@@ -142,7 +143,7 @@ impl Command {
             Self::Tenant(arguments) => arguments.run().map(done),
             Self::Fleet(arguments) => arguments.run(),
             Self::Proxy(arguments) => arguments.run().map(done),
-            Self::Snapshot(command) => etcd_snapshot::cli::run(command).map(done),
+            Self::Snapshot(command) => snapshot::run(command).map(done),
             Self::Backup(command) => command.run().map(done),
             Self::Migrate(arguments) => arguments.run().map(done),
             Self::Mirror(arguments) => arguments.run().map(done),

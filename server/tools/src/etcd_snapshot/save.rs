@@ -32,7 +32,7 @@ pub const NEEDS_ROOT: &str = "only a user with the role root may save the state"
 #[derive(Args, Clone, Debug)]
 pub struct SaveArgs {
     /// The output: a file, which is replaced, a pipe, or - for standard output.
-    file: PathBuf,
+    pub file: PathBuf,
     #[command(flatten)]
     pub reach: ClientFlags,
     /// Without effect, as with etcdctl.
@@ -44,19 +44,6 @@ pub struct SaveArgs {
 /// download runs on a separate thread, and the calling thread enforces `--command-timeout`.
 pub fn save(args: &SaveArgs) -> anyhow::Result<()> {
     let runtime = Background::start()?;
-    if let Some(name) = args.reach.tenant().filter(|_| args.reach.is_fleet() && args.reach.cell().is_none()) {
-        let saving =
-            async { save_in_fleet(&crate::fleet::connect(&args.reach).await?, &runtime, name, &args.file).await };
-        let saved = runtime.wait(args.reach.within_timeout(saving))?;
-        let (_, is_file) = saved.map_err(|error| crate::tenant_fill::explain(&args.reach.for_directory(), error))?;
-        let line = format!("Snapshot saved at {}", args.file.display());
-        if is_file {
-            outln!("{line}")
-        } else {
-            errln!("{line}")
-        }
-        return Ok(());
-    }
     let args = &SaveArgs { reach: runtime.wait(crate::connection::with_one_member(&args.reach))?, ..args.clone() };
     let client = runtime.wait(async { args.reach.client() })?;
     let limit = args.reach.command_timeout().unwrap_or(Duration::MAX);

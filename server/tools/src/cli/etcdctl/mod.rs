@@ -23,7 +23,7 @@ use super::data::session::{NEEDS_ROOT, SessionArgs};
 use super::data::{self, Connected, Dialect};
 use super::output;
 use crate::client_flags::WithoutEffect;
-use crate::etcd_snapshot::{self, cli::SnapshotCommand};
+use crate::etcd_snapshot::cli::SnapshotCommand;
 
 /// The commands of etcdctl that are left out, each with its replacement.
 const LEFT_OUT: [(&str, &str); 2] = [
@@ -134,7 +134,7 @@ impl Command {
                     save.reach.check_one_member()?;
                     maintenance::wait_for_listener(&save.reach)?;
                 }
-                etcd_snapshot::cli::run(command)
+                super::snapshot::run(command)
             }
             Self::Lock(Connected { own, session }) => session.run(dialect, QUEUE, &|it| Box::pin(own.run(it))),
             Self::Elect(Connected { own, session }) => session.run(dialect, QUEUE, &|it| Box::pin(own.run(it))),
