@@ -92,13 +92,19 @@ impl Fleet {
     /// its missing pieces are restored. The name may also be that of one part.
     pub async fn restore(&self, image: Image, options: &RestoreOptions<'_>) -> Result<Vec<Restored>> {
         let name = &image.name;
-        let known = self.directory.tenant(name).await?.map(|found| found.record);
-        let Some(record) = known.filter(|record| !record.parts.is_empty()) else {
+        let known = self.directory.whole_of(name).await?;
+        let Some((whole, record)) = known.filter(|(_, record)| !record.parts.is_empty()) else {
             return self.restore_pieces(vec![image], options).await;
         };
+        if whole != *name {
+            if options.replace {
+                check_complete(&image, &whole, &record, std::slice::from_ref(name)).await?;
+            }
+            return self.restore_pieces(vec![image], options).await;
+        }
         check_settled(name, &record)?;
         let wanted = self.pieces_to_restore(name, &record, options.replace).await?;
-        check_complete(&image, &record, &wanted).await?;
+        check_complete(&image, &whole, &record, &wanted).await?;
         if options.replace {
             return Ok(vec![self.join(image, options).await?]);
         }
@@ -274,11 +280,12 @@ async fn stage(restore: &Restore, image: Image, options: &RestoreOptions<'_>) ->
 
 /// Fails if `image` has no key of one of the `wanted` pieces. It may be the snapshot of a single piece, which is what
 /// Daymark 0.4.0 saved of a split tenant.
-async fn check_complete(image: &Image, record: &Tenant, wanted: &[String]) -> Result<()> {
+async fn check_complete(image: &Image, whole: &str, record: &Tenant, wanted: &[String]) -> Result<()> {
     if image.file.is_joined() {
         return Ok(());
     }
-    let Image { name, file, .. } = image.clone();
+    let (name, file) = (whole.to_owned(), image.file.clone());
+    let remedy = if image.name == whole { "the tenant first" } else { "the part's keys instead" };
     let all = record.parts.clone();
     let mut missing = BTreeSet::from_iter(wanted.iter().cloned());
     let check = move || {
@@ -293,7 +300,7 @@ async fn check_complete(image: &Image, record: &Tenant, wanted: &[String]) -> Re
             missing.is_empty(),
             FailedPrecondition,
             "the snapshot has no keys of {}, so it may be incomplete, and nothing was restored. If it is complete, delete \
-             the tenant first",
+             {remedy}",
             Vec::from_iter(missing).join(" or ")
         );
         Ok(())

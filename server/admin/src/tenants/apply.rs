@@ -37,7 +37,8 @@ pub struct DescribedTenant {
 #[derive(Copy, Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Delete the tenants that are not described, except protected ones, parts and those of Kamaji.
+    /// Delete the tenants that are not described, except protected ones, parts, those of Kamaji, and those
+    /// that a fleet has moved here.
     pub prune: bool,
     /// Create tenants although the cluster's authentication is off.
     pub allow_unprotected: bool,
@@ -63,6 +64,8 @@ pub enum Reason {
     Filling,
     /// It is not described, but cannot be pruned.
     Protected,
+    /// It is not described, but a fleet has moved it here, so the description of another cell may have it.
+    MovedByFleet,
     /// It is not described, and pruning is off.
     NotDescribed,
 }
@@ -295,7 +298,8 @@ fn steps(
     // Kamaji owns its tenants, and a part belongs to its home.
     for tenant in present.into_values().filter(|tenant| !tenant.kamaji && !tenancy::is_part(tenant)) {
         let protected = tenancy::settings(&tenant).protected.then_some(Reason::Protected);
-        match (!prunes).then_some(Reason::NotDescribed).or(in_transit(&tenant)).or(protected) {
+        let moved = tenant.origin.as_ref().filter(|origin| origin.in_fleet).map(|_| Reason::MovedByFleet);
+        match (!prunes).then_some(Reason::NotDescribed).or(in_transit(&tenant)).or(protected).or(moved) {
             Some(why) => steps.push(Step::Leave(tenant.name, why)),
             None => steps.push(Step::Delete(tenant)),
         }
@@ -306,6 +310,15 @@ fn steps(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pruning_spares_a_tenant_that_the_fleet_has_moved_here() {
+        let mut moved = Tenant { name: "blue".into(), ..Default::default() };
+        moved.origin.get_or_insert_default().in_fleet = true;
+        let described = Described { defaults: None, tenants: Vec::new() };
+        let steps = steps(&described, TenantSettings::default(), [moved].into_iter(), true);
+        assert!(matches!(steps[..], [Step::Leave(_, Reason::MovedByFleet)]), "{steps:?}");
+    }
 
     #[test]
     fn a_tenant_of_kamaji_keeps_its_user_and_its_compaction() {

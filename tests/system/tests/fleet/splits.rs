@@ -222,6 +222,9 @@ async fn a_restored_snapshot_joins_the_parts() {
         fleet.refuses(&format!("tenant {line} --cell c0"), "is split").await;
     }
     fleet.refuses(&format!("tenant restore big {files}/part --fleet --replace"), "may be incomplete").await;
+    fleet.run("tenant create other --fleet").await;
+    fleet.run(&format!("tenant save other {files}/other --fleet")).await;
+    fleet.refuses(&format!("tenant restore big.pods {files}/other --fleet --replace"), "may be incomplete").await;
     fleet.refuses(&format!("tenant restore big {files}/whole --fleet"), "give --replace").await;
     // As after a join that was interrupted.
     client(&fleet.cells[1]).aware_of_parts().tenants().delete("big.pods").await.expect("deleted");

@@ -92,6 +92,7 @@ fn reason(reason: Reason) -> &'static str {
         Reason::Arriving => "it is arriving from another cluster",
         Reason::Filling => "it is being filled",
         Reason::Protected => "the file lacks it, but it is protected",
+        Reason::MovedByFleet => "the file lacks it, but the fleet has moved it here",
         Reason::NotDescribed => "the file lacks it; --prune would delete it",
     }
 }
