@@ -15,7 +15,7 @@ use daymark_core::limits::{self, NET_TICK};
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::mailbox::Mailbox;
 use daymark_state::watch::gauges::WatchGauges;
-use daymark_state::watch::{WatchTurn, kept_history, moving, tenant};
+use daymark_state::watch::{WatchTurn, catch_up, moving, tenant};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
@@ -102,7 +102,7 @@ impl Frontend {
         let (batcher, activity) = (&self.proposer.batcher, &self.shared.published.activity);
         loop {
             activity.pause(NET_TICK).await;
-            if batcher.has_commands() || kept_history::is_kept(&self.engine.borrow()) {
+            if batcher.has_commands() || catch_up::needs_ticks(&self.engine.borrow()) {
                 activity.note();
             }
             let now = Instant::now();

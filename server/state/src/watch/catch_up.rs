@@ -270,6 +270,11 @@ impl CatchUp {
     }
 }
 
+/// Whether `engine` counts ticks for kept history or for watchers that wait for memory. An idle member has fewer ticks.
+pub fn needs_ticks(engine: &Engine) -> bool {
+    super::kept_history::is_kept(engine) || !engine.catch_up.deferred.is_empty()
+}
+
 impl Engine {
     /// Serves watchers that are behind for one turn. If work remains, wakes the event loop for another turn.
     pub(super) fn catch_up(&mut self) {

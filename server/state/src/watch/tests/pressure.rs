@@ -5,7 +5,7 @@ use daymark_core::budget::Budget;
 
 use super::world::{Client, World, on_key, on_range};
 use crate::published::mailbox::leave_out_previous;
-use crate::watch::catch_up::DEFERRALS_MAX;
+use crate::watch::catch_up::{DEFERRALS_MAX, needs_ticks};
 use crate::watch::kept_history::{STALLED_TICKS_MAX, is_kept};
 
 fn watch(world: &World, request: pb::WatchCreateRequest, prev_kv: bool) -> Client {
@@ -105,7 +105,7 @@ fn a_watcher_does_not_wait_forever_behind_one_that_has_stopped_reading() {
     let [_stalled, waiting] = [("a", "b"), ("b", "c")].map(|(from, to)| watch(&world, on_range(from, to), true));
     delete_unread(&mut world, &keys);
     world.run_with_ticks();
-    assert!(waiting.next().is_none());
+    assert!(waiting.next().is_none() && needs_ticks(&world.engine.borrow()));
     for _ in 0..DEFERRALS_MAX {
         world.tick();
         world.run_until_idle();
