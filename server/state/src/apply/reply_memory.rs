@@ -11,6 +11,7 @@ use daymark_api::mvccpb;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::machine;
 use daymark_core::memory::Use;
 use daymark_core::request::Reply;
 
@@ -21,7 +22,12 @@ const UNCOUNTED_REPLY_BYTES: usize = 16 << 10;
 
 /// Creates the budget that all large replies to writes share on one member.
 pub(super) fn budget() -> Arc<Budget> {
-    Budget::new(Use::WriteReplies.bytes(), usize::MAX)
+    Budget::new(Use::WriteReplies.bytes().max(returned_by_deletes(machine::memory_bytes())), usize::MAX)
+}
+
+/// The bytes that the deletes which are admitted together may return. They have reserved twice as much.
+fn returned_by_deletes(machine_bytes: u64) -> usize {
+    ((limits::large_work_memory(machine_bytes) / 2) as usize).min(4 * limits::TXN_ANSWER_BYTES_MAX)
 }
 
 /// Charges a large reply to `budget`. The charge lasts until the field `share` of the returned [`Answer`] is dropped.
@@ -71,6 +77,11 @@ fn pair_bytes(pair: &mvccpb::KeyValue) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_replies_of_admitted_deletes_fit_on_a_small_machine() {
+        assert_eq!([192, 512, 8192].map(|mebibytes| returned_by_deletes(mebibytes << 20) >> 20), [30, 128, 256]);
+    }
 
     #[test]
     fn a_reply_of_very_many_small_pairs_fits_if_it_is_alone() {
