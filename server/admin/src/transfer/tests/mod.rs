@@ -340,7 +340,7 @@ fn transfers_keep_one_writer_and_the_last_copy() {
     let mut transfers = 0;
     let mut lost_cells = 0;
     let mut seed = setting("DAYMARK_SEED", 0);
-    while transfers < setting("DAYMARK_TRANSFERS", 5_000) {
+    while transfers < setting("DAYMARK_TRANSFERS", 10_000) {
         let ended = simulate(seed, next);
         assert_eq!(ended.violation, None, "seed {seed}: {:#?}", ended.world);
         ended.coverage.into_iter().for_each(|(key, count)| *coverage.entry(key).or_default() += count);
