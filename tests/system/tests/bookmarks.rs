@@ -194,6 +194,8 @@ async fn a_slow_consumer_outlives_compactions() {
         written.push(put(&client, "a", &"v".repeat(100_000)).await);
     }
     compact_all(&client).await;
+    // A member keeps compacted history until its watchers have read nothing for ten seconds. Asking would be reading.
+    sleep(Duration::from_secs(25)).await;
     let mut events = Vec::new();
     while events.len() < written.len() {
         let Ok(Update::Events(more)) = next(&mut watcher).await else { panic!("more events") };

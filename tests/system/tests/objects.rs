@@ -137,6 +137,8 @@ fn no_net_thread_waits_for_the_disk() {
         client.bookmarks().create("mark", "other", Default::default()).await.expect("a bookmark");
         let lease = client.lease().grant(600, 0).await.expect("a lease").id;
         client.kv().put_with("pods/a", vec![0; 5000], PutOptions { lease, ..Default::default() }).await.expect("a put");
+        // The list needs this value even if the lease is revoked first.
+        client.kv().put("pods/b", vec![0; 5000]).await.expect("a put");
         lease
     });
     server.terminate();

@@ -182,7 +182,11 @@ pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, O
             return Invocation::Command(Box::new(Command::Etcdctl(arguments)));
         }
         Some(arguments) if arguments[0] == "etcdutl" => {
-            let arguments = etcdutl::EtcdutlArgs { arguments: arguments[1..].to_vec() };
+            // Under this name, too, `snapshot save` reads etcdctl's variables.
+            let saving = etcd_snapshot::cli::arguments(&arguments[1..], variables)
+                .filter(|words| words.first().is_some_and(|word| word == "save"));
+            let arguments = saving.map_or(arguments[1..].to_vec(), |words| [vec!["snapshot".into()], words].concat());
+            let arguments = etcdutl::EtcdutlArgs { arguments };
             return Invocation::Command(Box::new(Command::Etcdutl(arguments)));
         }
         Some(arguments) if arguments[0] != "snapshot" => with_environment(&tree, arguments, variables),

@@ -20,10 +20,10 @@ use daymark_tests::{
 
 use self::fake_server::FakeServer;
 
-/// These reach no cluster, under either name of the program. `backup restore` does with `--into-tenant`, but only after
+/// These reach no cluster, under any name of the program. `backup restore` does with `--into-tenant`, but only after
 /// it has read a backup, and it refuses a time limit. `proxy` is a server, which waits for its directory.
 const LOCAL: &str = "demo,proxy,check,completion,man,version,options,snapshot status,snapshot restore,backup list,\
-                     backup verify,backup restore";
+                     backup verify,backup restore,snapshot salvage,etcdutl hashkv,etcdutl defrag";
 
 /// The arguments of the commands for which a 1 in each required place is not enough.
 fn arguments(command: &str, endpoint: &str) -> Option<String> {
@@ -50,7 +50,7 @@ fn arguments(command: &str, endpoint: &str) -> Option<String> {
 }
 
 fn own_name(command: &str) -> &str {
-    command.strip_prefix("etcdctl ").unwrap_or(command)
+    command.strip_prefix("etcdctl ").or(command.strip_prefix("etcdutl ")).unwrap_or(command)
 }
 
 /// Each command below `path`, with the arguments that its usage demands.
@@ -151,7 +151,7 @@ fn fault_of(command: &(String, String)) -> Option<String> {
 #[test]
 fn no_command_ignores_store_user_or_time_limit() {
     let mut all = commands("");
-    all.retain(|(name, _)| LOCAL.split(',').all(|local| local != own_name(name)));
+    all.retain(|(name, _)| LOCAL.split(',').all(|local| local != name && local != own_name(name)));
     assert!(all.len() > 60, "{all:?}");
     let faults: Vec<_> = thread::scope(|scope| {
         let parts: Vec<_> = (all.chunks(all.len().div_ceil(4)))

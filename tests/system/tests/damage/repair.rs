@@ -125,6 +125,10 @@ async fn a_lone_member_with_damage_goes_on_when_one_is_added() {
     for _ in 0..140 {
         store.client(0).kv().put("filler", vec![0; 1_000_000]).await.expect("a put");
     }
+    // A start reads the keys of up to 1,024 recent changes, and must not meet the damage.
+    for _ in 0..1024 {
+        store.client(0).kv().put("filler", "").await.expect("a put");
+    }
     store.stop().await;
     let tables = fs::read_dir(store.members.data_dir(0).join("member/db")).expect("the state");
     let tables =

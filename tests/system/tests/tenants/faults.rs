@@ -199,10 +199,13 @@ async fn the_first_lease_of_a_tenant_ends_in_time() {
 
 #[tokio::test]
 async fn the_first_tenant_needs_all_members() {
-    let mut cluster = Cluster::builder(3).relays().start();
-    let leader = cluster.wait_leader().await;
-    let (root, absent) = (Caller::connect(&cluster.endpoint(leader)).await, (leader + 1) % 3);
-    cluster.kill(absent);
+    // A member that has never started may be of any version.
+    let (mut cluster, absent) = (Cluster::builder(3).relays().build(), 2);
+    for member in 0..absent {
+        cluster.spawn(member);
+    }
+    cluster.wait_healthy_async(0, WAIT_MAX).await;
+    let root = Caller::connect(&cluster.endpoint(0)).await;
     root.refused(v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) }).await;
     cluster.spawn(absent);
     cluster.wait_healthy_async(absent, WAIT_MAX).await;
