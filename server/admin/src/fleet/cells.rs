@@ -142,28 +142,28 @@ impl Fleet {
                 there.len()
             );
             for (whole, _) in there {
-                lost.extend(self.lose(whole, name).await.with_context(|| format!("the tenant {whole}"))?);
+                lost.extend(lose(self, whole, name).await.with_context(|| format!("the tenant {whole}"))?);
             }
         }
     }
+}
 
-    /// Takes the lost `cell` out of the record of the tenant `whole`. Returns the names of what was there.
-    async fn lose(&self, whole: &str, cell: &str) -> Result<Vec<String>> {
-        self.settle_without(whole, cell).await?;
-        let (_, record) = self.find(whole).await?;
-        let lost: Vec<_> =
-            record.places(whole).filter(|(_, at)| at.cell == cell).map(|(name, _)| name.to_owned()).collect();
-        let forget = |record: &mut records::Tenant| {
-            for place in record.parts.iter_mut().map(|part| &mut part.place).chain([&mut record.home]) {
-                place.left.take_if(|left| left == cell);
-                if place.cell == cell {
-                    place.go_to("", now());
-                }
+/// Takes the lost `cell` out of the record of the tenant `whole`. Returns the names of what was there.
+async fn lose(fleet: &Fleet, whole: &str, cell: &str) -> Result<Vec<String>> {
+    fleet.settle_without(whole, cell).await?;
+    let (_, record) = fleet.find(whole).await?;
+    let lost: Vec<_> =
+        record.places(whole).filter(|(_, at)| at.cell == cell).map(|(name, _)| name.to_owned()).collect();
+    let forget = |record: &mut records::Tenant| {
+        for place in record.parts.iter_mut().map(|part| &mut part.place).chain([&mut record.home]) {
+            place.left.take_if(|left| left == cell);
+            if place.cell == cell {
+                place.go_to("", now());
             }
-            Ok(())
-        };
-        self.edit(whole, forget).await.map(|_| lost)
-    }
+        }
+        Ok(())
+    };
+    fleet.edit(whole, forget).await.map(|_| lost)
 }
 
 impl Cell {

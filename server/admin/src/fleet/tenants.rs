@@ -73,7 +73,7 @@ impl Fleet {
         let placed: Vec<_> =
             names.iter().map(|name| (name.clone(), pool.place(Load::EMPTY_TENANT).unwrap_or_default())).collect();
         let create = |(name, cell): (String, String)| async move {
-            self.create_in(&cell, CreateTenantRequest { name, ..request.clone() }).await
+            create_in(self, &cell, CreateTenantRequest { name, ..request.clone() }).await
         };
         Ok(stream::iter(placed).map(create).buffered(WRITES_MAX).collect().await)
     }
@@ -137,32 +137,6 @@ impl Fleet {
         self.directory.update(name, release).await.map(drop)
     }
 
-    async fn create_in(&self, cell: &str, request: CreateTenantRequest) -> Result<(String, tenant::Tenant)> {
-        let (name, wanted) = (request.name.clone(), request.settings.clone().unwrap_or_default());
-        let (cell, is_repeated) = self.reserve(&name, cell, &wanted).await?;
-        let (tenants, bump_revision) =
-            (cell.root.tenants(), self.used(used_keys(Some(&name), &wanted.client_names)).await?);
-        let created = async {
-            let (fill, allow_unprotected) = (bump_revision > 0, request.allow_unprotected || cell.allow_unprotected);
-            let tenant = tenants.create_with(CreateTenantRequest { fill, allow_unprotected, ..request }).await?;
-            let (id, version) = (tenant.id, tenant.version);
-            let finish = FillTenantRequest { id, version, finish: true, bump_revision, ..Default::default() };
-            if tenant.filling { tenants.fill(finish).await } else { Ok::<_, ClientError>(tenant) }
-        };
-        let tenant = match created.await {
-            Ok(tenant) => tenant,
-            Err(error) if is_repeated && server_error(&error) == Some(ServerError::TenantExists) => {
-                cell.find(&name).await?.and_then(|listed| listed.tenant).filter(is_resident).ok_or(error)?
-            }
-            Err(error) if error.outcome_unknown() => return Err(error).context("repeat this command"),
-            Err(error) => {
-                self.release(&name).await?;
-                return Err(error).with_context(|| format!("the cell {}", cell.name));
-            }
-        };
-        self.register(&cell, &tenant).await.map(|()| (cell.name, tenant))
-    }
-
     /// The greatest revision in these keys, or 0. A cell keeps a name from using a revision twice only within itself.
     pub(super) async fn used(&self, keys: Vec<String>) -> Result<i64> {
         let mut used = 0;
@@ -178,18 +152,13 @@ impl Fleet {
         let mut used = 0;
         for (name, place) in Vec::from_iter(record.places(whole).filter(|(_, place)| place.store != 0)) {
             if place.cell.is_empty() {
-                used = used.max(self.used_by_lost(whole, record).await?);
+                used = used.max(used_by_lost(self, whole, record).await?);
             } else if let Some(usage) = self.cell(&place.cell).await?.find(name).await?.and_then(|listed| listed.usage)
             {
                 used = used.max(usage.revision + LATE_REVISIONS);
             }
         }
         self.raise_used(keys, used).await
-    }
-
-    /// A bound for the revisions of a home or a part that no cell can be asked about any more.
-    async fn used_by_lost(&self, whole: &str, record: &Tenant) -> Result<i64> {
-        Ok(self.used(used_keys(Some(whole), &record.client_names)).await?.saturating_add(LOST_REVISIONS))
     }
 
     pub(super) async fn raise_used(&self, keys: Vec<String>, revision: i64) -> Result<()> {
@@ -339,7 +308,7 @@ impl Fleet {
         if let Some(remains) = found.take_if(|tenant| !is_resident(tenant)) {
             cell.delete(&remains).await?;
         }
-        let used = if found.is_some() { 0 } else { self.used_by_lost(&whole, &record).await? };
+        let used = if found.is_some() { 0 } else { used_by_lost(self, &whole, &record).await? };
         Ok(Restore { cell, destination, exists: found.is_some(), used, whole, is_new: false })
     }
 
@@ -366,4 +335,35 @@ impl Fleet {
         }
         filled
     }
+}
+
+/// A bound for the revisions of a home or a part that no cell can be asked about any more.
+async fn used_by_lost(fleet: &Fleet, whole: &str, record: &Tenant) -> Result<i64> {
+    Ok(fleet.used(used_keys(Some(whole), &record.client_names)).await?.saturating_add(LOST_REVISIONS))
+}
+
+async fn create_in(fleet: &Fleet, cell: &str, request: CreateTenantRequest) -> Result<(String, tenant::Tenant)> {
+    let (name, wanted) = (request.name.clone(), request.settings.clone().unwrap_or_default());
+    let (cell, is_repeated) = fleet.reserve(&name, cell, &wanted).await?;
+    let (tenants, bump_revision) =
+        (cell.root.tenants(), fleet.used(used_keys(Some(&name), &wanted.client_names)).await?);
+    let created = async {
+        let (fill, allow_unprotected) = (bump_revision > 0, request.allow_unprotected || cell.allow_unprotected);
+        let tenant = tenants.create_with(CreateTenantRequest { fill, allow_unprotected, ..request }).await?;
+        let (id, version) = (tenant.id, tenant.version);
+        let finish = FillTenantRequest { id, version, finish: true, bump_revision, ..Default::default() };
+        if tenant.filling { tenants.fill(finish).await } else { Ok::<_, ClientError>(tenant) }
+    };
+    let tenant = match created.await {
+        Ok(tenant) => tenant,
+        Err(error) if is_repeated && server_error(&error) == Some(ServerError::TenantExists) => {
+            cell.find(&name).await?.and_then(|listed| listed.tenant).filter(is_resident).ok_or(error)?
+        }
+        Err(error) if error.outcome_unknown() => return Err(error).context("repeat this command"),
+        Err(error) => {
+            fleet.release(&name).await?;
+            return Err(error).with_context(|| format!("the cell {}", cell.name));
+        }
+    };
+    fleet.register(&cell, &tenant).await.map(|()| (cell.name, tenant))
 }

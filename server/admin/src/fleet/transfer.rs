@@ -120,45 +120,45 @@ impl Fleet {
         let mut cells = Cells { fleet: self, whole, goal, force, session, connected: [None, None] };
         Ok(Box::pin(drive(&mut cells, &intent, machine::next, &progress)).await?.0)
     }
+}
 
-    /// Fails if a transfer to `target` must not begin.
-    async fn check_ends(&self, whole: &str, record: &Tenant, (name, to): (&str, &str), force: bool) -> Result<()> {
-        let target = self.cell(to).await?;
-        target.check_members(&self.progress).await.with_context(|| format!("the cell {to}"))?;
+/// Fails if a transfer to `target` must not begin.
+async fn check_ends(fleet: &Fleet, whole: &str, record: &Tenant, (name, to): (&str, &str), force: bool) -> Result<()> {
+    let target = fleet.cell(to).await?;
+    target.check_members(&fleet.progress).await.with_context(|| format!("the cell {to}"))?;
+    require!(
+        !target.serves(name).await?,
+        AlreadyExists,
+        "the cell {to} has a tenant {name} already: rename or delete that one"
+    );
+    let is_closed = fleet.directory.cell(to).await?.is_some_and(|cell| cell.record.closed);
+    require!(!is_closed, FailedPrecondition, "the cell {to} is drained: `daymark fleet undrain {to}` opens it");
+    let (name, place) = (if record.part(name).is_some() { name } else { whole }, record.place(name));
+    let cell = fleet.cell(&place.cell).await?;
+    cell.expect(name, place).await?;
+    if let Err(error) = crate::source::header(&cell.root.in_tenant(name)?.as_host()).await {
+        let is_locked = server_error(&error) == Some(ServerError::UserNameEmpty);
         require!(
-            !target.serves(name).await?,
-            AlreadyExists,
-            "the cell {to} has a tenant {name} already: rename or delete that one"
-        );
-        let is_closed = self.directory.cell(to).await?.is_some_and(|cell| cell.record.closed);
-        require!(!is_closed, FailedPrecondition, "the cell {to} is drained: `daymark fleet undrain {to}` opens it");
-        let (name, place) = (if record.part(name).is_some() { name } else { whole }, record.place(name));
-        let cell = self.cell(&place.cell).await?;
-        cell.expect(name, place).await?;
-        if let Err(error) = crate::source::header(&cell.root.in_tenant(name)?.as_host()).await {
-            let is_locked = server_error(&error) == Some(ServerError::UserNameEmpty);
-            require!(
-                !is_locked,
-                FailedPrecondition,
-                "{name} has users, so only root of its cell can read it: enable authentication in the cells"
-            );
-            return Err(error).with_context(|| format!("the cell {}", cell.name));
-        }
-        let request = ListTenantsRequest { name: name.to_owned(), all_members: true, ..Default::default() };
-        let listed = cell.root.tenants().list_with(request).await?.tenants;
-        let connections: i64 = listed.iter().filter_map(|listed| listed.usage.as_ref()).map(|it| it.connections).sum();
-        require!(
-            connections == 0 || force,
+            !is_locked,
             FailedPrecondition,
-            "{name} has clients that reach {} without a proxy and would lose their keys (connections: {connections}): \
-             lead them to a proxy, or give --force",
-            cell.name
+            "{name} has users, so only root of its cell can read it: enable authentication in the cells"
         );
-        if !target.check_proxies(&cell, force).await? {
-            self.progress.report(Event::ProxiesUnverified { cell: to.to_owned() });
-        }
-        Ok(())
+        return Err(error).with_context(|| format!("the cell {}", cell.name));
     }
+    let request = ListTenantsRequest { name: name.to_owned(), all_members: true, ..Default::default() };
+    let listed = cell.root.tenants().list_with(request).await?.tenants;
+    let connections: i64 = listed.iter().filter_map(|listed| listed.usage.as_ref()).map(|it| it.connections).sum();
+    require!(
+        connections == 0 || force,
+        FailedPrecondition,
+        "{name} has clients that reach {} without a proxy and would lose their keys (connections: {connections}): \
+         lead them to a proxy, or give --force",
+        cell.name
+    );
+    if !target.check_proxies(&cell, force).await? {
+        fleet.progress.report(Event::ProxiesUnverified { cell: to.to_owned() });
+    }
+    Ok(())
 }
 
 /// A key with a lease that does not begin with `root`. kube-apiserver renews no lease, but others do.

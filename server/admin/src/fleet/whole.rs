@@ -106,7 +106,7 @@ impl Fleet {
         let wanted = self.pieces_to_restore(name, &record, options.replace).await?;
         check_complete(&image, &whole, &record, &wanted).await?;
         if options.replace {
-            return Ok(vec![self.join(image, options).await?]);
+            return Ok(vec![join(self, image, options).await?]);
         }
         let pieces = wanted.into_iter().map(|name| Image { name, ..image.clone() }).collect();
         self.restore_pieces(pieces, options).await
@@ -130,7 +130,7 @@ impl Fleet {
         let mut all = Vec::<(Restore, Staged)>::new();
         for image in images {
             let wish = Wish { cell: options.wish.cell.filter(|_| all.is_empty()), ..options.wish };
-            match self.stage_piece(image, wish, options).await {
+            match stage_piece(self, image, wish, options).await {
                 Ok(staged) => all.push(staged),
                 Err(mut error) => {
                     for (_, staged) in all {
@@ -150,95 +150,6 @@ impl Fleet {
             restored.push(Restored { tenant, revision, cell: restore.cell });
         }
         Ok(restored)
-    }
-
-    async fn stage_piece(
-        &self,
-        mut image: Image,
-        wish: Wish<'_>,
-        options: &RestoreOptions<'_>,
-    ) -> Result<(Restore, Staged)> {
-        // A backup must not bring back access that the other pieces have lost since.
-        if let Some(other) = self.serving_piece(&image.name).await? {
-            image.profile.settings = with_access_of(&image.profile.settings, settings(&other));
-        }
-        let restore = self.begin_restore(&image.name, &image.profile, wish).await?;
-        match stage(&restore, image, options).await {
-            Ok(staged) => Ok((restore, staged)),
-            Err(error) => Err(self.end_restore(&restore, Err(error.clone())).await.err().unwrap_or(error)),
-        }
-    }
-
-    /// The first piece that serves, of the tenant that `name` belongs to. The home comes first.
-    async fn serving_piece(&self, name: &str) -> Result<Option<tenant::Tenant>> {
-        let Some((whole, record)) = self.directory.whole_of(name).await? else { return Ok(None) };
-        for (own, place) in Vec::from_iter(record.places(&whole).filter(|(_, place)| !place.cell.is_empty())) {
-            let found = self.cell(&place.cell).await?.find(own).await?.and_then(|listed| listed.tenant);
-            if found.as_ref().is_some_and(is_resident) {
-                return Ok(found);
-            }
-        }
-        Ok(None)
-    }
-
-    /// Replaces a split tenant by one that is not split, in the cell of its home.
-    ///
-    /// The old pieces serve until the new tenant has all data, and are deleted before it serves, so no key ever has two
-    /// writers. The directory changes last. After an interruption the same call thus finds what is left, and completes
-    /// the join.
-    async fn join(&self, mut image: Image, options: &RestoreOptions<'_>) -> Result<Restored> {
-        let name = image.name.clone();
-        let mut record = self.find(&name).await?.1;
-        if record.places(&name).any(|(_, place)| place.left.is_some()) {
-            self.settle(&name).await?;
-            record = self.find(&name).await?.1;
-        }
-        let pieces = self.pieces(&name, &record).await?;
-        // After an interruption, the unfinished tenant in the place of the home has the settings.
-        match pieces.first() {
-            Some((_, home)) if home.name == name => image.profile = Profile::of(home),
-            Some((_, part)) => image.profile.settings = with_access_of(&image.profile.settings, settings(part)),
-            None => {}
-        }
-        require!(
-            pieces.iter().all(|(_, piece)| !settings(piece).protected),
-            FailedPrecondition,
-            "the tenant {name} is protected: `daymark tenant update {name} --protected=false --fleet` ends that"
-        );
-        let names = used_keys(Some(&name), &record.client_names);
-        self.mark_used(names.clone(), &name, &record).await?;
-        image.profile.used_revision = self.used(names.clone()).await?.saturating_add(JOIN_REVISIONS);
-        let mut restore = self.begin_restore(&name, &image.profile, options.wish).await?;
-        restore.destination.profile.layout = None;
-        let staged = stage(&restore, image, options).await?;
-
-        let complete = |pieces: &[(Cell, tenant::Tenant)]| {
-            Vec::from_iter(pieces.iter().map(|(_, piece)| piece.clone()).filter(is_resident))
-        };
-        let unchanged = async {
-            let now = self.pieces(&name, &record).await?;
-            let is_same = self.find(&name).await?.1 == record && complete(&now) == complete(&pieces);
-            require!(is_same, Conflict, "{name} was changed during the restore: repeat this command");
-            Ok::<_, Error>(())
-        };
-        if let Err(error) = unchanged.await {
-            return Err(staged.abandon(error).await);
-        }
-        let switched = async {
-            // A tenant that replaced its home would inherit the home's departures, so the home goes, too.
-            for (cell, piece) in pieces.iter().rev() {
-                cell.delete(piece).await?;
-            }
-            let (tenant, revision) = staged.finish().await?;
-            self.raise_used(names, revision).await?;
-            let join = |record: &mut Tenant| {
-                record.parts.clear();
-                describe(record, &restore.cell, &tenant)
-            };
-            self.edit(&name, join).await?;
-            Ok::<_, Error>(Restored { tenant, revision, cell: restore.cell.clone() })
-        };
-        switched.await.with_context(|| format!("{name} may not serve until this command is repeated"))
     }
 
     /// What the cells have at the places of `record`, complete or not. The home comes first.
@@ -268,6 +179,95 @@ impl Fleet {
         }
         if place.cell == cell { Ok(unfenced_part(&record, piece).is_some()) } else { there.serves(&piece.name).await }
     }
+}
+
+async fn stage_piece(
+    fleet: &Fleet,
+    mut image: Image,
+    wish: Wish<'_>,
+    options: &RestoreOptions<'_>,
+) -> Result<(Restore, Staged)> {
+    // A backup must not bring back access that the other pieces have lost since.
+    if let Some(other) = serving_piece(fleet, &image.name).await? {
+        image.profile.settings = with_access_of(&image.profile.settings, settings(&other));
+    }
+    let restore = fleet.begin_restore(&image.name, &image.profile, wish).await?;
+    match stage(&restore, image, options).await {
+        Ok(staged) => Ok((restore, staged)),
+        Err(error) => Err(fleet.end_restore(&restore, Err(error.clone())).await.err().unwrap_or(error)),
+    }
+}
+
+/// The first piece that serves, of the tenant that `name` belongs to. The home comes first.
+async fn serving_piece(fleet: &Fleet, name: &str) -> Result<Option<tenant::Tenant>> {
+    let Some((whole, record)) = fleet.directory.whole_of(name).await? else { return Ok(None) };
+    for (own, place) in Vec::from_iter(record.places(&whole).filter(|(_, place)| !place.cell.is_empty())) {
+        let found = fleet.cell(&place.cell).await?.find(own).await?.and_then(|listed| listed.tenant);
+        if found.as_ref().is_some_and(is_resident) {
+            return Ok(found);
+        }
+    }
+    Ok(None)
+}
+
+/// Replaces a split tenant by one that is not split, in the cell of its home.
+///
+/// The old pieces serve until the new tenant has all data, and are deleted before it serves, so no key ever has two
+/// writers. The directory changes last. After an interruption the same call thus finds what is left, and completes
+/// the join.
+async fn join(fleet: &Fleet, mut image: Image, options: &RestoreOptions<'_>) -> Result<Restored> {
+    let name = image.name.clone();
+    let mut record = fleet.find(&name).await?.1;
+    if record.places(&name).any(|(_, place)| place.left.is_some()) {
+        fleet.settle(&name).await?;
+        record = fleet.find(&name).await?.1;
+    }
+    let pieces = fleet.pieces(&name, &record).await?;
+    // After an interruption, the unfinished tenant in the place of the home has the settings.
+    match pieces.first() {
+        Some((_, home)) if home.name == name => image.profile = Profile::of(home),
+        Some((_, part)) => image.profile.settings = with_access_of(&image.profile.settings, settings(part)),
+        None => {}
+    }
+    require!(
+        pieces.iter().all(|(_, piece)| !settings(piece).protected),
+        FailedPrecondition,
+        "the tenant {name} is protected: `daymark tenant update {name} --protected=false --fleet` ends that"
+    );
+    let names = used_keys(Some(&name), &record.client_names);
+    fleet.mark_used(names.clone(), &name, &record).await?;
+    image.profile.used_revision = fleet.used(names.clone()).await?.saturating_add(JOIN_REVISIONS);
+    let mut restore = fleet.begin_restore(&name, &image.profile, options.wish).await?;
+    restore.destination.profile.layout = None;
+    let staged = stage(&restore, image, options).await?;
+
+    let complete = |pieces: &[(Cell, tenant::Tenant)]| {
+        Vec::from_iter(pieces.iter().map(|(_, piece)| piece.clone()).filter(is_resident))
+    };
+    let unchanged = async {
+        let now = fleet.pieces(&name, &record).await?;
+        let is_same = fleet.find(&name).await?.1 == record && complete(&now) == complete(&pieces);
+        require!(is_same, Conflict, "{name} was changed during the restore: repeat this command");
+        Ok::<_, Error>(())
+    };
+    if let Err(error) = unchanged.await {
+        return Err(staged.abandon(error).await);
+    }
+    let switched = async {
+        // A tenant that replaced its home would inherit the home's departures, so the home goes, too.
+        for (cell, piece) in pieces.iter().rev() {
+            cell.delete(piece).await?;
+        }
+        let (tenant, revision) = staged.finish().await?;
+        fleet.raise_used(names, revision).await?;
+        let join = |record: &mut Tenant| {
+            record.parts.clear();
+            describe(record, &restore.cell, &tenant)
+        };
+        fleet.edit(&name, join).await?;
+        Ok::<_, Error>(Restored { tenant, revision, cell: restore.cell.clone() })
+    };
+    switched.await.with_context(|| format!("{name} may not serve until this command is repeated"))
 }
 
 async fn stage(restore: &Restore, image: Image, options: &RestoreOptions<'_>) -> Result<Staged> {

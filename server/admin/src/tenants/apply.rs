@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn pruning_spares_a_tenant_that_the_fleet_has_moved_here() {
-        let mut moved = Tenant { name: "blue".into(), ..Default::default() };
+        let mut moved = Tenant { name: "blue".into(), settings: Some(TenantSettings::default()), ..Default::default() };
         moved.origin.get_or_insert_default().in_fleet = true;
         let described = Described { defaults: None, tenants: Vec::new() };
         let steps = steps(&described, TenantSettings::default(), [moved].into_iter(), true);

@@ -455,7 +455,7 @@ impl Engine {
                 let watcher = &self.watchers[*key];
                 let shortage = chunk.unserved.get(&watcher.group).filter(|_| watcher.next_revision == from);
                 let Some(&shortage) = shortage else { return true };
-                self.defer_or_cancel(*key, from, shortage);
+                defer_or_cancel(self, *key, from, shortage);
                 false
             });
             self.catch_up.deferrals.retain(|(key, revision), _| {
@@ -467,19 +467,6 @@ impl Engine {
                 }
             }
         }
-    }
-
-    /// Handles a watcher that is in no list, and has got no memory for the previous values of `revision`.
-    fn defer_or_cancel(&mut self, key: SlotKey, revision: i64, shortage: Shortage) {
-        let deferrals = self.catch_up.deferrals.entry((key, revision)).or_insert(0);
-        *deferrals += 1;
-        let reason = match shortage {
-            Shortage::ForNow if *deferrals <= DEFERRALS_MAX => return self.catch_up.deferred.push(key),
-            Shortage::ForNow => MEMORY_HELD,
-            Shortage::ForGood => TOO_LARGE,
-        };
-        tracing::warn!(revision, reason, "cancelled a watcher");
-        self.cancel_compacted(key, revision + 1, reason);
     }
 
     /// Delivers the chunk to the next watchers that wait for it.
@@ -606,6 +593,19 @@ impl Engine {
             watcher.next_revision = watcher.next_revision.max(up_to + 1);
         }
     }
+}
+
+/// Handles a watcher that is in no list, and has got no memory for the previous values of `revision`.
+fn defer_or_cancel(engine: &mut Engine, key: SlotKey, revision: i64, shortage: Shortage) {
+    let deferrals = engine.catch_up.deferrals.entry((key, revision)).or_insert(0);
+    *deferrals += 1;
+    let reason = match shortage {
+        Shortage::ForNow if *deferrals <= DEFERRALS_MAX => return engine.catch_up.deferred.push(key),
+        Shortage::ForNow => MEMORY_HELD,
+        Shortage::ForGood => TOO_LARGE,
+    };
+    tracing::warn!(revision, reason, "cancelled a watcher");
+    engine.cancel_compacted(key, revision + 1, reason);
 }
 
 /// Builds responses from events. An event is encoded once, when the first watcher gets it.
