@@ -206,7 +206,7 @@ impl Clusters for Cells<'_> {
         let Self { fleet, whole, force, .. } = *self;
         match (step, &seen.record, &seen.transfer, &self.goal) {
             (Step::Check, Some(old), _, Goal::Place { name, to, .. }) => {
-                fleet.check_ends(whole, &old.record, (name, to), force).await?;
+                check_ends(fleet, whole, &old.record, (name, to), force).await?;
             }
             (Step::Record(_, new), Some(old), ..) => {
                 self.session.stop_copying();
