@@ -28,7 +28,7 @@ Report = dict[str, Any]
 
 TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark-tools"))
 
-# etcd's documented settings for a large Kubernetes cluster, beyond its defaults: no log line for each slow request, and no
+# The settings that we give etcd for a large store, beyond its defaults: no log line for each slow request, and no
 # copy of the database for a follower that is briefly behind.
 ETCD_TUNING = ("--log-level=error", "--snapshot-catchup-entries=20000", "--backend-bbolt-freelist-type=map")
 

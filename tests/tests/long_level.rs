@@ -125,7 +125,7 @@ fn the_copy_follows_the_checkout_only_between_runs() {
         r#"export CARGO_TARGET_DIR=target
         mkdir .cargo default.etcd folder; touch .cargo/local.toml default.etcd/db folder/gone
         echo old >file; ln -s file link
-        DURING='echo new >"$TOP/work/file"; grep old link; test -L link; touch litter' ./test.sh --long
+        DURING="echo new >'$PWD/file'; grep old link; test -L link; touch litter" ./test.sh --long
         test ! -e litter; rm -r folder
         DURING='grep new link; for name in litter folder target-long default.etcd .cargo/local.toml; do
             test ! -e $name; done' ./test.sh --long"#,

@@ -41,7 +41,7 @@ struct Threshold {
     bytes_min: u64,
     part: u64,
     /// Whether dead large values may also take the space that compression has saved, up to half of the files. Each merge
-    /// then frees about four times as much for the same work, and the files still stay below the size of the live values.
+    /// then frees more space for the same work, and the files still stay below the size of the live values.
     uses_savings: bool,
 }
 
