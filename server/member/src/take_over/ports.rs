@@ -1,6 +1,7 @@
 //! What a member serves and asks during a take-over. It answers probes on its client and metrics ports, and gives its
 //! [`Status`] to whoever passes the TLS checks of its peer port. All of this is HTTP/1 with one request per connection,
-//! so an etcd that is asked answers 404, and a gRPC client fails to connect and tries another member.
+//! so an etcd that is asked answers 404, and a gRPC client fails to connect and tries another member. For gRPC
+//! clients on the same machine, see [`ask_to_reconnect`].
 
 use std::io;
 use std::sync::Arc;
@@ -31,6 +32,10 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// kubeadm's startup probe kills a member that is not ready within four minutes, so a longer conversion would never
 /// finish. Once a conversion or a transfer has taken this long, the kubelet alone is told that the member is ready.
 const STARTUP_PROBE_GRACE: Duration = Duration::from_secs(120);
+/// How often a gRPC client on the same machine reconnects.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Two HTTP/2 frames: an empty SETTINGS, and a GOAWAY without an error, which says that no stream was processed.
+const SETTINGS_AND_GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// What the ports tell.
 pub(super) struct Bulletin {
@@ -95,17 +100,24 @@ impl Server {
         let Some(listener) = bound.listen() else { return };
         let pending = EvictionQueue::new(limits::PENDING_PEERS_MAX);
         loop {
-            let (socket, _) = listener.next(CONNECTION_TIMEOUT, CONNECTION_TIMEOUT).await;
+            let (socket, remote) = listener.next(CONNECTION_TIMEOUT, CONNECTION_TIMEOUT).await;
+            let is_local_client = role == Role::Client && remote.is_none_or(|it| it.ip().to_canonical().is_loopback());
             let (server, pending) = (self.clone(), pending.clone());
             // Most connections are those of etcd and of clients, so a failure is no news.
             tokio::spawn(async move {
-                pending.run(timeout(CONNECTION_TIMEOUT, server.serve(socket, role, security))).await
+                pending.run(timeout(CONNECTION_TIMEOUT, server.serve(socket, role, security, is_local_client))).await
             });
             tokio::task::yield_now().await;
         }
     }
 
-    async fn serve(&self, socket: AcceptedSocket, role: Role, security: Security) -> io::Result<()> {
+    async fn serve(
+        &self,
+        socket: AcceptedSocket,
+        role: Role,
+        security: Security,
+        is_local_client: bool,
+    ) -> io::Result<()> {
         let (socket, first_byte) = socket.adopt(security == Security::Either).await?;
         let mut stream: PeerStream = Box::new(socket);
         if security == Security::Tls || first_byte == TLS_HANDSHAKE {
@@ -114,13 +126,20 @@ impl Server {
                 (false, _, Some(tls)) => tls.fresh().await,
                 _ => return Ok(()),
             };
-            Arc::make_mut(&mut settings).alpn_protocols.retain(|protocol| protocol != b"h2");
+            let protocols = &mut Arc::make_mut(&mut settings).alpn_protocols;
+            protocols.retain(|protocol| protocol != b"h2");
+            // As the last choice, so that probes which offer both versions get HTTP/1.
+            protocols.extend(is_local_client.then(|| b"h2".to_vec()));
             stream = Box::new(TlsAcceptor::from(settings).accept(stream).await?);
         }
         let mut request = String::new();
         let mut reader = BufReader::new((&mut stream).take(MESSAGE_BYTES_MAX));
         while !request.ends_with("\r\n\r\n") {
-            if reader.read_line(&mut request).await? == 0 || !request.starts_with("GET ") {
+            let length = reader.read_line(&mut request).await?;
+            if is_local_client && request == "PRI * HTTP/2.0\r\n" {
+                return ask_to_reconnect(stream).await;
+            }
+            if length == 0 || !request.starts_with("GET ") {
                 return Ok(());
             }
         }
@@ -129,6 +148,18 @@ impl Server {
         stream.write_all((head + &body).as_bytes()).await?;
         stream.shutdown().await
     }
+}
+
+/// Completes the HTTP/2 handshake and ends the connection, which resets a gRPC client's backoff. After failed attempts,
+/// the client would wait up to two minutes, however soon the member serves. That matters for a client with no other
+/// endpoint, such as the API server on a kubeadm node. Remote clients are refused instead, because some keep to the
+/// first endpoint that completes a handshake.
+async fn ask_to_reconnect(mut stream: PeerStream) -> io::Result<()> {
+    tokio::time::sleep(RECONNECT_INTERVAL).await;
+    stream.write_all(SETTINGS_AND_GOAWAY).await?;
+    stream.flush().await?;
+    // Closing a socket with unread bytes resets the connection, and the client could lose the frames.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
 }
 
 impl Bulletin {
@@ -162,6 +193,22 @@ pub(super) async fn ask_status(mut stream: PeerStream) -> io::Result<Option<Stat
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_local_grpc_client_is_asked_to_reconnect() {
+        let bulletin = Mutex::new(Bulletin { status: None, activity: String::new(), working_since: None });
+        let server = Server { bulletin, peer_tls: None, client_tls: None };
+        for (is_local, expected) in [(true, SETTINGS_AND_GOAWAY), (false, &[][..])] {
+            let (mut client, accepted) = tokio::net::UnixStream::pair().unwrap();
+            client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+            client.shutdown().await.unwrap();
+            let socket = AcceptedSocket::Unix(accepted.into_std().unwrap());
+            server.serve(socket, Role::Client, Security::Either, is_local).await.unwrap();
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
+            assert_eq!(response, expected);
+        }
+    }
 
     #[test]
     fn only_long_work_passes_the_startup_probe() {
