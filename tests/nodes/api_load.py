@@ -75,7 +75,7 @@ class Watcher:
 
 @contextlib.contextmanager
 def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
-    """Creates ConfigMaps through whichever API server answers, as behind a load balancer, and watches them on each."""
+    """Creates ConfigMaps and watches them through each API server. A pause is a time in which none acknowledges a write."""
     servers = [Api(node) for node in cluster.nodes if node.is_up()]
     collection = "/api/v1/namespaces/default/configmaps"
     selected = f"{collection}?labelSelector={label}"
@@ -83,20 +83,21 @@ def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
     acknowledged: dict[tuple[str, int], float] = {}
     has_written, is_over = threading.Event(), threading.Event()
 
-    def write() -> None:
-        for number, api in enumerate(itertools.cycle(servers)):
-            if has_written.wait(0.1):
+    def write(api: Api) -> None:
+        for number in itertools.count():
+            if has_written.wait(0.3):
                 return
             with contextlib.suppress(*FAILURES):
-                created = api.call(collection, {"metadata": {"name": f"{label}-{number}", "labels": {label: ""}}}, timeout=2)
+                created = api.call(collection, {"metadata": {"name": f"{label}-{api.node.name}-{number}", "labels": {label: ""}}}, timeout=2)
                 acknowledged[identity(created)] = time.monotonic()
 
     def wait_for_writes() -> None:
         goal = len(acknowledged) + 50
         eventually("writes succeed", lambda: len(acknowledged) >= goal)
 
-    writer = threading.Thread(target=write, daemon=True)
-    writer.start()
+    writers = [threading.Thread(target=write, args=[api], daemon=True) for api in servers]
+    for writer in writers:
+        writer.start()
     for watcher in watchers:
         threading.Thread(target=watcher.follow, args=[is_over], daemon=True).start()
     try:
@@ -104,7 +105,8 @@ def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
         yield
         wait_for_writes()
         has_written.set()
-        writer.join()
+        for writer in writers:
+            writer.join()
         last = max(version for _, version in acknowledged)
         eventually("all watchers have the last write", lambda: all(watcher.version >= last for watcher in watchers))
     finally:
@@ -112,7 +114,7 @@ def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
         is_over.set()
     lost = {each for api in servers for each in acknowledged.keys() - map(identity, api.call(selected)["items"])}
     missed = {each for watcher in watchers for each in acknowledged.keys() - watcher.events - watcher.listed}
-    pause = max(later - earlier for earlier, later in itertools.pairwise(acknowledged.values()))
+    pause = max(later - earlier for earlier, later in itertools.pairwise(sorted(acknowledged.values())))
     say(f"{len(acknowledged)} writes, {len(lost)} lost, {len(missed)} events missed, longest pause {pause:.1f} s; "
         f"objects that each watcher got by relisting: {[len(watcher.listed) for watcher in watchers]}")
     assert not lost and not missed and pause <= PAUSE_SECONDS_MAX, (lost, missed, pause)
