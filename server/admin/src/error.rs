@@ -63,6 +63,16 @@ pub enum ErrorKind {
     UnreachableByProxies,
     /// A file or a stored record is damaged.
     Corrupt,
+    /// The backups do not cover the requested time, revision or series.
+    NotBackedUp,
+    /// The full backup that began by the requested revision already has later changes.
+    BackupTooNew,
+    /// A backup or a restore would lack changes, for example because files are missing.
+    Incomplete,
+    /// A restored state differs from the hash that the cluster had.
+    StateMismatch,
+    /// A backup is encrypted, and none of the private keys fits.
+    MissingKey,
     /// A local failure, such as a full disk.
     Io,
     /// A server has broken the protocol, or a task has panicked.
@@ -171,7 +181,8 @@ impl From<ClientError> for Error {
 
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
-        Self::new(ErrorKind::Io, error)
+        // A reader or writer that is built on an operation wraps its error.
+        error.downcast().unwrap_or_else(|error| Self::new(ErrorKind::Io, error))
     }
 }
 

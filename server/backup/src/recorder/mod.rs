@@ -1,0 +1,775 @@
+//! `daymark backup run`: the loop that backs up a running cluster to a directory or bucket (a [`Place`]).
+//!
+//! The [`Recorder`] watches all keys, and writes the events to a new file at regular intervals. Such a file is called a
+//! file of changes. From time to time the recorder also saves a full backup, which is a snapshot. A separate thread
+//! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
+//! revisions are called a series. Each tenant of the cluster gets a further recorder, see `tenants.rs`.
+
+mod expiry;
+mod follower;
+mod tenants;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use daymark_admin::source;
+use daymark_admin::{Access, Context, Error, ErrorKind, Result, fail, require};
+use daymark_api::etcdserverpb::ResponseHeader;
+use daymark_api::mvccpb;
+use daymark_client::history::{Fingerprint, Hash, History, Verdict};
+use daymark_client::watch::{Update, WatchOptions, Watcher};
+use daymark_client::{Client, ClientError, KeyRange};
+use daymark_state::snapshot_writer::Lease;
+use prost::Message;
+use tokio::runtime::Handle;
+
+use self::follower::End;
+use self::tenants::Tenants;
+use crate::error::OrFail;
+use crate::event::{Event, RecorderEvent};
+use crate::files::catalog::{Catalog, Content, Entry, SeriesNumber};
+use crate::files::changes::{Changes, Mark, Position};
+use crate::files::place::Place;
+use crate::location::Location;
+use crate::snapshot::output::receive;
+use crate::time::Time;
+
+/// How often the recorder notes the cluster's revision with the time (a `Mark`). This is the precision of a restore to
+/// a time.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// Once the buffered events reach this size, they are written before the interval has ended. This bounds the memory.
+const FILE_BYTES_MAX: usize = 32 << 20;
+/// The maximum size of the events that are buffered while writes to the place fail. Later events are fetched from the
+/// cluster's history once writes succeed again.
+const PENDING_BYTES_MAX: usize = 512 << 20;
+/// A restore reads all changes since a full backup. So the next full backup is due when the changes reach half the size
+/// of the last full backup, but not before they reach this size.
+const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
+/// How long a watch may stay silent although it has not reached the cluster's revision.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The longest pause after a failure.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The recorder lists the place after this many files of changes, to see whether they can still be restored.
+const FILES_BETWEEN_LISTS: u32 = 5;
+/// How long a recorder that was told to stop waits for a full backup that a restore needs.
+const LAST_FULL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The error message for a run that ends before it has saved all changes.
+pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
+
+/// When files are written and deleted.
+#[derive(Copy, Clone, Debug)]
+#[non_exhaustive]
+pub struct Schedule {
+    /// The interval between files of changes.
+    pub every: Duration,
+    /// The longest interval between full backups.
+    pub full_every: Duration,
+    /// How far back a restore must be possible. Files that are not needed for that are deleted.
+    pub keep: Duration,
+}
+
+impl Schedule {
+    /// Fails if one of the intervals is zero.
+    pub fn new(every: Duration, full_every: Duration, keep: Duration) -> Result<Self> {
+        require!(
+            !every.is_zero() && !full_every.is_zero(),
+            InvalidArgument,
+            "--every and --full-every must be above 0"
+        );
+        Ok(Self { every, full_every, keep })
+    }
+}
+
+/// The time up to which a restore is possible. The running recorder keeps it up to date.
+#[derive(Clone, Debug)]
+pub struct Success {
+    own_secs: Arc<AtomicI64>,
+    tenants_secs: Arc<AtomicI64>,
+}
+
+impl Success {
+    /// In seconds since 1970, for the store that is furthest behind. 0 if there is no backup.
+    pub fn unix_secs(&self) -> i64 {
+        self.own_secs.load(Ordering::Relaxed).min(self.tenants_secs.load(Ordering::Relaxed))
+    }
+}
+
+/// The connection to a cluster, from which recorders are made.
+#[derive(Clone)]
+struct Source {
+    runtime: Handle,
+    endpoints: Vec<String>,
+    client: Client,
+    schedule: Schedule,
+}
+
+/// How many bytes of events a recorder holds: see [`FILE_BYTES_MAX`] and [`PENDING_BYTES_MAX`].
+#[derive(Copy, Clone)]
+struct Bounds {
+    file_bytes_max: usize,
+    pending_bytes_max: usize,
+}
+
+/// Whether a series needs a full backup, and why.
+#[derive(Copy, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    #[default]
+    None,
+    /// The last one is old, or many changes follow it.
+    Routine,
+    /// There is none, or users have changed since.
+    ForRestore,
+}
+
+/// Backs up one cluster, or one of its tenants, to one directory or bucket.
+pub struct Recorder {
+    runtime: Handle,
+    endpoints: Vec<String>,
+    /// Empty unless this recorder is that of a tenant, in the backup of a whole cluster.
+    tenant_name: String,
+    includes_tenants: bool,
+    /// The backups of the cluster's tenants, if this recorder has to keep them.
+    tenants: Option<Tenants>,
+    /// Up to when all tenants can be restored, in seconds since 1970. `i64::MAX` if there are none.
+    tenants_saved_secs: Arc<AtomicI64>,
+    bounds: Bounds,
+    client: Client,
+    history: History,
+    place: Place,
+    schedule: Schedule,
+    /// Up to when a restore is possible, in seconds since 1970.
+    last_success: Arc<AtomicI64>,
+    /// Receives the order to stop.
+    stop: mpsc::Receiver<()>,
+    /// Whether that order has arrived. The channel delivers it only once, but it also has to end the retries.
+    is_stopped: bool,
+    full: Option<FullBackup>,
+    /// Deletes expired files, which takes minutes in an object store.
+    expiry: Option<JoinHandle<()>>,
+    /// The name of the last file of changes of this run, and its position. An encrypted file shows only a part of that.
+    last_written: RefCell<Option<(String, Position)>>,
+}
+
+/// A full backup under way.
+struct FullBackup {
+    name: String,
+    thread: JoinHandle<Result<Entry>>,
+    /// The auth version of the cluster when the full backup began.
+    auth_version: u64,
+    /// The value of `Position::bytes_since_full` when the full backup began.
+    bytes_since_full: u64,
+}
+
+/// The series that is being recorded: its watch, and the changes that are not written yet.
+struct Series {
+    id: u32,
+    /// The number of the series, until it is written to the place.
+    unwritten_number: Option<u64>,
+    watcher: Watcher,
+    /// The epoch of `watcher` in which the cluster was last seen to have the history of the series.
+    checked_epoch: Option<u64>,
+    /// Events that `watcher` has returned, and that are not in `pending` yet.
+    received: Vec<mvccpb::Event>,
+    /// The state after the pending changes.
+    fingerprint: Fingerprint,
+    /// The last revision that has been written to the place.
+    written_revision: i64,
+    /// The changes that have arrived after `written_revision`.
+    pending: Changes,
+    pending_leases: BTreeMap<i64, Lease>,
+    /// The leases whose TTL was read since the last mark. Later, the same id may belong to a new lease.
+    asked_leases: BTreeSet<i64>,
+    pending_bytes: usize,
+    /// When a write has last failed.
+    failed_at: Option<Instant>,
+    /// The newest full backup that the changes continue.
+    full: Option<Entry>,
+}
+
+impl Recorder {
+    /// Creates a recorder for the cluster with all its tenants, or for the one tenant that `access` names. Creates a
+    /// missing directory. Fails if `to` cannot be listed.
+    pub fn new(access: &Access, to: &Location, schedule: Schedule) -> Result<Self> {
+        let place = to.place()?;
+        place.create()?;
+        let client = to.runtime.block_on(async { source::connect(access.config.clone(), access.caller()) })?;
+        let source =
+            Source { runtime: to.runtime.clone(), endpoints: access.config.endpoints.clone(), client, schedule };
+        Ok(Self { includes_tenants: access.tenant.is_none(), ..Self::with(source, place)? })
+    }
+
+    /// Does not record the changes of tenants. Only the full backups then have them.
+    pub fn exclude_tenants(&mut self) {
+        self.includes_tenants = false;
+    }
+
+    fn with(Source { runtime, endpoints, client, schedule }: Source, place: Place) -> Result<Self> {
+        let catalog = Catalog::read(&place)?;
+        let newest_first = catalog.series_in_order().into_iter().rev().flat_map(|id| catalog.series(id).rev());
+        place.check_stays_encrypted(newest_first.map(|entry| (entry.name(), entry.bytes)))?;
+        let last_success = Arc::new(AtomicI64::new(restorable_secs(&catalog)));
+        Ok(Self {
+            runtime,
+            endpoints,
+            tenant_name: String::new(),
+            includes_tenants: false,
+            tenants: None,
+            tenants_saved_secs: Arc::new(AtomicI64::new(i64::MAX)),
+            bounds: Bounds { file_bytes_max: FILE_BYTES_MAX, pending_bytes_max: PENDING_BYTES_MAX },
+            history: client.history(KeyRange::All),
+            client,
+            place,
+            schedule,
+            last_success,
+            stop: mpsc::channel().1,
+            is_stopped: false,
+            full: None,
+            expiry: None,
+            last_written: RefCell::default(),
+        })
+    }
+
+    /// Starts the backups of the tenants, if they are included. `is_once` says which kind of run follows.
+    fn start_tenants(&mut self, is_once: bool) -> Result<()> {
+        if !self.includes_tenants {
+            return Ok(());
+        }
+        let (runtime, client) = (self.runtime.clone(), self.client.clone());
+        let cluster = Source { runtime, endpoints: self.endpoints.clone(), client, schedule: self.schedule };
+        self.tenants = Some(Tenants::start(cluster, self.place.clone(), self.tenants_saved_secs.clone(), !is_once)?);
+        Ok(())
+    }
+
+    /// Makes all further calls go to the tenant `name` of `cluster`.
+    fn select(&mut self, cluster: &Source, name: &str) -> Result<(), ClientError> {
+        self.client = cluster.client.in_tenant(name)?.as_host().aware_of_parts().aware_of_remains();
+        (self.history, self.tenant_name) = (self.client.history(KeyRange::All), name.to_owned());
+        Ok(())
+    }
+
+    /// Returns the time up to which a restore is possible. Once the series has a full backup, the recorder updates the
+    /// value after each file of changes.
+    pub fn last_success(&self) -> Success {
+        Success { own_secs: self.last_success.clone(), tenants_secs: self.tenants_saved_secs.clone() }
+    }
+
+    /// Makes one pass: saves the changes since the last run, makes a full backup if one is due, and
+    /// deletes expired files.
+    pub fn run_once(mut self) -> Result<()> {
+        self.start_tenants(true)?;
+        // Delete expired files first, because the place may be full. A failure must not keep the changes from being
+        // saved, so only the second attempt, at the end, can fail the run.
+        expiry::try_to_delete(&self.place, self.schedule.keep, None);
+        let mut series = self.open_series()?;
+        let fetched = self.fetch_once(&mut series);
+        // Write even after a failure: if the cluster is lost, these are its last changes.
+        let written = fetched.and(self.write(&mut series));
+        written.and(self.end_tenants(Some(&mut series), End::Complete))?;
+        let tenants = self.tenants.as_ref().and_then(Tenants::keys);
+        self.report(RecorderEvent::Saved {
+            revision: series.written_revision,
+            location: self.place.to_string(),
+            tenants: tenants.as_ref().map_or(0, BTreeSet::len),
+        });
+        expiry::delete(&self.place, self.schedule.keep, tenants.as_ref())
+    }
+
+    /// Fetches the changes since the last run, and makes a full backup if one is due. The caller writes the changes
+    /// that are still pending afterwards.
+    fn fetch_once(&mut self, series: &mut Series) -> Result<()> {
+        self.catch_up(series, true)?;
+        // A full backup takes long, and the run may be killed meanwhile.
+        if !series.pending.events.is_empty() {
+            self.write_or_keep(series)?;
+        }
+        self.begin_full_if_due(series)?;
+        if self.full.is_none() {
+            return Ok(());
+        }
+        let full = self.end_full(series);
+        full.and(self.catch_up(series, true))
+    }
+
+    /// Records until `stop` receives a message or loses its sender. Until then, the recorder retries after any failure of
+    /// the cluster or the place. Fails if the last changes cannot be saved. It does not wait for the threads of an expiry,
+    /// or of a full backup that no restore needs.
+    pub fn run(mut self, stop: mpsc::Receiver<()>) -> Result<()> {
+        self.stop = stop;
+        self.start_tenants(false)?;
+        self.report(RecorderEvent::Started { location: self.place.to_string() });
+        self.begin_expiry();
+        let mut series = None;
+        let outcome = loop {
+            let Err(error) = self.resume(&mut series) else { break Ok(()) };
+            self.tenants.iter().for_each(Tenants::note_failure);
+            if self.is_stopped_within(Duration::ZERO) {
+                break Err(error);
+            }
+            self.report(RecorderEvent::Interrupted(error.clone()));
+            if self.is_stopped_within(self.schedule.every.min(RETRY_PAUSE_MAX)) {
+                let written = series.as_mut().map_or(Ok(()), |series| self.write(series));
+                break written.and(Err(error));
+            }
+        };
+        if let Some(full) = &self.full {
+            // If this fails, the next expiry deletes it.
+            let _ = self.place.delete(&format!("{}.part", full.name));
+        }
+        let tenants = self.end_tenants(series.as_mut(), End::By(Instant::now() + LAST_FULL_TIMEOUT));
+        outcome.map_err(|error| error.context(INCOMPLETE).with_kind(ErrorKind::Incomplete)).and(tenants)
+    }
+
+    /// Saves the last changes of the tenants, and then a file of `series` that says how far they are saved.
+    fn end_tenants(&self, series: Option<&mut Series>, end: End) -> Result<()> {
+        let Some(tenants) = self.tenants.as_ref().filter(|tenants| tenants.may_have_any()) else { return Ok(()) };
+        let ended = tenants.end(end);
+        ended.and(series.map_or(Ok(()), |series| self.write_file(series)))
+    }
+
+    /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next.
+    fn resume(&mut self, current: &mut Option<Series>) -> Result<()> {
+        self.recover(current)?;
+        current.as_mut().map_or(Ok(()), |series| self.record(series))
+    }
+
+    /// Leaves a series with a working watch in `current`. The series is replaced only after its pending changes are
+    /// written, because the cluster may have lost or compacted them.
+    fn recover(&mut self, current: &mut Option<Series>) -> Result<()> {
+        if let Some(series) = current
+            && let Err(error) = self.write(series)
+        {
+            // The place may be full.
+            self.begin_expiry();
+            if series.pending_bytes >= self.bounds.pending_bytes_max || self.obstacle(&series.fingerprint)?.is_some() {
+                return Err(error);
+            }
+            // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
+            series.watcher = self.watch_after(series.fingerprint.revision)?;
+            (series.checked_epoch, series.received) = (None, Vec::new());
+            return Ok(());
+        }
+        *current = None;
+        *current = Some(self.open_series()?);
+        Ok(())
+    }
+
+    fn record(&mut self, series: &mut Series) -> Result<()> {
+        let mut follow = || {
+            let (mut written_at, mut files) = (None::<Instant>, 0_u32);
+            loop {
+                let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
+                let is_due = has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every);
+                self.catch_up(series, is_due)?;
+                if is_due {
+                    written_at = Some(Instant::now());
+                    // Neither failure stops the changes, which continue the older backups.
+                    let upkeep = match has_full_ended {
+                        true => self.end_full(series),
+                        false => self.begin_full_if_due(series),
+                    };
+                    if let Err(error) = upkeep {
+                        self.report(RecorderEvent::UpkeepFailed(error));
+                    }
+                    self.write_or_keep(series)?;
+                    if has_full_ended || series.failed_at.is_some() {
+                        self.begin_expiry();
+                    }
+                    files = (files + 1) % FILES_BETWEEN_LISTS;
+                    if files == 0 && series.failed_at.is_none() {
+                        self.check_place(series);
+                    }
+                }
+                if self.is_stopped_within(MARK_INTERVAL.min(self.schedule.every)) {
+                    self.catch_up(series, true)?;
+                    return self.finish(series);
+                }
+            }
+        };
+        let followed = follow();
+        // If the cluster is lost, these are its last changes.
+        followed.and(self.write(series))
+    }
+
+    /// After the order to stop, saves a full backup if a restore needs one. Fails if that takes too long.
+    fn finish(&mut self, series: &mut Series) -> Result<()> {
+        self.write(series)?;
+        self.check_place(series);
+        let deadline = Instant::now() + LAST_FULL_TIMEOUT;
+        loop {
+            let lack = match series.full {
+                None => "this series cannot be restored",
+                Some(_) if self.auth_version()? != series.pending.position.auth_version => {
+                    "the last changes of users and roles are missing"
+                }
+                Some(_) => return Ok(()),
+            };
+            self.begin_full_if_due(series)?;
+            let has_ended = Instant::now() < deadline && self.wait_for_full(Some(deadline));
+            require!(has_ended, Incomplete, "it was stopped before the end of a full backup, so {lack}");
+            self.end_full(series).context(lack)?;
+            self.catch_up(series, true)?;
+        }
+    }
+
+    /// Waits until no full backup is under way. Returns false if `deadline` passes first.
+    fn wait_for_full(&self, deadline: Option<Instant>) -> bool {
+        while self.full.as_ref().is_some_and(|full| !full.thread.is_finished()) {
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        true
+    }
+
+    /// Makes a full backup due if the files of `series` have gone, for example with their volume. The pending changes
+    /// must have been written.
+    fn check_place(&self, series: &mut Series) {
+        let catalog = match Catalog::read(&self.place) {
+            Ok(catalog) => catalog,
+            Err(error) => return self.report(RecorderEvent::UpkeepFailed(error)),
+        };
+        if catalog.number_of(series.id).is_none() {
+            series.unwritten_number = Some(catalog.next_number());
+        }
+        if series.full.is_some() && full_leading_to(&catalog, series.id, series.written_revision).is_none() {
+            self.report(RecorderEvent::FilesLost { location: self.place.to_string() });
+            series.full = None;
+            self.last_success.store(restorable_secs(&catalog), Ordering::Relaxed);
+        }
+    }
+
+    /// Continues the newest series, or begins one.
+    fn open_series(&mut self) -> Result<Series> {
+        let catalog = Catalog::read(&self.place)?;
+        if let Some(entry) = catalog.entries().last().filter(|entry| catalog.is_future(entry.time)) {
+            self.place.progress.report(Event::FileInFuture { name: entry.name() });
+        }
+        let mut continued = None;
+        if let Some(&id) = catalog.series_in_order().last() {
+            let mut last = catalog
+                .last_changes(id)
+                .or_fail(ErrorKind::FailedPrecondition, "it has no changes")
+                .and_then(|last| self.end_of(last));
+            let obstacle = match &mut last {
+                Ok((fingerprint, _)) if self.place.encrypts() && fingerprint.samples.is_empty() => {
+                    self.obstacle_without_samples(fingerprint)?
+                }
+                Ok((fingerprint, _)) => self.obstacle(fingerprint)?,
+                Err(error) => Some(error.to_string()),
+            };
+            match obstacle {
+                Some(why) => self.report(RecorderEvent::SeriesEnded { series: id, reason: why }),
+                None => continued = Some((id, last?)),
+            }
+        }
+        let (id, (fingerprint, mut position)) = match continued {
+            Some(continued) => continued,
+            None => {
+                let (id, fingerprint) = (rand::random(), self.runtime.block_on(self.history.fingerprint(0))?);
+                self.report(RecorderEvent::SeriesBegan { series: id, revision: fingerprint.revision });
+                (id, (fingerprint, Position::default()))
+            }
+        };
+        position.set_fingerprint(&fingerprint);
+        Ok(Series {
+            id,
+            unwritten_number: catalog.number_of(id).is_none().then(|| catalog.next_number()),
+            watcher: self.watch_after(position.revision)?,
+            checked_epoch: None,
+            received: Vec::new(),
+            fingerprint,
+            written_revision: position.revision,
+            // A full backup that is dated in the future would not become due again.
+            full: full_leading_to(&catalog, id, position.revision).filter(|full| !catalog.is_future(full.time)),
+            pending: Changes::after(position),
+            pending_leases: BTreeMap::new(),
+            asked_leases: BTreeSet::new(),
+            pending_bytes: 0,
+            failed_at: None,
+        })
+    }
+
+    /// Where the file of changes `last` ends. An error says why its series cannot be continued.
+    fn end_of(&self, last: &Entry) -> Result<(Fingerprint, Position)> {
+        self.place.check_same_keys(&last.name())?;
+        let known =
+            self.last_written.borrow().clone().filter(|(name, _)| self.place.encrypts() && *name == last.name());
+        let position = known.map_or_else(|| Position::read(&self.place, last), |(_, position)| Ok(position))?;
+        let lack = match self.place.encrypts() {
+            true => "it is encrypted, and has no hash of all keys to recognise the cluster by",
+            false => "another version of Daymark has written it",
+        };
+        Ok((position.fingerprint().or_fail(ErrorKind::FailedPrecondition, lack)?, position))
+    }
+
+    /// Like [`Self::obstacle`] for the fingerprint in a note, which gets samples again. Its hash is the only evidence,
+    /// so a cluster that cannot compute the hash counts as another one.
+    fn obstacle_without_samples(&self, fingerprint: &mut Fingerprint) -> Result<Option<String>, ClientError> {
+        if let Some(why) = self.obstacle(fingerprint)? {
+            return Ok(Some(why));
+        }
+        match self.runtime.block_on(self.history.fingerprint(fingerprint.revision)) {
+            Ok(found) if found.summary == fingerprint.summary => *fingerprint = found,
+            Ok(_) | Err(ClientError::TimedOut(_)) => {
+                return Ok(Some("the cluster does not confirm its hash".to_owned()));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(None)
+    }
+
+    /// Returns why the backup cannot continue from `fingerprint` with this cluster, or `None` if it can.
+    fn obstacle(&self, fingerprint: &Fingerprint) -> Result<Option<String>, ClientError> {
+        Ok(match self.runtime.block_on(self.history.check(fingerprint))? {
+            Verdict::Same => None,
+            Verdict::Compacted { .. } => Some("the changes since then are compacted".to_owned()),
+            Verdict::Replaced(how) => Some(format!("it is of another cluster, or this one was restored since ({how})")),
+        })
+    }
+
+    fn watch_after(&self, revision: i64) -> Result<Watcher, ClientError> {
+        let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
+        self.runtime.block_on(self.client.watch().start(KeyRange::All, options))
+    }
+
+    /// Receives all events up to the cluster's current revision, and records that revision with the current time.
+    /// `ends_file` says that a file follows, which should have a summary of all keys.
+    fn catch_up(&self, series: &mut Series, ends_file: bool) -> Result<()> {
+        let now = self.runtime.block_on(source::header(&self.client))?;
+        // The time is taken after the answer, so that a restore to a time never includes a later write.
+        let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
+        let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
+        require!(is_same, Conflict, "the endpoints lead to another cluster now");
+        if let Some(Err(error)) = self.tenants.as_ref().map(Tenants::follow) {
+            self.report(RecorderEvent::TenantsUnlisted(error.into()));
+        }
+        self.receive_up_to(series, now.revision)?;
+        // Daymark's hash is cheap. It is kept current, because the cluster may be lost before the next file.
+        let mut summarized = series.fingerprint.clone();
+        if (ends_file || summarized.summary.is_some_and(|it| matches!(it.hash, Some(Hash::Keyspace(_)))))
+            && let Err(error) = self.runtime.block_on(self.history.summarize(&mut summarized))
+        {
+            self.report(RecorderEvent::HashMissing { revision: summarized.revision, error: error.into() });
+        }
+        // Mark and summary are of this history only if the stream has lasted, which even an idle watch must show.
+        self.receive(series, Duration::ZERO)?;
+        series.fingerprint = summarized;
+        series.pending.marks.push(mark);
+        series.asked_leases.clear();
+        Ok(())
+    }
+
+    /// Adds the events up to `revision`, or a few more, to the pending changes.
+    fn receive_up_to(&self, series: &mut Series, revision: i64) -> Result<()> {
+        while series.fingerprint.revision < revision {
+            if series.received.is_empty() {
+                require!(self.receive(series, SILENCE_MAX)?, Unavailable, "the cluster sends no events");
+            }
+            let events = std::mem::take(&mut series.received);
+            self.add(series, events)?;
+            if series.pending_bytes >= self.bounds.file_bytes_max {
+                self.write_or_keep(series)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits up to `limit` for the watch, and returns whether it has answered. Fails if the watch has moved to a stream
+    /// of another history.
+    fn receive(&self, series: &mut Series, limit: Duration) -> Result<bool> {
+        let update = self.runtime.block_on(async { tokio::time::timeout(limit, series.watcher.next()).await }).ok();
+        let update = update.transpose()?;
+        if series.checked_epoch != Some(series.watcher.epoch()) {
+            if let Some(why) = self.obstacle(&series.fingerprint)? {
+                fail!(Conflict, "the series {:08x} ends: {why}", series.id);
+            }
+            series.checked_epoch = Some(series.watcher.epoch());
+        }
+        let has_answered = update.is_some();
+        if let Some(Some(Update::Events(events))) = update {
+            series.received.extend(events);
+        }
+        Ok(has_answered)
+    }
+
+    /// Adds `events` and the TTLs of their leases to the pending changes. After an error, none of the events is added.
+    fn add(&self, series: &mut Series, events: Vec<mvccpb::Event>) -> Result<()> {
+        let unknown = source::leases_of(&events).filter(|id| !series.asked_leases.contains(id));
+        for (id, ttl) in self.runtime.block_on(source::granted_ttls(&self.client, unknown.collect()))? {
+            let lease = series.pending_leases.entry(id).or_insert(Lease { id, ttl, remaining_ttl: 0 });
+            lease.ttl = if ttl > 0 { ttl } else { lease.ttl };
+            series.asked_leases.insert(id);
+        }
+        series.fingerprint.advance(&events);
+        let bytes: usize = events.iter().map(Message::encoded_len).sum();
+        series.pending.position.bytes_since_full += bytes as u64;
+        series.pending_bytes += bytes;
+        series.pending.events.extend(events);
+        Ok(())
+    }
+
+    /// Writes the pending changes. If that fails, keeps them in memory for a later attempt, because the cluster may
+    /// compact them meanwhile. Returns the error only if the buffer is full.
+    fn write_or_keep(&self, series: &mut Series) -> Result<()> {
+        if series.pending_bytes >= self.bounds.pending_bytes_max {
+            return self.write(series);
+        }
+        if series.failed_at.is_none_or(|at| at.elapsed() >= RETRY_PAUSE_MAX.min(self.schedule.every)) {
+            let failure = self.write(series).err();
+            series.failed_at = failure.is_some().then(Instant::now);
+            if let Some(error) = failure {
+                self.report(RecorderEvent::WriteDelayed(error));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a file of changes. A file without events is useful, too: it shows that nothing has changed.
+    fn write(&self, series: &mut Series) -> Result<()> {
+        if series.pending.marks.is_empty() && series.pending.events.is_empty() {
+            return Ok(());
+        }
+        self.write_file(series)
+    }
+
+    fn write_file(&self, series: &mut Series) -> Result<()> {
+        let pending = &mut series.pending;
+        if let Some(number) = series.unwritten_number {
+            let name = SeriesNumber { time: Time::now(), series: series.id, number }.name();
+            self.place.write(&name, |write| Ok(write(b"\n", 0)?))?;
+            series.unwritten_number = None;
+        }
+        pending.position.set_fingerprint(&series.fingerprint);
+        pending.position.tenant_name.clone_from(&self.tenant_name);
+        let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
+        pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX);
+        pending.set_roster(self.tenants.as_ref().and_then(Tenants::roster));
+        if self.tenants.is_some() {
+            // The roster says how far each tenant is saved.
+            self.place.bundles().flush()?;
+        }
+        pending.leases = series.pending_leases.values().cloned().collect();
+        let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
+        let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);
+        self.place.write_with_note(&entry.name(), &pending.position.to_note(), |write| Ok(write(&bytes, 0)?))?;
+        self.tenants.iter().for_each(Tenants::note_written);
+        self.last_written.replace(Some((entry.name(), pending.position.clone())));
+        if let Some(mark) = pending.marks.last().filter(|_| series.full.is_some()) {
+            self.last_success.store(mark.unix_millis / 1000, Ordering::Relaxed);
+        }
+        *pending = Changes::after(pending.position.clone());
+        (series.written_revision, series.pending_bytes, series.failed_at) = (entry.revision(), 0, None);
+        series.pending_leases.clear();
+        series.asked_leases.clear();
+        Ok(())
+    }
+
+    fn auth_version(&self) -> Result<u64, ClientError> {
+        Ok(self.runtime.block_on(source::auth_version(&self.client))?.unwrap_or_default())
+    }
+
+    /// Returns whether `series` needs a full backup, and the cluster's auth version.
+    fn need_of_full(&self, series: &Series) -> Result<(Need, u64), ClientError> {
+        let (position, auth_version) = (&series.pending.position, self.auth_version()?);
+        // Only a snapshot has the hashes of passwords.
+        let Some(full) = series.full.filter(|_| auth_version == position.auth_version) else {
+            return Ok((Need::ForRestore, auth_version));
+        };
+        let is_due = Time::now().since(full.time) >= self.schedule.full_every
+            || position.bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2);
+        Ok((if is_due { Need::Routine } else { Need::None }, auth_version))
+    }
+
+    fn begin_full_if_due(&mut self, series: &Series) -> Result<()> {
+        if self.full.is_some() {
+            return Ok(());
+        }
+        let bytes_since_full = series.pending.position.bytes_since_full;
+        let Fingerprint { cluster_id, revision, .. } = series.fingerprint;
+        let (need, auth_version) = self.need_of_full(series)?;
+        if need == Need::None {
+            return Ok(());
+        }
+        let mut entry = Entry { time: Time::now(), series: series.id, content: Content::Full { revision }, bytes: 0 };
+        let (runtime, client, place) = (self.runtime.clone(), self.client.clone(), self.place.clone());
+        let (endpoints, history, fingerprint) =
+            (self.endpoints.clone(), self.history.clone(), series.fingerprint.clone());
+        let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
+        let name = entry.name();
+        let thread = std::thread::Builder::new().name("full backup".into()).spawn(move || {
+            let endpoint = runtime.block_on(source::member_with(&client, &endpoints, &header))?;
+            let mut bytes = 0;
+            place.write(&entry.name(), |write| {
+                let mut count = |piece: &[u8], remaining| {
+                    bytes += piece.len() as u64;
+                    write(piece, remaining)
+                };
+                runtime.block_on(receive(&client, &endpoint, &mut count, &place.progress))?;
+                match runtime.block_on(history.check(&fingerprint))? {
+                    Verdict::Replaced(how) => fail!(Conflict, "the cluster was replaced meanwhile: {how}"),
+                    Verdict::Same | Verdict::Compacted { .. } => Ok(()),
+                }
+            })?;
+            entry.bytes = bytes;
+            Ok(entry)
+        })?;
+        self.full = Some(FullBackup { name, thread, auth_version, bytes_since_full });
+        Ok(())
+    }
+
+    /// Waits for the full backup that is under way.
+    fn end_full(&mut self, series: &mut Series) -> Result<()> {
+        let Some(FullBackup { thread, auth_version, bytes_since_full, .. }) = self.full.take() else { return Ok(()) };
+        let entry = thread.join().map_err(|_| Error::new(ErrorKind::Internal, "its thread has panicked")).flatten();
+        if entry.is_err() {
+            // The member may refuse snapshots, for example because its disk is nearly full.
+            self.endpoints.rotate_left(1);
+        }
+        let entry = entry.context("the full backup has failed")?;
+        self.report(RecorderEvent::FullSaved { name: entry.name(), bytes: entry.bytes });
+        if entry.series == series.id {
+            let position = &mut series.pending.position;
+            position.auth_version = auth_version;
+            position.bytes_since_full = position.bytes_since_full.saturating_sub(bytes_since_full);
+            series.full = Some(entry);
+        }
+        Ok(())
+    }
+
+    fn begin_expiry(&mut self) {
+        // The recorder of the cluster does this for its tenants.
+        if self.tenant_name.is_empty() && self.expiry.as_ref().is_none_or(JoinHandle::is_finished) {
+            let (place, keep) = (self.place.clone(), self.schedule.keep);
+            let tenants = self.tenants.as_ref().and_then(Tenants::keys);
+            self.expiry = Some(std::thread::spawn(move || expiry::try_to_delete(&place, keep, tenants.as_ref())));
+        }
+    }
+
+    fn report(&self, event: RecorderEvent) {
+        let tenant = Some(self.tenant_name.clone()).filter(|name| !name.is_empty());
+        self.place.progress.report(Event::Recorder { tenant, event });
+    }
+
+    /// Waits up to `pause` for the order to stop. Returns immediately if it has arrived before.
+    fn is_stopped_within(&mut self, pause: Duration) -> bool {
+        self.is_stopped = self.is_stopped || self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+        self.is_stopped
+    }
+}
+
+/// The newest full backup of `series`, if the changes after it reach `revision`.
+fn full_leading_to(catalog: &Catalog, series: u32, revision: i64) -> Option<Entry> {
+    catalog.full_backups(series).pop().filter(|full| catalog.span_of(full).to_revision >= revision)
+}
+
+/// The value of the metric, by the names of the files.
+fn restorable_secs(catalog: &Catalog) -> i64 {
+    catalog.restorable_until().map_or(0, |time| time.0 / 1000)
+}

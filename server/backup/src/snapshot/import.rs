@@ -1,0 +1,259 @@
+//! Builds the RocksDB database of a restored member from an etcd snapshot file. The database gets the keys with their
+//! history, leases, users, alarms and the member list. For `daymark backup restore`, this module also applies the
+//! changes that a continuous backup has recorded after the snapshot.
+//!
+//! The caller, `directory.rs`, creates the rest of the data directory, including the Raft log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use daymark_admin::snapshot::{Change, EtcdFile, Numbering};
+use daymark_admin::source::ENDED_LEASE_TTL_SECS;
+use daymark_admin::{Progress, Result, fail, require};
+use daymark_member::bootstrap::ids;
+use daymark_member::member::WAL_SEGMENT_BYTES;
+use daymark_raft::MemberInfo;
+use daymark_state::apply::state::{alarms, auth, lease, members};
+use daymark_state::published::leases::LeaseRecord;
+use daymark_state::snapshot_writer::Lease;
+use daymark_storage::LogId;
+#[cfg(feature = "rocksdb")]
+use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+use daymark_storage::backend::{self, Backend, Family, Span};
+use daymark_storage::bbolt::Sorter;
+use daymark_storage::disk::{Disk, RealDisk};
+use daymark_storage::mvcc::import::{Import, Imported};
+use daymark_storage::mvcc::{Keyspace, SortedImport, layout};
+use sha1::{Digest, Sha1};
+
+use crate::event::{Event, Meter, Stage};
+
+/// The disk space that a restore needs in addition to the database: for the first file of the write-ahead log, and for
+/// the files that RocksDB writes while it merges others.
+pub const ROOM_BESIDE_STATE_BYTES: u64 = WAL_SEGMENT_BYTES + (128 << 20);
+
+/// The memory for sorting. Each time it is full, the sorter writes a temporary file and keeps it open. This size limits
+/// a snapshot of 8 GiB to about 128 open files.
+const SORT_MEMORY_BYTES: usize = 64 << 20;
+
+/// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
+/// a continuous backup has recorded.
+pub trait LaterChanges {
+    /// The revision up to which the changes are applied. If the snapshot is newer, no change is applied.
+    fn last_revision(&self) -> i64;
+
+    /// Calls the closure `visit` for each change after `revision`, in order. Returns the leases that the changed keys
+    /// are attached to.
+    fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> Result<()>) -> Result<Vec<Lease>>;
+
+    /// Fails if `restored`, the result of the restore, is not the state that the cluster had at `revision`.
+    fn check(&self, restored: &Keyspace, revision: i64) -> Result<()>;
+}
+
+/// Creates a database in `dir` from the snapshot `file` and the `later` changes. `members` replace the members in the
+/// snapshot, and `applied` is recorded as the last applied log entry.
+///
+/// Returns the revision at which the cluster continues, and a digest of the restored data. Members that are restored
+/// from the same input get the same digest.
+pub fn import(
+    file: &EtcdFile,
+    later: Option<&dyn LaterChanges>,
+    dir: &Path,
+    applied: LogId,
+    members: &[MemberInfo],
+    numbering: Numbering,
+    progress: &Progress<Event>,
+) -> Result<(i64, u32)> {
+    let backend = open(dir)?;
+    let revision = import_keyspace(file, later, &backend, dir, Some((applied, members)), numbering, progress)?;
+    Ok((revision, digest(&*backend)?))
+}
+
+/// Opens or creates the database of a restore.
+#[cfg(feature = "rocksdb")]
+pub fn open(dir: &Path) -> Result<Arc<dyn Backend>> {
+    let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
+    Ok(RocksBackend::open(options)?)
+}
+
+/// Fails, because a data directory needs RocksDB.
+#[cfg(not(feature = "rocksdb"))]
+pub fn open(_dir: &Path) -> Result<Arc<dyn Backend>> {
+    fail!(FailedPrecondition, "a restore needs the feature rocksdb of daymark-backup")
+}
+
+/// Fills the empty `backend`, and returns the revision at which it continues. `member` has the last applied entry and
+/// the members, or is `None` for a tenant, whose rows the caller has to flush. Temporary files go to `dir`.
+pub fn import_keyspace(
+    file: &EtcdFile,
+    later: Option<&dyn LaterChanges>,
+    backend: &Arc<dyn Backend>,
+    dir: &Path,
+    member: Option<(LogId, &[MemberInfo])>,
+    numbering: Numbering,
+    progress: &Progress<Event>,
+) -> Result<i64> {
+    let compact_of_file = file.compact_revision()?;
+    // History would be written only to be dropped if the revision is raised.
+    let compact = match numbering {
+        Numbering::Keep => compact_of_file,
+        _ => file.revision()?.max(later.map_or(0, LaterChanges::last_revision)),
+    };
+    let disk = RealDisk::new();
+    let spare_bytes =
+        disk.free_bytes(dir).unwrap_or(0).saturating_sub(file.reader.byte_len() + ROOM_BESIDE_STATE_BYTES);
+    let sorter = Sorter::new(&disk, dir, SORT_MEMORY_BYTES, spare_bytes / 2);
+    let mut changes = SortedImport::new(Import::begin(backend.clone(), compact)?, sorter, file.reader.byte_len());
+    let meter = Meter::begin(progress, Stage::Restoring, file.reader.byte_len());
+    file.changes(|change| {
+        meter.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
+        // etcd's tools raise the revision by adding a record with an empty key.
+        let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
+        if is_filler { Ok(()) } else { add(&mut changes, change) }
+    })?;
+    drop(meter);
+    let (mut leases, mut later_leases) = (file.leases()?, Vec::new());
+    if let Some(later) = later {
+        later_leases = later.visit(file.revision()?, &mut |change| add(&mut changes, change))?;
+        // Renewals are not recorded, so the time that a lease had left in the snapshot says nothing.
+        leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
+    }
+    let _meter = Meter::begin(progress, Stage::Indexing, 0);
+    let mut import = changes.finish()?;
+    // Nor are revocations. Of the later leases, only those with keys are known to exist.
+    let in_use: BTreeSet<_> = import.leased().into_iter().map(|(_, id)| id).collect();
+    leases.extend(later_leases.into_iter().filter(|lease| in_use.contains(&lease.id)));
+    // A key whose lease is missing is changed on purpose.
+    let is_faithful = in_use.is_subset(&leases.iter().map(|lease| lease.id).collect());
+    import_leases(leases, &mut import)?;
+    auth::import(&mut import, &file.auth()?)?;
+    for alarm in file.alarms()? {
+        alarms::import(&mut import, &alarm)?;
+    }
+    let revision = import.revision().max(compact);
+    let bump = numbering.bump(revision);
+    file.check()?;
+    if let Some((applied, members)) = member {
+        members::import(&mut import, applied, members)?;
+        import.finish(applied, bump)?;
+    } else {
+        import.row(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_OF_TENANT.to_le_bytes())?;
+        backend.write(&mut import.complete(bump)?)?;
+    }
+    if let Some(later) = later.filter(|_| is_faithful) {
+        later.check(&Keyspace::open(backend.clone())?.0, revision)?;
+    }
+    Ok(revision + bump)
+}
+
+fn add(import: &mut SortedImport<'_>, Change { at, kv, is_delete }: Change) -> Result<()> {
+    require!(
+        is_delete || kv.mod_revision == at.main,
+        Corrupt,
+        "the record of revision {at} says it is of {}",
+        kv.mod_revision
+    );
+    let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
+    let put = Imported::Put { value: &kv.value, create_revision, version, lease };
+    Ok(import.change(at, &kv.key, if is_delete { Imported::Delete } else { put })?)
+}
+
+/// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
+/// be read.
+pub fn digest(state: &dyn Backend) -> Result<u32> {
+    let (everything, mut hash) = (Span { start: b"", end: None }, Sha1::new());
+    for family in [Family::Lease, Family::Meta] {
+        backend::for_each(state, family, everything, &mut |key, value| {
+            if !layout::is_own_key(key) {
+                for part in [key, value] {
+                    hash.update((part.len() as u64).to_le_bytes());
+                    hash.update(part);
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(ids::first_u64(&hash.finalize()) as u32)
+}
+
+/// Of several records of one lease, the last one with a TTL counts.
+fn import_leases(leases: Vec<Lease>, import: &mut Import) -> Result<()> {
+    let mut known = BTreeMap::new();
+    for lease in leases {
+        if lease.ttl > 0 {
+            known.insert(lease.id.cast_unsigned(), lease);
+        } else {
+            known.entry(lease.id.cast_unsigned()).or_insert(Lease { ttl: ENDED_LEASE_TTL_SECS, ..lease });
+        }
+    }
+    for (number, record) in known.values().enumerate() {
+        let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
+        lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
+    }
+    for (key, id) in import.leased() {
+        match known.contains_key(&id.cast_unsigned()) {
+            true => lease::import_attachment(import, id, &key)?,
+            // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
+            // with the same id would not have the key attached.
+            false => import.detach_lease(&key)?,
+        }
+    }
+    Ok(())
+}
+
+#[cfg(feature = "rocksdb")]
+#[cfg(test)]
+mod tests {
+    use daymark_api::mvccpb;
+    use daymark_storage::bbolt::BboltWriter;
+    use daymark_storage::disk::OpenMode;
+    use prost::Message;
+
+    use super::*;
+    use daymark_admin::snapshot::Checksum;
+
+    /// If the key still named the lease, it would survive a new lease with that id.
+    #[test]
+    fn a_restored_key_whose_lease_is_missing_has_none() {
+        let (dir, disk) = (tempfile::tempdir().expect("a directory"), RealDisk::new());
+        let kv = mvccpb::KeyValue {
+            key: "k".into(),
+            value: "v".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 7,
+        };
+        let fill = |mut writer: BboltWriter| {
+            let mut keys = writer.bucket(b"key");
+            keys.put(b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", &kv.encode_to_vec());
+            keys.finish();
+            writer.finish()
+        };
+        let (extent, _) = fill(BboltWriter::draft());
+        let (_, bytes) = fill(BboltWriter::new(extent));
+        let (file, db) = (dir.path().join("file"), dir.path().join("db"));
+        disk.open(&file, OpenMode::CreateNew).and_then(|file| file.write_at(&bytes, 0)).expect("written");
+
+        let me = MemberInfo {
+            id: 1,
+            name: String::new(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            is_learner: false,
+            is_replica: false,
+            has_vote: true,
+        };
+        let (file, _) = EtcdFile::open(&file, Checksum::Ignored).expect("a snapshot");
+        import(&file, None, &db, LogId { term: 1, index: 1 }, &[me], Numbering::Keep, &Progress::default())
+            .expect("restored");
+        let backend = RocksBackend::open(RocksOptions::new(db)).expect("it opens");
+        let (keyspace, _writer) = Keyspace::open(backend).expect("it opens");
+        let restored = keyspace.read(0).and_then(|now| now.get(b"k")).expect("read").expect("it is there");
+        assert_eq!((&restored.value[..], restored.lease), (&b"v"[..], 0));
+        let history = keyspace.history(2, 2, None, false, usize::MAX).expect("read");
+        assert_eq!(history.events_by_revision[0].1[0].kv.lease, 0);
+    }
+}

@@ -1,0 +1,212 @@
+//! The tenants in a restore. A snapshot of a whole cluster has their rows in one bucket, as the member stores them.
+//! [`TenantImport`] writes these rows into a new database, or builds a tenant from a plain snapshot and later changes.
+//! It also writes one tenant of that database as a plain snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aws_lc_rs::digest;
+use daymark_admin::snapshot::{EtcdFile, Numbering, PieceWriter};
+use daymark_admin::{Error, ErrorKind, Progress, Result, require};
+use daymark_api::daymark::v1::Tenant;
+use daymark_core::error::Error as ServerError;
+use daymark_core::limits::EXPORT_SORT_BYTES;
+use daymark_state::apply::state::{alarms, directory};
+use daymark_state::published::members::MemberList;
+use daymark_state::snapshot_writer::{Export, Exported};
+use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
+use daymark_storage::backend::{Backend, Direction, Family, Span, WriteBatch};
+use daymark_storage::disk::{Disk, RealDisk};
+use daymark_storage::mvcc::{self, Keyspace, layout};
+
+use super::import::{self, LaterChanges};
+use crate::error::{OfKind, OrFail};
+use crate::event::{Event, Meter, Stage};
+
+/// Rows are written in batches of this size.
+const BATCH_BYTES: usize = 4 << 20;
+/// The prefix of all rows of bookmarks, see `docs/formats/tables.md`.
+const BOOKMARK_PREFIX: &[u8] = b"bookmark/";
+
+/// Adds tenants to the database of a restore. The database is opened only if there are any.
+pub struct TenantImport {
+    dir: PathBuf,
+    backend: Option<Arc<dyn Backend>>,
+    digest: u32,
+    progress: Progress<Event>,
+}
+
+impl TenantImport {
+    /// `dir` has the database, which nobody has open, or is missing.
+    pub fn new(dir: &Path, progress: &Progress<Event>) -> Self {
+        Self { dir: dir.into(), backend: None, digest: 0, progress: progress.clone() }
+    }
+
+    /// The directory of the database. It may also take temporary files.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Writes all tenants of `file`, and completes the import. `numbering` applies to each.
+    pub fn copy_all(&mut self, file: &EtcdFile, numbering: Numbering) -> Result<()> {
+        let tenants = file.tenants()?;
+        self.copy(file, &tenants.iter().map(|tenant| tenant.id).collect())?;
+        tenants.iter().try_for_each(|tenant| self.renumber(tenant.id, numbering))?;
+        self.finish(file, &tenants, &[], numbering.bump(0), &BTreeMap::new(), None)?;
+        if !tenants.is_empty() {
+            self.progress.report(Event::TenantsCopied { count: tenants.len() });
+        }
+        Ok(())
+    }
+
+    /// Writes the tenants `ids` as `file` has them.
+    pub fn copy(&mut self, file: &EtcdFile, ids: &BTreeSet<u64>) -> Result<()> {
+        if ids.is_empty() { Ok(()) } else { copy_rows(file, &*self.backend()?, ids, &self.progress) }
+    }
+
+    /// Builds the tenant `id` from the plain snapshot `file` and the `later` changes. They replace an earlier attempt.
+    pub fn import(
+        &mut self,
+        id: u64,
+        file: &EtcdFile,
+        later: Option<&dyn LaterChanges>,
+        numbering: Numbering,
+    ) -> Result<()> {
+        let scope = self.scope(id)?;
+        for family in Family::ALL {
+            let (mut cursor, mut batch) =
+                (scope.iterate(family, Span::ALL, Direction::Forward)?, WriteBatch::default());
+            while let Some((key, _)) = cursor.item() {
+                batch.delete(family, key);
+                cursor.advance()?;
+                if batch.byte_len() >= BATCH_BYTES || cursor.item().is_none() {
+                    scope.write(&mut batch)?;
+                }
+            }
+        }
+        import::import_keyspace(file, later, &scope, &self.dir, None, numbering, &self.progress)?;
+        Ok(alarms::end_no_space(&*scope)?)
+    }
+
+    /// The revision of a tenant that was written.
+    pub fn revision(&mut self, id: u64) -> Result<i64> {
+        Ok(Keyspace::open_with(self.scope(id)?, 0)?.0.current_revision())
+    }
+
+    /// Raises the revision of a tenant that was copied.
+    pub fn renumber(&mut self, id: u64, numbering: Numbering) -> Result<()> {
+        let bump = numbering.bump(self.revision(id)?);
+        Ok(mvcc::tenants::bump(self.backend()?, id, bump)?)
+    }
+
+    /// Writes the directory, and makes everything durable. It has `tenants`, whose rows must have been written, and
+    /// what else the directory in `file` remembers, such as the ids that were used.
+    /// The clients of the `absent` tenants are refused.
+    ///
+    /// The last revisions of names rise by `bump`, and to at least what `used` says.
+    pub fn finish(
+        &mut self,
+        file: &EtcdFile,
+        tenants: &[Tenant],
+        absent: &[Tenant],
+        bump: i64,
+        used: &BTreeMap<String, i64>,
+        listed: Option<directory::Listed<'_>>,
+    ) -> Result<()> {
+        let mut has_directory = listed.is_some_and(|listed| listed.defaults.is_some());
+        file.tenant_rows(|_, _| {
+            has_directory = true;
+            Ok::<_, Error>(ControlFlow::Break(()))
+        })?;
+        if !has_directory && tenants.is_empty() && absent.is_empty() && used.is_empty() {
+            return Ok(());
+        }
+        let backend = self.backend()?;
+        copy_rows(file, &*backend, &BTreeSet::from([DIRECTORY]), &self.progress)?;
+        let restored = directory::restore(&*backend, tenants, absent, bump, used, listed)?;
+        for (client, first) in restored.guessed {
+            self.progress.report(Event::FirstTenantGuessed { client_name: client, tenant: first });
+        }
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Meta, layout::FORMAT_KEY, &restored.format.to_le_bytes());
+        backend.write(&mut batch)?;
+        for id in tenants.iter().map(|tenant| tenant.id).chain([DIRECTORY]) {
+            self.digest = self.digest.rotate_left(1) ^ import::digest(&*self.scope(id)?)?;
+        }
+        Ok(backend.flush()?)
+    }
+
+    /// Closes the database. Returns a digest of the tenants, which is 0 if there are none.
+    pub fn close(self) -> u32 {
+        self.digest
+    }
+
+    /// Passes a plain snapshot of the tenant `id`, with its checksum, to `write`.
+    pub fn export(&mut self, id: u64, write: &mut PieceWriter<'_>) -> Result<()> {
+        let (disk, (keyspace, _)) = (RealDisk::new(), Keyspace::open_with(self.scope(id)?, 0)?);
+        let export = Export {
+            disk: &disk,
+            dir: &self.dir,
+            memory_bytes: EXPORT_SORT_BYTES,
+            disk_bytes_max: disk.free_bytes(&self.dir).unwrap_or(0) / 4,
+            keyspace: &keyspace,
+            members: &MemberList::default(),
+            check_cancelled: &|| Ok(()),
+        };
+        write_exported(&export.prepare().of_kind(ErrorKind::Io)?, write, &self.progress)
+    }
+
+    fn backend(&mut self) -> Result<Arc<dyn Backend>> {
+        match &self.backend {
+            Some(backend) => Ok(backend.clone()),
+            None => Ok(self.backend.insert(import::open(&self.dir)?).clone()),
+        }
+    }
+
+    fn scope(&mut self, id: u64) -> Result<Arc<dyn Backend>> {
+        Ok(Scope::new(self.backend()?, id))
+    }
+}
+
+/// Passes a prepared snapshot and its checksum to `write`.
+pub fn write_exported(exported: &Exported, write: &mut PieceWriter<'_>, progress: &Progress<Event>) -> Result<()> {
+    let mut hasher = digest::Context::new(&digest::SHA256);
+    let meter = Meter::begin(progress, Stage::Saving, exported.byte_len());
+    let mut remaining = exported.byte_len() + digest::SHA256_OUTPUT_LEN as u64;
+    exported
+        .write(&|| Ok(()), &mut |pages| {
+            hasher.update(&pages);
+            meter.add(pages.len() as u64);
+            remaining -= pages.len() as u64;
+            write(&pages, remaining).map_err(|error| ServerError::File(error.to_string()))
+        })
+        .of_kind(ErrorKind::Io)?;
+    Ok(write(hasher.finish().as_ref(), 0)?)
+}
+
+/// Writes the rows that `file` has for `ids`, which must not be empty. As outside the tenants, bookmarks are left out:
+/// their consumers may have seen later events.
+fn copy_rows(file: &EtcdFile, backend: &dyn Backend, ids: &BTreeSet<u64>, progress: &Progress<Event>) -> Result<()> {
+    let (mut batch, mut found) = (WriteBatch::default(), BTreeSet::from([DIRECTORY]));
+    let meter = (ids.last() != Some(&DIRECTORY)).then(|| Meter::begin(progress, Stage::RestoringTenants, 0));
+    file.tenant_rows(|row, value| {
+        let (id, family, key) =
+            scope::split(row).or_fail_with(ErrorKind::Corrupt, || format!("{row:02x?} is no row of a tenant"))?;
+        if ids.last().is_none_or(|last| id > *last) {
+            return Ok(ControlFlow::Break(()));
+        }
+        if ids.contains(&id) && !(family == Family::Meta && key.starts_with(BOOKMARK_PREFIX)) {
+            found.insert(id);
+            batch.put(Family::Tenants, row, value);
+            meter.iter().for_each(|meter| meter.add((row.len() + value.len()) as u64));
+        }
+        if batch.byte_len() >= BATCH_BYTES {
+            backend.write(&mut batch)?;
+        }
+        Ok::<_, Error>(ControlFlow::Continue(()))
+    })?;
+    require!(ids.is_subset(&found), Corrupt, "the snapshot names a tenant, but has no data for it");
+    if batch.is_empty() { Ok(()) } else { Ok(backend.write(&mut batch)?) }
+}
