@@ -9,9 +9,10 @@
 
 #![deny(clippy::unwrap_used)]
 
-use std::ffi::{CStr, OsString, c_char};
+use std::ffi::{CStr, OsString, c_char, c_int, c_void};
 use std::path::Path;
 use std::process::ExitCode;
+use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -41,6 +42,15 @@ const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_de
 #[unsafe(export_name = "malloc_conf")]
 // SAFETY: the pointer is to the first byte of a C string that lives as long as the program.
 pub static JEMALLOC_SETTINGS: Option<&'static c_char> = Some(unsafe { &*MALLOC_CONF.as_ptr() });
+
+/// Makes jemalloc return its free memory to the system now.
+fn reclaim_memory() {
+    unsafe extern "C" {
+        fn mallctl(name: *const c_char, old: *mut c_void, old_len: *mut usize, new: *mut c_void, len: usize) -> c_int;
+    }
+    // SAFETY: the name is a C string, and this command has no input or output. 4096 stands for all arenas.
+    unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+}
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().peekable();
@@ -81,6 +91,9 @@ fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if let Err(error) = raised {
         tracing::warn!(%error, "cannot raise the limit of open files");
+    }
+    if let Err(error) = daymark_core::memory::enforce(reclaim_memory) {
+        tracing::warn!(%error, "cannot measure memory usage; only the limits of individual queues apply");
     }
     stop_on_panic();
     let signals = match Signals::watch() {

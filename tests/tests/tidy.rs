@@ -52,7 +52,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "admin",
         ],
     ),
-    ("server", &["member", "tools"]),
+    ("server", &["core", "member", "tools"]),
     ("client", &["api", "tls"]),
     ("benches", &["client", "core", "api"]),
     ("testing", &["member", "client"]),

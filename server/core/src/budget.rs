@@ -1,13 +1,14 @@
 //! Limits the memory used for replies to clients. A reply counts while it is built and while it waits to be sent.
 //!
 //! The code that builds or sends a reply holds a [`Share`] of a [`Budget`], which all threads use together. It reports
-//! to the share how many bytes the reply needs. If the budget is exhausted, the request fails. This module only counts
-//! bytes; it allocates no memory for replies.
+//! to the share how many bytes the reply needs. If the budget is exhausted, the request fails. A budget is a ceiling:
+//! a share that grows also draws on the [`memory`] of the whole process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::error::Error;
+use crate::memory::{self, Pressure};
 
 /// Replies up to this size are sent even if the budget is exhausted. Replies to ordinary writes are smaller.
 const NEVER_REFUSED_BYTES: usize = 1 << 10;
@@ -18,13 +19,21 @@ pub struct Budget {
     bytes_max: usize,
     each_bytes_max: usize,
     used: AtomicUsize,
+    /// See [`Budget::sent`].
+    sent: AtomicUsize,
     /// The budget of which this one is a part.
     whole: Option<Arc<Budget>>,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { bytes_max: usize::MAX, each_bytes_max: usize::MAX, used: AtomicUsize::new(0), whole: None }
+        Self {
+            bytes_max: usize::MAX,
+            each_bytes_max: usize::MAX,
+            used: AtomicUsize::new(0),
+            sent: AtomicUsize::new(0),
+            whole: None,
+        }
     }
 }
 
@@ -35,6 +44,7 @@ impl Budget {
             bytes_max,
             each_bytes_max: each_bytes_max.min(bytes_max),
             used: AtomicUsize::new(0),
+            sent: AtomicUsize::new(0),
             whole: None,
         })
     }
@@ -44,7 +54,13 @@ impl Budget {
     pub fn for_tenant(self: &Arc<Self>) -> Arc<Self> {
         let bytes_max = self.bytes_max - self.bytes_max / 4;
         let each_bytes_max = self.each_bytes_max.min(bytes_max);
-        Arc::new(Self { bytes_max, each_bytes_max, used: AtomicUsize::new(0), whole: Some(self.clone()) })
+        Arc::new(Self {
+            bytes_max,
+            each_bytes_max,
+            used: AtomicUsize::new(0),
+            sent: AtomicUsize::new(0),
+            whole: Some(self.clone()),
+        })
     }
 
     /// The budget of which this one is a part, or else this one.
@@ -74,14 +90,38 @@ impl Budget {
         let mut share = Share { budget: self.clone(), bytes: 0, only_reads };
         if bytes <= NEVER_REFUSED_BYTES {
             share.grow_unchecked(bytes);
-            return Ok(share);
-        }
-        match share.grow(bytes) {
-            Ok(()) => Ok(share),
-            Err(error) if only_reads => Err(error),
+        } else if only_reads {
+            share.grow_if(bytes, |_| memory::draw(bytes.min(self.bytes_max / 64)) != Pressure::Critical)?;
+        } else if self.used() + bytes <= self.bytes_max.saturating_add(self.bytes_max / 4) {
+            share.grow_unchecked(bytes);
+        } else {
             // The client must learn that the write has succeeded.
-            Err(_) => Err(Error::AnswerLost),
+            return Err(Error::AnswerLost);
         }
+        Ok(share)
+    }
+
+    /// Reserves `bytes` for the reply to an applied write, or fails if that has to wait. Such replies may exceed the
+    /// limit by an eighth, so that reads cannot keep them out. [`Self::waiting_share`] allows another eighth, so a reply
+    /// that has passed here is not lost between its two shares.
+    pub fn write_share(self: &Arc<Self>, bytes: usize) -> Result<Share, Error> {
+        let mut share = self.share();
+        share.grow_unchecked(bytes);
+        let used = self.used();
+        let fits = used - bytes <= memory::guaranteed(self.bytes_max)
+            || (used <= self.bytes_max.saturating_add(self.bytes_max / 8) && memory::draw(bytes) == Pressure::Low);
+        if fits { Ok(share) } else { Err(Error::AnswersTooLarge(self.bytes_max)) }
+    }
+
+    /// Whether a read that returns `bytes` should reserve them first, and wait for them if necessary.
+    pub fn is_tight(&self, bytes: usize) -> bool {
+        let used = self.whole.as_deref().unwrap_or(self).used();
+        used > self.bytes_max / 2 || (used > memory::guaranteed(self.bytes_max) && memory::draw(bytes) != Pressure::Low)
+    }
+
+    /// A number that changes as long as clients read the replies that wait.
+    pub fn sent(&self) -> usize {
+        self.sent.load(Ordering::Relaxed)
     }
 
     /// The limit for all shares together.
@@ -105,10 +145,15 @@ pub struct Share {
 }
 
 impl Share {
-    /// Whether more than half of the budget is in use. The HTTP/2 server then drops a waiting reply if the client is
+    /// Whether memory for replies is short. The HTTP/2 server then drops a waiting reply if the client is
     /// not reading from its connection.
     pub fn is_budget_tight(&self) -> bool {
-        self.budget.used() > self.budget.bytes_max / 2
+        self.budget.is_tight(0)
+    }
+
+    /// Notes that the client has read a part of the reply.
+    pub fn note_sent(&self) {
+        self.budget.sent.fetch_add(1, Ordering::Relaxed);
     }
 
     /// The error that the client gets if its reply is dropped unsent. A read gets [`Error::AnswerUnread`], which
@@ -123,15 +168,27 @@ impl Share {
     }
 
     /// Reserves `bytes` more. Fails, and leaves the share unchanged, if that would exceed the limit for one reply or
-    /// the limit for all replies.
+    /// the limit for all replies. Under high pressure, only one large share may grow.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Error> {
+        self.grow_if(bytes, |is_alone| match memory::draw(bytes) {
+            Pressure::Low => true,
+            Pressure::High => is_alone,
+            Pressure::Critical => false,
+        })
+    }
+
+    /// Beyond the guaranteed part of the budget, `has_memory` decides. It is told whether the other shares are small.
+    fn grow_if(&mut self, bytes: usize, has_memory: impl Fn(bool) -> bool) -> Result<(), Error> {
         let budget = &self.budget;
         if self.bytes.saturating_add(bytes) > budget.each_bytes_max {
             return Err(Error::AnswerTooLarge(budget.each_bytes_max));
         }
         let mut exceeded = None;
         for level in budget.levels() {
-            if level.used.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) > level.bytes_max {
+            let before = level.used.fetch_add(bytes, Ordering::Relaxed);
+            let used = before.saturating_add(bytes);
+            let guaranteed = memory::guaranteed(level.bytes_max);
+            if used > guaranteed && (used > level.bytes_max || !has_memory(before - self.bytes <= guaranteed)) {
                 exceeded = Some(level.bytes_max);
             }
         }
@@ -166,6 +223,16 @@ impl Drop for Share {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_leave_memory_for_the_replies_to_writes() {
+        let budget = Budget::new(80_000, 80_000);
+        let _read = budget.waiting_share(80_000, true).expect("all that reads get");
+        let _write = budget.write_share(10_000).expect("an eighth more");
+        assert!(budget.write_share(2000).is_err() && budget.waiting_share(2000, true).is_err());
+        let _admitted = budget.waiting_share(10_000, false).expect("another eighth");
+        assert_eq!(budget.waiting_share(2000, false).err(), Some(Error::AnswerLost));
+    }
 
     #[test]
     fn shares_are_bounded_and_return_their_bytes() {

@@ -2,6 +2,7 @@
 //! server derives its memory limits from the usable memory, see `limits.rs`.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,6 +16,23 @@ pub fn memory_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
     let all = machine.totalram as u64 * u64::from(machine.mem_unit);
     least_limit(Path::new("/")).map_or(all, |limit| limit.min(all))
+}
+
+/// Returns a function that measures the memory of this process that the kernel cannot take back.
+pub(crate) fn anonymous_memory() -> std::io::Result<impl Fn() -> usize + Send + Sync> {
+    // It stays open, because the process may run out of files.
+    let file = fs::File::open("/proc/self/statm")?;
+    let mapping = fs::read_to_string("/proc/self/smaps")?;
+    let page = mapping.lines().find_map(|line| line.strip_prefix("KernelPageSize:")?.split_whitespace().next());
+    let page_bytes = page.and_then(|kibibytes| kibibytes.parse().ok()).unwrap_or(4_usize) << 10;
+    Ok(move || {
+        let mut line = [0; 160];
+        let length = file.read_at(&mut line, 0).unwrap_or(0);
+        let mut pages = str::from_utf8(&line[..length]).unwrap_or_default().split(' ').flat_map(str::parse::<usize>);
+        let resident = pages.nth(1).unwrap_or(0);
+        let of_files = pages.next().unwrap_or(0);
+        resident.saturating_sub(of_files) * page_bytes
+    })
 }
 
 /// The lowest memory limit of the control group of this process and those above it. `root` contains `proc` and `sys`.

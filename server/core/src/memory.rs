@@ -1,10 +1,139 @@
-//! Divides the memory of the machine, or of the container, among the queues and batches that grow with the load. Each of
-//! them is a [`Use`] and takes its bound from the table in this file. The shares of the caches and of responses are in
-//! [`limits`](crate::limits).
+//! The memory budget of a member, which is the memory of its container or machine.
+//!
+//! What is in use is measured, not added up: the kernel's count includes the caches, RocksDB, every copy of a request and
+//! the allocator's overhead. Whatever grows with the load calls [`draw`] first, and acts on the [`Pressure`] that it gets.
+//! So memory that one queue has taken is not available to the others. Pressure is local to a member, and must never
+//! influence the replicated state.
+//!
+//! Each [`Use`] also has a ceiling, so that it cannot crowd out the rest, and keeps a [`guaranteed`] part of that under
+//! any pressure, so that it makes progress. The ceilings of the caches and of responses are in [`limits`](crate::limits).
+//!
+//! For example, a member with 192 MiB uses 130 when three lists of 12 MB begin. At 144 MiB the pressure is high: the
+//! lists take turns, and large requests arrive more slowly. Only at 168 MiB would it refuse a new watcher.
 
-use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, OnceLock};
 
 use crate::machine;
+
+static MACHINE_BYTES: LazyLock<u64> = LazyLock::new(machine::memory_bytes);
+static GAUGE: OnceLock<Gauge> = OnceLock::new();
+
+/// How much of the budget is in use.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Pressure {
+    Low,
+    /// More than 3/4. Work that can wait does so.
+    High,
+    /// More than 7/8. Work that cannot wait is refused. The rest is for guaranteed parts and committed writes.
+    Critical,
+}
+
+/// Measures the memory in use, about once for each 64th of the budget that is drawn.
+struct Gauge {
+    budget_bytes: usize,
+    measure: Box<dyn Fn() -> usize + Send + Sync>,
+    reclaim: Box<dyn Fn() + Send + Sync>,
+    /// The bytes that may be drawn before the next measurement. It is 0 under pressure.
+    credit: AtomicUsize,
+    /// See [`Announcement`].
+    announced: AtomicUsize,
+    /// The lowest measurement since `reclaim` last ran.
+    reclaimed_to: AtomicUsize,
+}
+
+impl Gauge {
+    fn new(
+        budget_bytes: usize,
+        measure: impl Fn() -> usize + Send + Sync + 'static,
+        reclaim: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
+        let [credit, announced, reclaimed_to] = [0; 3].map(AtomicUsize::new);
+        Self { budget_bytes, measure: Box::new(measure), reclaim: Box::new(reclaim), credit, announced, reclaimed_to }
+    }
+
+    fn critical_bytes(&self) -> usize {
+        self.budget_bytes / 8 * 7
+    }
+
+    #[inline]
+    fn draw(&self, bytes: usize) -> Pressure {
+        let rest = |credit: usize| (credit > bytes).then(|| credit - bytes);
+        match self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest) {
+            Ok(_) => Pressure::Low,
+            Err(_) => self.draw_measured(bytes),
+        }
+    }
+
+    #[cold]
+    fn draw_measured(&self, bytes: usize) -> Pressure {
+        let step = self.budget_bytes / 64;
+        let coming = bytes.saturating_add(self.announced.load(Ordering::Relaxed));
+        let high = (self.budget_bytes / 4 * 3).saturating_sub(coming);
+        let mut used = (self.measure)();
+        let has_grown = used > self.reclaimed_to.fetch_min(used, Ordering::Relaxed) + step;
+        if used >= high && (has_grown || used.saturating_add(bytes) > self.critical_bytes()) {
+            (self.reclaim)();
+            used = (self.measure)();
+            self.reclaimed_to.store(used, Ordering::Relaxed);
+        }
+        self.credit.store(high.saturating_sub(used).min(step), Ordering::Relaxed);
+        match used {
+            _ if used < high => Pressure::Low,
+            _ if used.saturating_add(bytes) <= self.critical_bytes() => Pressure::High,
+            _ => Pressure::Critical,
+        }
+    }
+}
+
+/// Makes this process keep to its budget. `reclaim` returns the allocator's free memory to the kernel. Without this call,
+/// as in a simulation, only the ceilings apply.
+pub fn enforce(reclaim: fn()) -> std::io::Result<()> {
+    let measure = machine::anonymous_memory()?;
+    GAUGE.get_or_init(|| Gauge::new(*MACHINE_BYTES as usize, measure, reclaim));
+    Ok(())
+}
+
+/// The pressure once the caller has allocated `bytes` more. Nothing has to be returned.
+#[inline]
+pub fn draw(bytes: usize) -> Pressure {
+    GAUGE.get().map_or(Pressure::Low, |gauge| gauge.draw(bytes))
+}
+
+/// The part of a ceiling that is available under any pressure.
+pub const fn guaranteed(ceiling: usize) -> usize {
+    ceiling / 16
+}
+
+/// For work that cannot wait: whether something that has `used` of its `ceiling` has to refuse `bytes` more.
+#[inline]
+pub fn is_exhausted(used: usize, ceiling: usize, bytes: usize) -> bool {
+    used > guaranteed(ceiling) && (used > ceiling || draw(bytes) == Pressure::Critical)
+}
+
+/// The bytes that are left before the pressure is critical, if the budget is enforced.
+pub fn spare_bytes() -> Option<usize> {
+    GAUGE.get().map(|gauge| gauge.critical_bytes().saturating_sub((gauge.measure)()))
+}
+
+/// Memory that apply is going to need. Until this is dropped, work that can wait leaves room for it.
+pub struct Announcement(usize);
+
+impl Announcement {
+    pub fn new(bytes: usize) -> Self {
+        let Some(gauge) = GAUGE.get() else { return Self(0) };
+        gauge.announced.fetch_add(bytes, Ordering::Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        if let Some(gauge) = GAUGE.get() {
+            gauge.announced.fetch_sub(self.0, Ordering::Relaxed);
+        }
+    }
+}
 
 /// Something that takes more memory under load.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -31,7 +160,7 @@ pub enum Use {
     WriteBatch,
     /// The previous values that apply reads for the events of one write batch.
     PreviousValues,
-    /// Large replies to writes, until a net thread takes them.
+    /// Large replies to writes, until the transport takes them. Further ones wait without their values.
     WriteReplies,
     /// Events that wait for the net threads. The tenants together have as much again.
     AppliedEvents,
@@ -41,7 +170,8 @@ pub enum Use {
     ProxyBacklog,
     /// Events that were read from history by key.
     HistoryChunk,
-    /// The previous values of large revisions, from their read until the watchers have received them.
+    /// The previous values of large revisions, from their read until the watchers have received them. Further ones
+    /// are read while they are sent.
     LargeRevisions,
     /// Watchers. Most take a fifth of what they are counted as.
     Watchers,
@@ -49,6 +179,10 @@ pub enum Use {
     Withdrawals,
     /// The keys that one snapshot sorts in memory.
     SnapshotSort,
+    /// The keys in one LeaseTimeToLive response.
+    LeaseKeys,
+    /// The recent events that a net thread keeps for the watchers of one tenant, until its next tick.
+    TenantEvents,
 }
 
 impl Use {
@@ -67,10 +201,12 @@ impl Use {
             Self::UnreadEvents => (16, 64),
             Self::ProxyBacklog => (2, 512),
             Self::HistoryChunk => (64, 16),
-            Self::LargeRevisions => (4, 8192),
+            Self::LargeRevisions => (16, 64),
             Self::Watchers => (3, 65_536),
             Self::Withdrawals => (64, 32),
             Self::SnapshotSort => (32, 32),
+            Self::LeaseKeys => (8, 64),
+            Self::TenantEvents => (256, 1),
         }
     }
 
@@ -81,7 +217,6 @@ impl Use {
 
     /// The bound of something that so many net threads share.
     pub fn bytes_of_threads(self, threads: usize) -> usize {
-        static MACHINE_BYTES: LazyLock<u64> = LazyLock::new(machine::memory_bytes);
         self.bytes_on(*MACHINE_BYTES, threads)
     }
 
@@ -98,8 +233,38 @@ impl Use {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::limits;
+
+    #[test]
+    fn all_uses_draw_on_what_is_measured() {
+        let used = Arc::new(AtomicUsize::new(0));
+        let measured = used.clone();
+        let gauge = Gauge::new(6400, move || measured.load(Ordering::Relaxed), || {});
+        for (pressure, bytes) in [(Pressure::Low, 4790..5000), (Pressure::High, 5590..5620)] {
+            while gauge.draw(10) == pressure {
+                // With a copy that nobody has drawn.
+                assert!(used.fetch_add(20, Ordering::Relaxed) < 6400);
+            }
+            assert!(bytes.contains(&used.load(Ordering::Relaxed)), "{pressure:?} up to {used:?}");
+        }
+        assert_eq!(gauge.draw(10), Pressure::Critical);
+        used.store(1000, Ordering::Relaxed);
+        assert_eq!([0, 4000, 5000].map(|bytes| gauge.draw(bytes)), [Pressure::Low, Pressure::High, Pressure::Critical]);
+        gauge.announced.store(5000, Ordering::Relaxed);
+        assert_eq!(gauge.draw(0), Pressure::High);
+    }
+
+    #[test]
+    fn free_memory_of_the_allocator_is_no_pressure() {
+        let used = Arc::new(AtomicUsize::new(6000));
+        let measured = used.clone();
+        let gauge =
+            Gauge::new(6400, move || measured.load(Ordering::Relaxed), move || used.store(9, Ordering::Relaxed));
+        assert_eq!(gauge.draw(10), Pressure::Low);
+    }
 
     #[test]
     fn a_stalled_write_path_fits_with_any_number_of_threads() {

@@ -162,6 +162,14 @@ pub type RequestStream<T> = LocalBoxStream<'static, Result<T, Error>>;
 /// may receive the same event. The message is the concatenation of the parts. The transport adds its own framing.
 pub type MessageParts = SmallVec<[Bytes; 3]>;
 
+/// A message that is too large to be kept in memory. It is produced while the client reads it.
+pub struct LongMessage {
+    /// The length of all pieces.
+    pub bytes: usize,
+    /// Each piece consists of whole protobuf fields, and none is empty. An error ends the call.
+    pub pieces: LocalBoxStream<'static, Result<Bytes, Error>>,
+}
+
 /// Counts the bytes that wait in a set of [`Sink`]s, to limit the memory that slow clients take together. A buffer that
 /// several sinks share counts once, until the last of them drops it.
 pub struct Backlog {
@@ -241,7 +249,11 @@ pub struct Sink {
 struct SinkState {
     /// `queued_bytes` is the sum of the sizes of its messages.
     queue: VecDeque<MessageParts>,
+    /// Each has a message without parts in its place in `queue`.
+    long: VecDeque<LongMessage>,
     queued_bytes: usize,
+    /// See [`Sink::progress`].
+    progress: u32,
     bytes_max: usize,
     /// The count that this sink shares with others. It includes the memory of the messages in `queue`.
     backlog: Option<Arc<Backlog>>,
@@ -296,6 +308,7 @@ impl SinkState {
     fn clear(&mut self) {
         self.queue.iter().for_each(|parts| self.forget_message(parts));
         self.queue = VecDeque::new();
+        self.long = VecDeque::new();
         self.queued_bytes = 0;
     }
 }
@@ -310,6 +323,8 @@ impl Drop for SinkState {
 pub enum NextMessage {
     /// The next message.
     Message(MessageParts),
+    /// The next message, of a watch with `prev_kv`.
+    Long(LongMessage),
     /// The queue is empty and the call has ended with this status.
     End(Result<(), Error>),
     /// The queue is empty. The sink wakes the waker that was passed to `take` when a message arrives or the call ends.
@@ -322,7 +337,9 @@ impl Sink {
         Self {
             shared: Rc::new(RefCell::new(SinkState {
                 queue: VecDeque::new(),
+                long: VecDeque::new(),
                 queued_bytes: 0,
+                progress: 0,
                 bytes_max,
                 backlog: None,
                 closed: false,
@@ -411,6 +428,32 @@ impl Sink {
         }
     }
 
+    /// Queues a long message. The producer must not push messages without parts.
+    pub fn push_long(&self, message: LongMessage) {
+        if self.is_closed() {
+            return;
+        }
+        {
+            let mut state = self.shared.borrow_mut();
+            state.queued_bytes += message.bytes;
+            state.pushed_bytes += message.bytes;
+            state.long.push_back(message);
+        }
+        self.push(MessageParts::new());
+    }
+
+    /// A number that changes as long as the client reads; `None` if the transport waits for a message.
+    pub fn progress(&self) -> Option<u32> {
+        let state = self.shared.borrow();
+        state.reader.is_none().then_some(state.progress)
+    }
+
+    /// For the transport: notes that the client has read a piece of a message.
+    pub fn note_progress(&self) {
+        let mut state = self.shared.borrow_mut();
+        state.progress = state.progress.wrapping_add(1);
+    }
+
     /// Ends the call with the status `end`, after the queued messages are sent. Only the first status counts.
     pub fn finish(&self, end: Result<(), Error>) {
         let waker = {
@@ -491,10 +534,19 @@ impl Sink {
                     if state.queue.is_empty() && state.queue.capacity() > KEPT_CAPACITY {
                         state.queue = VecDeque::new();
                     }
+                    state.progress = state.progress.wrapping_add(1);
+                    let message = if parts.is_empty()
+                        && let Some(long) = state.long.pop_front()
+                    {
+                        state.queued_bytes -= long.bytes;
+                        NextMessage::Long(long)
+                    } else {
+                        NextMessage::Message(parts)
+                    };
                     let refill = state.awaits_credit && state.queued_bytes <= state.bytes_max_now() / 2;
                     let call = if refill { state.on_credit.clone() } else { None };
                     state.awaits_credit &= !refill;
-                    (NextMessage::Message(parts), call)
+                    (message, call)
                 }
                 None => match &state.end {
                     Some(end) => (NextMessage::End(end.clone()), None),

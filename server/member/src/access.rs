@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use daymark_core::command::Identity;
 use daymark_core::error::{Code, Error};
+use daymark_core::memory::Use;
 use daymark_core::request::{Context, Request};
 use daymark_core::subject::{Client, KEY_BYTES_MAX};
 use daymark_state::apply::state::lease;
@@ -34,9 +35,6 @@ use crate::read::Reader;
 /// A renewal requires the permission to write every key of the lease. The check reads this many bytes of keys, and then
 /// lets the net thread run other tasks before it continues.
 pub const LEASE_KEYS_INLINE_BYTES_MAX: usize = 64 << 10;
-/// Bytes of keys in a LeaseTimeToLive response: some 500,000 usual keys. A request for more fails. Kubernetes attaches
-/// at most a thousand keys to a lease.
-pub const LEASE_KEYS_BYTES_MAX: usize = 64 << 20;
 /// A call such as Lock waits for other clients. Meanwhile, the member renews the caller's auth token this many times
 /// within the token's lifetime. So the token is valid when the wait ends.
 pub const TOKEN_USES_IN_LIFE: u32 = 3;
@@ -235,8 +233,8 @@ impl Access {
                     authorize::read_key(&rights, caller.as_ref(), key)?;
                 }
                 bytes += key.len() + size_of::<Bytes>();
-                if bytes > LEASE_KEYS_BYTES_MAX {
-                    return Err(Error::ResponseTooLarge(bytes, LEASE_KEYS_BYTES_MAX));
+                if bytes > Use::LeaseKeys.bytes() {
+                    return Err(Error::ResponseTooLarge(bytes, Use::LeaseKeys.bytes()));
                 }
                 keys.push(Bytes::copy_from_slice(key));
                 Ok(())

@@ -573,8 +573,10 @@ fn large_replies_to_writes_share_a_budget() {
         let answers = join_all((0..10).map(|_| frontend.proposer.propose(Kind::Txn, None, &txn))).await;
         assert_eq!(frontend.shared.published.keyspace.current_revision(), before + 10, "all writes have succeeded");
         let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
-        assert_eq!(errors, vec![Error::AnswerLost; 6], "four replies of 60 MiB fit");
-        assert!(frontend.call(&context, Request::Txn(txn)).await.is_ok(), "the other callers have taken their replies");
+        assert_eq!(errors, vec![Error::AnswerLost; 9], "one reply of 60 MiB keeps its values");
+        for reply in join_all((0..3).map(|_| frontend.call(&context, Request::Txn(txn.clone())))).await {
+            assert!(reply.expect("clients get the values from history").encoded_len() > 60 << 20);
+        }
     });
     member.stop();
 }

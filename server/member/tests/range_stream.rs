@@ -53,6 +53,7 @@ async fn next(sink: &Sink) -> Result<Option<Bytes>, Error> {
     std::future::poll_fn(|context| match sink.take(context.waker()) {
         NextMessage::Message(parts) => std::task::Poll::Ready(Ok(Some(parts.concat().into()))),
         NextMessage::End(end) => std::task::Poll::Ready(end.map(|()| None)),
+        NextMessage::Long(_) => unreachable!("no large previous values are watched"),
         NextMessage::Pending => std::task::Poll::Pending,
     })
     .await

@@ -50,6 +50,7 @@ async fn stream(
                     }
                 }
                 NextMessage::End(end) => return (messages, end),
+                NextMessage::Long(_) => unreachable!("no large previous values are watched"),
                 NextMessage::Pending => tokio::time::sleep(std::time::Duration::from_millis(1)).await,
             }
         }

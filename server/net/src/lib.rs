@@ -49,6 +49,7 @@ use handler::Handler;
 use listen::accept::{self, Accepted, Distributor, NetThreadMessage, Ticket};
 use listen::eviction::EvictionQueue;
 use listen::listener::BoundListener;
+pub use partial_requests::SMALL_BYTES_MAX;
 pub use thread::NetOptions;
 use thread::NetThread;
 

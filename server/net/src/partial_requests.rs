@@ -12,7 +12,8 @@
 //!
 //! 1. Above a quarter of their limit, the connections that hold much are paced, see `http2/pacing.rs`.
 //! 2. Above half, such connections are read one at a time, until their clients have learned of the pace.
-//! 3. Above the limit, the requests that have made no progress for longest are refused. There is no timeout.
+//! 3. Above the limit, the requests that have made no progress for longest are refused. There is no timeout. While
+//!    it is the member that holds requests back, they may first borrow spare memory.
 //!
 //! A distant client would wait a round trip for the reservation of each large request. So while memory is ample, a few
 //! connections get an *advance*, and send large requests unasked. They are so few that all they may send has room to wait.
@@ -27,9 +28,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::memory::Use;
-use futures_util::future::LocalBoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use daymark_core::memory::{self, Pressure, Use};
+use futures_util::future::{LocalBoxFuture, OptionFuture};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::listen::eviction::{EvictionQueue, Waiter};
@@ -37,13 +38,15 @@ use super::listen::eviction::{EvictionQueue, Waiter};
 /// The memory that is counted for a request in addition to its body.
 pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
 /// The largest body that never waits for memory or for a window. Reads, lease calls and most writes are smaller.
-pub(crate) const SMALL_BYTES_MAX: usize = 2 << 10;
+pub const SMALL_BYTES_MAX: usize = 2 << 10;
 /// The most that a connection with an advance may send unasked: 12 MB a second at a round trip of 500 ms.
 pub(crate) const ADVANCE_BYTES: usize = 8 << 20;
 /// A paced connection may always send two medium requests at a time. One whose requests hold less is never paced.
 pub(crate) const PACE_BYTES_MIN: usize = 128 << 10;
 /// Before the next connection is read in a crowd, the requests of the last one have this long to complete.
 const CROWD_PAUSE: Duration = Duration::from_millis(20);
+/// With borrowed memory, the waiting requests take at most this many times their limit.
+const BORROWED_LIMITS_MAX: usize = 3;
 /// A client is distant if a large request has taken this long to arrive.
 const DISTANT: Duration = Duration::from_millis(20);
 /// While other requests wait for memory, a large request must receive at least `PROGRESS_BYTES` in each interval of
@@ -64,31 +67,45 @@ impl MemoryPool {
         Arc::new(Self { free: Arc::new(Semaphore::new(bytes)), bytes, waiters: AtomicUsize::new(0) })
     }
 
-    /// A request that is larger than the pool waits until it can have all of it.
+    /// A request that is larger than the pool waits until it can have all of it. Under pressure, requests count several
+    /// times, so fewer are in progress.
     fn permits(&self, bytes: usize) -> u32 {
-        bytes.min(self.bytes) as u32
+        let weight = match memory::draw(bytes) {
+            Pressure::Low => 1,
+            Pressure::High => 2,
+            Pressure::Critical => 16,
+        };
+        (weight * bytes).min(self.bytes) as u32
     }
 
     fn try_reserve(&self, bytes: usize) -> Option<MemoryPermit> {
         self.free.clone().try_acquire_many_owned(self.permits(bytes)).ok().map(MemoryPermit)
     }
 
-    /// Reserves `bytes`. While that is pending, `asks` holds the place in the queue.
+    /// Reserves `bytes`. While that is pending, `asks` holds the place in the queue. Of the requests that have the same
+    /// `line`, only one is in that queue at a time.
     fn poll_reserve(
         self: &Arc<Self>,
         asks: &mut Option<MemoryRequest>,
         bytes: usize,
+        line: Option<&Rc<ConnectionRequests>>,
         cx: &mut Context<'_>,
     ) -> Poll<MemoryPermit> {
         if asks.is_none()
+            && line.is_none_or(|connection| connection.asking.try_lock().is_ok())
             && let Some(permit) = self.try_reserve(bytes)
         {
             return Poll::Ready(permit);
         }
         let request = asks.get_or_insert_with(|| {
             self.waiters.fetch_add(1, Ordering::Relaxed);
-            let permit = self.free.clone().acquire_many_owned(self.permits(bytes));
-            let permit = Box::pin(async { MemoryPermit(permit.await.expect("it is never closed")) });
+            let pool = self.clone();
+            let line = line.cloned();
+            let permit = Box::pin(async move {
+                let _first = OptionFuture::from(line.as_ref().map(|connection| connection.asking.lock())).await;
+                let permit = pool.free.clone().acquire_many_owned(pool.permits(bytes));
+                MemoryPermit(permit.await.expect("it is never closed"))
+            });
             MemoryRequest { pool: self.clone(), permit }
         });
         let permit = ready!(request.permit.as_mut().poll(cx));
@@ -138,11 +155,22 @@ impl PartialRequests {
     }
 
     pub fn new(waiting_bytes_max: usize, medium_bytes: usize, large_bytes: usize) -> Self {
+        let [medium, large] = [medium_bytes, large_bytes].map(MemoryPool::new);
+        let pools = [medium.clone(), large.clone()];
+        let is_too_much = move |total: usize, bytes: usize| {
+            if total <= waiting_bytes_max {
+                return total > waiting_bytes_max / 2 && memory::draw(bytes) == Pressure::Critical;
+            }
+            let may_borrow = total / BORROWED_LIMITS_MAX <= waiting_bytes_max
+                && pools.iter().any(|pool| pool.waiters.load(Ordering::Relaxed) > 0)
+                && memory::spare_bytes().is_some();
+            !may_borrow || memory::draw(bytes) == Pressure::Critical
+        };
         Self {
-            waiting: EvictionQueue::new(waiting_bytes_max),
+            waiting: EvictionQueue::with(is_too_much),
             waiting_bytes_max,
-            medium: MemoryPool::new(medium_bytes),
-            large: MemoryPool::new(large_bytes),
+            medium,
+            large,
             advances: Arc::new(Semaphore::new(large_bytes / ADVANCE_BYTES)),
             reading: Arc::new(Semaphore::new(1)),
             progress_interval: PROGRESS_INTERVAL,
@@ -156,7 +184,7 @@ impl PartialRequests {
 
     /// Whether connections that hold much should be paced.
     pub fn is_short(&self) -> bool {
-        self.bytes() > self.waiting_bytes_max / 4
+        self.bytes() > self.waiting_bytes_max / 4 || memory::draw(0) != Pressure::Low
     }
 
     /// Whether connections that hold much should wait for [`Self::turn_to_read`].
@@ -188,6 +216,8 @@ pub(crate) struct ConnectionRequests {
     bytes: Cell<usize>,
     /// For the medium requests that may be on their way while the connection is paced.
     pace: std::cell::OnceCell<Arc<MemoryPool>>,
+    /// Held by the large request that asks for memory. So connections take turns, however many requests each has.
+    asking: Mutex<()>,
 }
 
 impl ConnectionRequests {
@@ -293,14 +323,15 @@ impl PartialRequest {
         if let (Some((connection, _)), None) = (&self.connection, &self.turn) {
             let new_pace = || MemoryPool::new((self.all.waiting_bytes_max / 128).max(PACE_BYTES_MIN));
             let pace = connection.pace.get_or_init(new_pace);
-            self.turn = Some(ready!(pace.poll_reserve(&mut self.asks_for_turn, bytes, cx)));
+            self.turn = Some(ready!(pace.poll_reserve(&mut self.asks_for_turn, bytes, None, cx)));
         }
         Poll::Ready(())
     }
 
     /// Reserves `bytes` of memory for a large request. While this is pending, call [`Self::poll_wait`], too.
     pub fn poll_memory(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
-        self.memory = Some(ready!(self.all.large.poll_reserve(&mut self.asks, bytes, cx)));
+        let line = self.connection.as_ref().map(|(connection, _)| connection);
+        self.memory = Some(ready!(self.all.large.poll_reserve(&mut self.asks, bytes, line, cx)));
         self.served_at = Some(Instant::now());
         self.waiter.leave();
         self.count_in_connection(0);
@@ -339,7 +370,7 @@ impl PartialRequest {
         if self.memory.is_none() && message.len() > SMALL_BYTES_MAX {
             self.asks = None;
             let bytes = PARTIAL_REQUEST_OVERHEAD_BYTES + message.len();
-            let reserve = |cx: &mut Context<'_>| match self.all.medium.poll_reserve(&mut self.asks, bytes, cx) {
+            let reserve = |cx: &mut Context<'_>| match self.all.medium.poll_reserve(&mut self.asks, bytes, None, cx) {
                 Poll::Ready(memory) => Poll::Ready(Ok(memory)),
                 Poll::Pending => self.poll_wait(bytes, cx).map(Err),
             };
@@ -416,6 +447,25 @@ mod tests {
             assert!(has_memory(fourth, 1));
             assert_eq!(all.large.waiters.load(Ordering::Relaxed), 0);
         });
+    }
+
+    #[test]
+    fn connections_take_turns_at_the_memory_for_large_requests() {
+        let all = Rc::<PartialRequests>::default();
+        let has_memory = |request: &mut PartialRequest| {
+            poll_fn(|cx| request.poll_memory(all.large.bytes, cx)).now_or_never().is_some()
+        };
+        let [flooding, quiet] = [(); 2].map(|()| Rc::<ConnectionRequests>::default());
+        let mut requests = [&flooding, &flooding, &flooding, &quiet].map(|connection| {
+            let mut request = PartialRequest::new(all.clone());
+            request.join(connection.clone());
+            has_memory(&mut request);
+            request
+        });
+        for (done, next) in [(0, 1), (1, 3), (3, 2)] {
+            requests[done].end();
+            assert!(has_memory(&mut requests[next]), "request {next}");
+        }
     }
 
     #[test]

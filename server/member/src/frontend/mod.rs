@@ -26,6 +26,7 @@ use daymark_core::budget::Budget;
 use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
+use daymark_core::memory::Use;
 use daymark_core::parts::WireRange;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
 use daymark_core::rpc::{Rpc, Scope};
@@ -62,9 +63,6 @@ use crate::services::queue::{Execute, Queues};
 use crate::services::snapshot::Snapshots;
 use crate::services::top::{SharedTop, Top};
 use quota::Quota;
-
-/// The recent events that a net thread keeps for the watchers of one tenant, until its next tick.
-const TENANT_RING_BYTES_MAX: usize = 1 << 20;
 
 /// What the front ends of one tenant, or of tenant zero, share over all net threads.
 pub struct Shared {
@@ -203,7 +201,7 @@ impl Frontend {
     /// Creates the front end of the tenant of `shared`, on the thread of this one, which must be that of tenant zero.
     /// The two share their command batches. The caller must spawn [`Frontend::run_for_tenant`].
     pub fn for_tenant(&self, shared: Arc<Shared>) -> Rc<Self> {
-        let watch = WatchOptions { ring_bytes_max: TENANT_RING_BYTES_MAX, ..self.engine.borrow().options.clone() };
+        let watch = WatchOptions { ring_bytes_max: Use::TenantEvents.bytes(), ..self.engine.borrow().options.clone() };
         let frontend = Self::build(shared, self.thread, watch, self.history_pool.clone(), Some(self));
         tenant::join_backlog(&mut frontend.engine.borrow_mut(), &self.engine.borrow());
         frontend

@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use daymark_core::backlog::{self, Backlog};
@@ -30,11 +30,13 @@ use daymark_core::budget::{Budget, Share};
 use daymark_core::command::{self, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::memory;
 use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
+use daymark_state::apply::reply_memory::HeldReply;
 use daymark_state::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, ReplyTo};
 use prost::Message;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Mutex, Notify, oneshot};
 use tokio::time::Instant;
 
 use super::COMMAND_BATCH_COUNT_MAX;
@@ -55,6 +57,9 @@ pub const COMMAND_BATCH_AGE_SHARE: u32 = 3;
 
 /// The memory of a waiting call, in addition to its command.
 const CALL_BYTES: usize = 1536;
+/// So many full batches keep the log busy. Further ones would only use up their request timeout.
+const FULL_BATCHES_WANTED: usize = 16;
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The callback that passes a finished batch to Raft.
 pub type Propose = Box<dyn Fn(CommandBatch)>;
@@ -70,6 +75,8 @@ pub struct Batcher {
     state: RefCell<Batches>,
     /// Notified when there may be a batch to propose.
     work: Notify,
+    /// The callers of [`Self::wait_for_room`], in their order.
+    held_back: Mutex<()>,
 }
 
 /// Invariant: `in_flight` has at most `COMMAND_BATCHES_IN_FLIGHT_MAX` batches, unless `distance` allows more.
@@ -187,6 +194,7 @@ impl Batcher {
             keys_max: Cell::new(COMMAND_BATCH_COUNT_MAX),
             state: RefCell::default(),
             work: Notify::new(),
+            held_back: Mutex::default(),
         }
     }
 
@@ -263,6 +271,36 @@ impl Batcher {
         state.backlog.admit(batches, time_left.map_or(self.timeout, |left| left.min(self.timeout)), now)
     }
 
+    /// Whether a write is delayed instead of refused: its client has more than the request timeout, and the backlog
+    /// consists of large writes, which flow control slows down.
+    #[inline]
+    pub fn delays(&self, time_left: impl FnOnce() -> Option<Duration>) -> bool {
+        let state = self.state.borrow();
+        let is_large = |batch: &Batch| batch.bytes.len() > batch.callers.len() * daymark_net::SMALL_BYTES_MAX;
+        state.full.front().is_some_and(is_large)
+            && !state.is_leaderless
+            && time_left().is_none_or(|left| left > self.timeout)
+    }
+
+    /// For a write that it [`delays`](Self::delays): waits until the backlog is short, but only for half of `time_left`
+    /// and a few request timeouts.
+    pub async fn wait_for_room(&self, time_left: Option<Duration>) {
+        let mut share = self.state.borrow().memory.share();
+        let has_room = || self.state.borrow().full.len() < FULL_BATCHES_WANTED && self.admit_within(None).is_ok();
+        if self.state.borrow().is_out_of_memory(false) {
+            return;
+        }
+        share.grow_unchecked(CALL_BYTES);
+        let room = async {
+            let _first = self.held_back.lock().await;
+            while !has_room() {
+                tokio::time::sleep(ROOM_CHECK_INTERVAL).await;
+            }
+        };
+        let _ =
+            tokio::time::timeout(time_left.map_or(self.timeout, |left| (left / 2).min(4 * self.timeout)), room).await;
+    }
+
     /// Adds a command to the open batch, and returns a future for the result of applying it. Fails with
     /// `TooManyRequests` if too many bytes are queued. If the caller drops the future, the command still takes effect,
     /// unless the command is waiting for a leader.
@@ -295,7 +333,7 @@ impl Batcher {
         if !state.full.is_empty() {
             // The keys of a disconnected client remain until its lease is revoked.
             let has_priority = self.revokes_first && matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpire);
-            if state.memory.used() / if has_priority { 2 } else { 1 } > state.memory.bytes_max() {
+            if state.is_out_of_memory(has_priority) {
                 return Err(Error::TooManyRequests);
             }
         }
@@ -336,7 +374,7 @@ impl Batcher {
         }
         drop(guard);
         self.seal(false);
-        Ok(Submitted { result, since })
+        Ok(Submitted { result, since, held: None })
     }
 
     /// Proposes the open batch at the end of each turn that has added commands. Never returns.
@@ -423,6 +461,13 @@ impl Batcher {
 }
 
 impl Batches {
+    fn is_out_of_memory(&self, has_priority: bool) -> bool {
+        let used = self.memory.used() / if has_priority { 2 } else { 1 };
+        let bytes_max = self.memory.bytes_max();
+        // Flow control keeps large requests from taking more than two thirds.
+        used > bytes_max / 3 * 2 && memory::is_exhausted(used, bytes_max, CALL_BYTES)
+    }
+
     fn close_open(&mut self) {
         let mut batch = self.open.take();
         batch.share.insert(self.memory.share()).grow_unchecked(batch.bytes.len() + batch.callers.len() * CALL_BYTES);
@@ -502,6 +547,8 @@ impl Batches {
 pub struct Submitted {
     result: oneshot::Receiver<Answer>,
     since: Instant,
+    /// Once the future has ended: [`Answer::held`].
+    pub held: Option<Box<HeldReply>>,
 }
 
 impl Submitted {
@@ -516,9 +563,11 @@ impl Future for Submitted {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CommandResult> {
         // The batcher answers every command, unless its thread ends.
-        Pin::new(&mut self.result)
-            .poll(context)
-            .map(|answer| answer.map_or(Err(Error::Stopped), |answer| answer.result))
+        let Ok(answer) = ready!(Pin::new(&mut self.result).poll(context)) else {
+            return Poll::Ready(Err(Error::Stopped));
+        };
+        self.held = answer.held;
+        Poll::Ready(answer.result)
     }
 }
 

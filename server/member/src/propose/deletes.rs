@@ -24,7 +24,7 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::LeaseExpire;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::memory::Use;
+use daymark_core::memory::{self, Announcement, Pressure, Use};
 use daymark_core::messages::all_ops;
 use daymark_core::request::Request;
 use daymark_state::apply::state::{bookmarks, lease};
@@ -32,14 +32,12 @@ use daymark_state::published::Published;
 use daymark_state::published::journals::{JournalRanges, Overlap};
 use daymark_state::query;
 use daymark_storage::backend::at_once;
-use daymark_storage::mvcc::layout::LARGE_VALUE_BYTES_MIN;
 use daymark_storage::mvcc::{KeyRange, Keyspace, ReadError, ReadTxn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::COMMAND_BATCH_COUNT_MAX;
 use super::Proposer;
-use super::batcher::COMMAND_BATCHES_IN_FLIGHT_MAX;
 use crate::config::requests::Settings;
 use crate::pool::Payer;
 use crate::pool::Pool;
@@ -74,6 +72,15 @@ struct DeleteSize {
 }
 
 impl DeleteSize {
+    fn cost(self, per_key: u64, per_row: u64) -> u64 {
+        let overhead = self.keys.saturating_mul(per_key).saturating_add(self.journal_rows.saturating_mul(per_row));
+        overhead.saturating_add(self.bytes.saturating_mul(2))
+    }
+
+    fn memory_bytes(self) -> usize {
+        self.cost(DELETED_KEY_MEMORY_BYTES, JOURNAL_ROW_MEMORY_BYTES) as usize
+    }
+
     fn plus(self, other: Self) -> Self {
         Self {
             keys: self.keys.saturating_add(other.keys),
@@ -99,18 +106,20 @@ struct Capacity {
 }
 
 impl Capacity {
+    /// Whether the member's other work leaves too little memory for deletes of this size at the moment.
+    fn is_taken(&self, size: DeleteSize) -> bool {
+        let bytes = size.memory_bytes();
+        bytes > memory::guaranteed(self.memory_bytes as usize) && memory::draw(bytes) == Pressure::Critical
+    }
+
     /// Fails if a delete of this size does not fit.
-    fn check(&self, DeleteSize { keys, journal_rows, bytes }: DeleteSize) -> Result<(), Error> {
-        let sum = |per_key: u64, per_row: u64| {
-            let overhead = keys.saturating_mul(per_key).saturating_add(journal_rows.saturating_mul(per_row));
-            overhead.saturating_add(bytes.saturating_mul(2))
-        };
+    fn check(&self, size: DeleteSize) -> Result<(), Error> {
         // The data takes disk space twice: once for the flush, and once for the merge that follows, which removes the
         // old files last.
-        if sum(2 * DELETED_KEY_DISK_BYTES, 2 * DELETED_KEY_DISK_BYTES) > self.disk_bytes {
+        if size.cost(2 * DELETED_KEY_DISK_BYTES, 2 * DELETED_KEY_DISK_BYTES) > self.disk_bytes {
             return Err(Error::NoSpace);
         }
-        match sum(DELETED_KEY_MEMORY_BYTES, JOURNAL_ROW_MEMORY_BYTES) > self.memory_bytes {
+        match size.memory_bytes() as u64 > self.memory_bytes {
             true => Err(Error::DeleteTooLarge(self.memory_bytes)),
             false => Ok(()),
         }
@@ -146,6 +155,7 @@ pub struct Reservation {
     reserved: Arc<Reserved>,
     size: DeleteSize,
     is_estimate: bool,
+    _announcement: Option<Announcement>,
 }
 
 impl Drop for Reservation {
@@ -230,17 +240,16 @@ impl Deletes {
         Box::pin(self.measure(Deleted::Ranges(ranges))).await.map(Some)
     }
 
-    /// As how many keys a request counts in its batch because it returns or rewrites stored values. Such a request is
+    /// As how many keys a request counts in its batch because it rewrites stored values. Such a request is
     /// small, but apply holds the values of a whole batch at once. So if the store has large values, fewer share a batch.
     #[inline]
-    pub fn weight_of_old_values(&self, request: &Request) -> usize {
-        let values = old_values(request);
+    pub fn weight_of_rewritten_values(&self, request: &Request) -> usize {
+        let values = rewritten_values(request);
         if values == 0 {
             return 0;
         }
-        let batches = (COMMAND_BATCHES_IN_FLIGHT_MAX + 1) * self.published.threads.len();
         let bytes = values * self.published.keyspace.largest_record_bytes() as usize;
-        (bytes * self.proposer.batcher.keys_max()).div_ceil(Use::WriteReplies.bytes() / batches)
+        (bytes * self.proposer.batcher.keys_max()).div_ceil(Use::RaftQueue.bytes() / 2)
     }
 
     /// The most journals that contain one key of a request. It deletes `ranges`, and writes `keys` single keys, which
@@ -309,11 +318,13 @@ impl Deletes {
         let size = self.size_at_most(keys, overlap.journals, overlap.journals + overlap.with_prev_kv);
         let mut totals = self.reserved.totals.lock();
         let estimated = totals.estimated.plus(size);
-        if self.capacity().check(totals.measured.plus(estimated)).is_err() {
+        let capacity = self.capacity();
+        let all = totals.measured.plus(estimated);
+        if capacity.check(all).is_err() || capacity.is_taken(all) {
             return None;
         }
         totals.estimated = estimated;
-        Some(Reservation { reserved: self.reserved.clone(), size, is_estimate: true })
+        Some(Reservation { reserved: self.reserved.clone(), size, is_estimate: true, _announcement: None })
     }
 
     /// The upper bound for `keys` keys. Each key adds `rows` rows to journals, and its pair is copied `copies` times.
@@ -324,9 +335,8 @@ impl Deletes {
         let keyspace = &self.published.keyspace;
         let largest = keyspace.largest_record_bytes().max(self.settings.max_request_bytes as u64);
         let (usage, of_keys) = (keyspace.usage(), keys.saturating_mul(largest));
-        // History gets no copy of a large separate value, but a journal does.
-        let not_large = usage.separate_bytes.min(keys.saturating_mul(LARGE_VALUE_BYTES_MIN as u64));
-        let in_history = of_keys.min(usage.live_bytes - usage.separate_bytes + not_large);
+        // History gets no copy of a separate value, but a journal does.
+        let in_history = of_keys.min(usage.live_bytes - usage.separate_bytes);
         let bytes = in_history.saturating_add(of_keys.min(usage.live_bytes).saturating_mul(copies));
         DeleteSize { keys, journal_rows: keys.saturating_mul(rows), bytes }
     }
@@ -344,10 +354,11 @@ impl Deletes {
             // It gets the notifications from here on.
             let released = self.reserved.released.notified();
             match self.reserve(size).await {
-                Err(Error::TooManyRequests) => {}
+                Err(Error::TooManyRequests) if tokio::time::Instant::now() < deadline => {}
                 result => return result,
             }
-            tokio::time::timeout_at(deadline, released).await.map_err(|_| Error::TooManyRequests)?;
+            // Other work releases its memory without a notification.
+            let _ = tokio::time::timeout(limits::NET_TICK, released).await;
         }
     }
 
@@ -357,7 +368,11 @@ impl Deletes {
     /// If deleting the keys of a lease needs too much memory, the lease is revoked in several steps. An expiry cannot
     /// be refused, and deleting all of the keys at once could make every member run out of memory.
     pub async fn measure_expired(&self, due: LeaseExpire) -> Result<(ExpiryStep, Option<Reservation>), Error> {
-        let (keyspace, capacity) = (self.published.keyspace.clone(), self.capacity());
+        let keyspace = self.published.keyspace.clone();
+        let mut capacity = self.capacity();
+        let ceiling = capacity.memory_bytes as usize;
+        capacity.memory_bytes =
+            memory::spare_bytes().unwrap_or(ceiling).clamp(memory::guaranteed(ceiling), ceiling) as u64;
         let journals = self.published.journals.load_full();
         let (_waits, caller) = CancelOnDrop::begin();
         // This does not run on the pool, because all expired leases of the cluster would wait there behind long reads.
@@ -380,8 +395,12 @@ impl Deletes {
                 Error::DeleteTooLarge(_) => Error::TooManyRequests,
                 error => error,
             })?;
+            if self.capacity().is_taken(measured) {
+                return Err(Error::TooManyRequests);
+            }
             totals.measured = measured;
-            Reservation { reserved: self.reserved.clone(), size, is_estimate: false }
+            let announcement = Some(Announcement::new(size.memory_bytes()));
+            Reservation { reserved: self.reserved.clone(), size, is_estimate: false, _announcement: announcement }
         };
         loop {
             let mut done = pin!(self.reserved.released.notified());
@@ -508,9 +527,7 @@ impl<'a> SizeMeter<'a> {
         let mut verdict = Ok(());
         for range in ranges {
             now.for_each_head(range, &mut |key, kv| {
-                // Other members may have a smaller value inline, and watchers get it with the event.
-                let counts = self.counts_large_values || kv.value_len < LARGE_VALUE_BYTES_MIN;
-                let counted_len = if counts { kv.value_len } else { kv.value.len() };
+                let counted_len = if self.counts_large_values { kv.value_len } else { kv.value.len() };
                 verdict = self.add(key, counted_len, kv.value_len);
                 if verdict.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
@@ -533,49 +550,20 @@ impl<'a> SizeMeter<'a> {
     }
 }
 
-/// The number of operations in `request` that return or rewrite a stored value.
+/// The number of operations in `request` that write a stored value again.
 #[inline]
-fn old_values(request: &Request) -> usize {
-    let txn = match request {
-        Request::Put(put) => return usize::from(put.prev_kv || put.ignore_value),
-        Request::DeleteRange(delete) => return usize::from(delete.prev_kv),
-        Request::Txn(txn) => txn,
-        _ => return 0,
-    };
-    // A compare-and-swap returns a value about as large as the one that it brings, and the bytes of a batch are bounded.
-    let put_key = match txn.success.first().and_then(|op| op.request.as_ref()) {
-        Some(Op::RequestPut(put)) => Some(&put.key),
-        _ => None,
-    };
-    let mut values = 0;
-    for op in all_ops(txn) {
-        values += usize::from(match op {
-            Op::RequestPut(put) => put.prev_kv || put.ignore_value,
-            Op::RequestDeleteRange(delete) => delete.prev_kv,
-            Op::RequestRange(range) => !range.keys_only && !range.count_only && put_key != Some(&range.key),
-            Op::RequestTxn(_) => false,
-        });
+fn rewritten_values(request: &Request) -> usize {
+    match request {
+        Request::Put(put) => usize::from(put.ignore_value),
+        Request::Txn(txn) => all_ops(txn).filter(|op| matches!(op, Op::RequestPut(put) if put.ignore_value)).count(),
+        _ => 0,
     }
-    values
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use daymark_api::etcdserverpb as pb;
     use daymark_state::published::journals::JournalRef;
-
-    #[test]
-    fn reads_in_a_transaction_count_unless_it_brings_a_value_for_their_key() {
-        let branch = |op| vec![pb::RequestOp { request: Some(op) }];
-        let put = |key: &'static str| Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
-        let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
-        for (write, values) in [(put("a"), 0), (put("b"), 1), (delete, 1)] {
-            let read = Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() });
-            let txn = pb::TxnRequest { success: branch(write), failure: branch(read), ..Default::default() };
-            assert_eq!(old_values(&Request::Txn(txn)), values);
-        }
-    }
 
     #[test]
     fn a_journal_counts_only_up_to_its_limit_for_a_revision() {

@@ -63,7 +63,7 @@ impl Proposer {
     /// Proposes a client's request and waits for the result of applying it. `kind` says which type of request `message`
     /// is. `identity` is the authenticated user, if there is one.
     pub async fn propose(&self, kind: Kind, identity: Option<Identity>, message: &impl Message) -> CommandResult {
-        self.answer(self.submit(kind, 0, identity, message, None)?).await
+        self.answer(&mut self.submit(kind, 0, identity, message, None)?).await
     }
 
     /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
@@ -97,7 +97,7 @@ impl Proposer {
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The
     /// command may then still take effect.
-    pub async fn answer(&self, submitted: Submitted) -> CommandResult {
+    pub async fn answer(&self, submitted: &mut Submitted) -> CommandResult {
         let since = submitted.since();
         submitted.await.map_err(|error| {
             self.count_failed(&error);

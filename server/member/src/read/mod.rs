@@ -25,8 +25,10 @@ use daymark_core::backlog::Caller;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::request::Reply;
 use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
+use daymark_state::apply::reply_memory::HeldReply;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
 use daymark_storage::backend::at_once;
@@ -42,6 +44,12 @@ use shortage::ShortageQueue;
 pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
+/// A read stops waiting for memory if the clients that hold it read nothing for this long.
+const READ_STUCK_AFTER: Duration = Duration::from_secs(2);
+/// The same for the reply to a write, which its client cannot ask for again.
+const WRITE_STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The longest wait of such a reply. It keeps compacted history on the disk.
+const WRITE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
 /// headers.
@@ -54,6 +62,8 @@ pub struct Reader {
     /// The memory limit for responses, shared with the other net threads.
     answers: Arc<Budget>,
     shortage: ShortageQueue,
+    /// The replies to writes that wait for that memory.
+    write_shortage: ShortageQueue,
     /// Where long reads run.
     pool: Pool,
     thread: usize,
@@ -76,7 +86,8 @@ impl Reader {
             raft,
             settings,
             answers,
-            shortage: ShortageQueue::default(),
+            shortage: ShortageQueue::new(READ_STUCK_AFTER),
+            write_shortage: ShortageQueue::new(WRITE_STUCK_AFTER),
             pool,
             thread,
             waiting: Rc::default(),
@@ -91,7 +102,8 @@ impl Reader {
             raft,
             settings,
             answers,
-            shortage: ShortageQueue::default(),
+            shortage: ShortageQueue::new(READ_STUCK_AFTER),
+            write_shortage: ShortageQueue::new(WRITE_STUCK_AFTER),
             pool,
             thread: self.thread,
             waiting,
@@ -237,11 +249,11 @@ impl Reader {
                 }
             };
             // A short read returns its last value however large it is. Only on the pool can it wait for memory.
-            let is_large = |response: &pb::RangeResponse| {
-                response.kvs.last().is_some_and(|kv| kv.value.len() > limits::RANGE_INLINE_BYTES_MAX)
+            let has_to_wait = |response: &pb::RangeResponse| {
+                let bytes = response.kvs.last().map_or(0, |kv| kv.value.len());
+                bytes > limits::ANSWER_PROGRESS_BYTES && self.answers.is_tight(bytes)
             };
-            let is_tight = || self.answers.whole().used() > self.answers.bytes_max() / 2;
-            if short.as_ref().is_ok_and(is_large) && is_tight() {
+            if short.as_ref().is_ok_and(has_to_wait) {
                 short = Err(Error::ReadTooLong);
             }
             let response = match short {
@@ -343,12 +355,36 @@ impl Reader {
             return result;
         }
         // As in the other queues, a call waits for half of its time. So its client learns why it has failed.
-        let now = Instant::now();
-        let deadline = Caller::current().and_then(|caller| caller.deadline);
-        let wait =
-            deadline.map_or(self.settings.request_timeout(), |it| it.saturating_duration_since(now.into_std()) / 2);
-        Box::pin(self.shortage.repeat(budget.whole(), now + wait, attempt)).await
+        let deadline = Instant::now() + time_left().map_or(self.settings.request_timeout(), |left| left / 2);
+        Box::pin(self.shortage.repeat(budget.whole(), deadline, attempt)).await
     }
+
+    /// Waits until the transport has memory for the large reply to a write, and reads the values that apply has dropped.
+    pub async fn finish_write(&self, result: Result<Reply, Error>, mut held: Box<HeldReply>) -> Result<Reply, Error> {
+        let budget = self.answers.whole();
+        let bytes = held.bytes;
+        // One frame needs no memory if its own client reads, so it does not wait long for other clients.
+        let is_small = bytes <= limits::ANSWER_PROGRESS_BYTES;
+        let mut share = budget.write_share(bytes);
+        if share.is_err() {
+            let wait_max = if is_small { READ_STUCK_AFTER } else { WRITE_WAIT_MAX };
+            let deadline = Instant::now() + time_left().map_or(wait_max, |left| wait_max.min(left / 2));
+            share = self.write_shortage.repeat(budget, deadline, async || budget.write_share(bytes)).await;
+        }
+        if share.is_err() && !is_small && daymark_core::memory::is_exhausted(budget.used(), budget.bytes_max(), bytes) {
+            return Err(Error::AnswerLost);
+        }
+        let Some(incomplete) = held.incomplete.take() else { return result };
+        let _share = share.or_else(|_| budget.waiting_share(if is_small { 0 } else { bytes }, false))?;
+        // Most other errors would invite the client to repeat the write.
+        let completed = self.pool.run_cold(move || incomplete.complete()).await;
+        completed.map_err(|error| if let Error::Internal(_) = error { error } else { Error::AnswerLost })
+    }
+}
+
+/// The time until the deadline of the current call, if it has one.
+pub fn time_left() -> Option<Duration> {
+    Some(Caller::current()?.deadline?.saturating_duration_since(Instant::now().into_std()))
 }
 
 /// A response header that has only the revision. The other fields are filled in before a unary reply is sent.

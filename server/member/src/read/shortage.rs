@@ -1,25 +1,30 @@
-//! Lets a long read wait for memory that other responses hold, instead of failing. The size of a response is not known
+//! Lets a response wait for memory that other responses hold, instead of failing. The size of a response is not known
 //! beforehand, so the read is repeated. Reads that wait do so one at a time, and hold no memory meanwhile.
 
 use std::time::Duration;
 
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
+use daymark_core::memory;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// If no memory is released for this long, its holders are not reading, and waiting gains nothing.
-const STUCK_AFTER: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reads of one store and net thread that have found too little memory.
-#[derive(Default)]
 pub(super) struct ShortageQueue {
+    /// If the holders of the memory neither read nor release any for this long, waiting gains nothing.
+    stuck_after: Duration,
     /// The bytes in use when a read last waited in vain. Those behind it do not repeat that wait.
     stuck_at: Mutex<Option<usize>>,
 }
 
 impl ShortageQueue {
+    pub fn new(stuck_after: Duration) -> Self {
+        Self { stuck_after, stuck_at: Mutex::default() }
+    }
+
     /// Repeats `read` whenever memory of `budget` was released, until it has enough or `deadline` has passed.
     pub async fn repeat<T>(
         &self,
@@ -41,10 +46,16 @@ impl ShortageQueue {
                 return result;
             }
             let begun = Instant::now();
-            while used > 0 && budget.used() >= used && Instant::now() < deadline {
+            let sent = budget.sent();
+            // If other work holds the memory, the budget does not show its release.
+            let is_held_by_others = used <= memory::guaranteed(budget.bytes_max());
+            while budget.used() >= used && Instant::now() < deadline {
                 used = budget.used();
-                if begun.elapsed() >= STUCK_AFTER {
-                    *stuck_at = Some(used);
+                if is_held_by_others && begun.elapsed() >= RETRY_INTERVAL {
+                    break;
+                }
+                if begun.elapsed() >= self.stuck_after {
+                    *stuck_at = (budget.sent() == sent).then_some(used);
                     break;
                 }
                 sleep(CHECK_INTERVAL).await;

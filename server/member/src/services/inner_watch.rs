@@ -57,6 +57,7 @@ impl InnerWatch {
         poll_fn(|context| match self.sink.take(context.waker()) {
             NextMessage::Message(parts) => Poll::Ready(Some(parts.concat().into())),
             NextMessage::End(_) => Poll::Ready(None),
+            NextMessage::Long(_) => unreachable!("no large previous values are watched"),
             NextMessage::Pending => Poll::Pending,
         })
         .await

@@ -29,7 +29,7 @@ use crate::pool::long_work::LongWork;
 use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
 use crate::propose::deletes::Deletes;
-use crate::read::{Reader, rehearsal};
+use crate::read::{Reader, rehearsal, time_left};
 
 /// Records that the ranges and historical reads of a writing transaction may visit, which takes about a second.
 /// The member counts these records before it proposes the transaction, because all other writes wait while apply runs
@@ -83,9 +83,12 @@ impl Kv {
         {
             Box::pin(self.check_reads(txn)).await?;
         }
+        if self.proposer.batcher.delays(time_left) {
+            Box::pin(self.proposer.batcher.wait_for_room(time_left())).await;
+        }
         let keys = query::written_keys(&request);
         let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
-        let keys = keys.max(self.deletes.weight_of_old_values(&request));
+        let keys = keys.max(self.deletes.weight_of_rewritten_values(&request));
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
         let submitted = match *request {
             Request::Put(put) => self.proposer.submit(Kind::Put, keys, identity, &put, reserved),
@@ -93,8 +96,14 @@ impl Kv {
             Request::Txn(txn) => self.proposer.submit(Kind::Txn, keys, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
-        let submitted = submitted?;
-        self.proposer.answer(submitted).await
+        let mut submitted = submitted?;
+        let result = self.proposer.answer(&mut submitted).await;
+        match submitted.held.take() {
+            Some(held) if held.incomplete.is_some() || self.answers.is_tight(held.bytes) => {
+                Box::pin(self.reader.finish_write(result, held)).await
+            }
+            _ => result,
+        }
     }
 
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,

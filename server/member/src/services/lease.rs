@@ -121,8 +121,8 @@ impl Leases {
                 self.deletes.measure(Deleted::Lease(request.id)).await?
             }
         };
-        let submitted = self.proposer.submit(Kind::LeaseRevoke, 0, identity, &request, Some(Box::new(reserved)))?;
-        self.proposer.answer(submitted).await
+        let mut submitted = self.proposer.submit(Kind::LeaseRevoke, 0, identity, &request, Some(Box::new(reserved)))?;
+        self.proposer.answer(&mut submitted).await
     }
 
     /// Answers `LeaseTimeToLive` with the remaining time according to the leader. The TTL is -1 for an unknown lease.

@@ -172,7 +172,7 @@ mod tests {
     fn read(sink: &Sink) -> Option<pb::WatchResponse> {
         match sink.take(Waker::noop()) {
             NextMessage::Message(parts) => Some(pb::WatchResponse::decode(&parts.concat()[..]).expect("a response")),
-            NextMessage::End(_) | NextMessage::Pending => None,
+            NextMessage::Long(_) | NextMessage::End(_) | NextMessage::Pending => None,
         }
     }
 

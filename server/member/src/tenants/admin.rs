@@ -177,8 +177,9 @@ impl Admin {
         let unix_secs = machine::unix_secs() as i64;
         let command = TenantCommand { actor: actor.text.clone(), unix_secs, kamaji, epoch, change: Some(change) };
         // The transport bounds the size. A part may be larger than a write, so that every pair fits into one.
-        let submitted = self.zero.proposer.batcher.submit(Kind::Tenants, 0, actor.identity.as_ref(), &command, None)?;
-        let Reply::TenantUpdate(response) = self.zero.proposer.answer(submitted).await? else {
+        let mut submitted =
+            self.zero.proposer.batcher.submit(Kind::Tenants, 0, actor.identity.as_ref(), &command, None)?;
+        let Reply::TenantUpdate(response) = self.zero.proposer.answer(&mut submitted).await? else {
             return Err(Error::TimedOut);
         };
         if is_visible {

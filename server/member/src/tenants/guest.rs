@@ -29,8 +29,6 @@ const WEIGHT_ALONE: u32 = 16;
 const USERS_BYTES_MAX: u64 = 8 << 20;
 /// A write counts once more for each so many bytes.
 const WINDOW_WRITE_BYTES: usize = 2 << 10;
-/// The bytes of a tenant's writes that may wait for its window. Each counts at least [`WINDOW_WRITE_BYTES`].
-const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Whether several tenants write on one net thread.
 #[derive(Default)]
@@ -170,9 +168,8 @@ impl Guest {
         if self.window.borrow().0 != size {
             self.window.replace((size, Arc::new(Semaphore::new(size as usize))));
         }
-        // Flow control bounds the bytes of all tenants together. Only beside others must this one leave them room.
-        let counted = if has_rivals { bytes.max(WINDOW_WRITE_BYTES) } else { WINDOW_WRITE_BYTES };
-        let waiting = Counted::within(&self.waiting_bytes, counted, WAITING_BYTES_MAX.min(Use::WaitingWrites.bytes()));
+        // A larger request keeps its memory in the transport while it waits, so flow control slows its client down.
+        let waiting = Counted::within(&self.waiting_bytes, WINDOW_WRITE_BYTES, Use::WaitingWrites.bytes());
         let _waiting = waiting.ok_or_else(|| gate.refuse(Error::TooManyRequests, "weight"))?;
         let (places, window) = (size.min(1 + (bytes / WINDOW_WRITE_BYTES) as u32), self.window.borrow().1.clone());
         match window.clone().try_acquire_many_owned(places) {

@@ -39,7 +39,7 @@ use crate::frontend::{Shared, SharedWork};
 use gate::Gate;
 
 /// The memory that the deletes of one tenant may take. It bounds how long all others wait for one of them: some 60,000
-/// small keys, or 32 MiB of values below 16 KiB.
+/// small keys, or 32 MiB of values below 2 KiB.
 const DELETE_MEMORY_BYTES_MAX: u64 = 64 << 20;
 
 /// The flags of the member that its tenants follow.

@@ -319,8 +319,11 @@ impl Handler for Router {
     #[inline]
     fn admit(&self, rpc: Rpc, timeout: Option<Duration>) -> Result<(), Error> {
         // All tenants share the batches. A transaction may only read, which is known once it is decoded.
+        let batcher = &self.zero.proposer.batcher;
         match rpc {
-            Rpc::Put | Rpc::DeleteRange => self.zero.proposer.batcher.admit_within(timeout),
+            Rpc::Put | Rpc::DeleteRange => {
+                batcher.admit_within(timeout).or_else(|error| batcher.delays(|| timeout).then_some(()).ok_or(error))
+            }
             _ => Ok(()),
         }
     }

@@ -372,7 +372,8 @@ impl<D: Handler> Call<D> {
         if self.is_late() {
             return Err(self.refuse(Error::DeadlineExceeded));
         }
-        if self.thread.streams.get() >= crate::streams_of_thread_max(self.thread.options.threads) {
+        let streams_max = crate::streams_of_thread_max(self.thread.options.threads);
+        if daymark_core::memory::is_exhausted(self.thread.streams.get() + 1, streams_max, crate::STREAM_BYTES) {
             return Err(self.refuse(Error::TooManyStreams));
         }
         let (rpc, counters) = (self.rpc, self.thread.counters.clone());
@@ -464,10 +465,22 @@ impl<D: Handler> StreamingCall<D> {
     /// yet, returns `NextMessage::Pending`; the task is woken when one of them is ready.
     pub fn take(&mut self, cx: &mut task::Context<'_>) -> NextMessage {
         let taken = self.sink.take(cx.waker());
-        if let NextMessage::Message(parts) = &taken {
-            self.call.count_sent(parts.iter().map(Bytes::len).sum());
+        match &taken {
+            NextMessage::Message(parts) => self.call.count_sent(parts.iter().map(Bytes::len).sum()),
+            NextMessage::Long(long) => self.call.count_sent(long.bytes),
+            NextMessage::End(_) | NextMessage::Pending => {}
         }
         taken
+    }
+
+    /// The queue of the responses.
+    pub fn sink(&self) -> &Sink {
+        &self.sink
+    }
+
+    /// See [`Call::reply_budget`].
+    pub fn reply_budget(&self) -> &Arc<Budget> {
+        self.call.reply_budget()
     }
 
     /// Counts the call as handled in the metrics, and returns its status. `end` is the result from [`Self::take`].

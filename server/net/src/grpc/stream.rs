@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
-use daymark_core::request::NextMessage;
+use daymark_core::request::{LongMessage, NextMessage};
+use futures_util::StreamExt;
 
 use super::call::{Call, MessageStream, StreamingCall};
 use super::compression::DEFLATE_BYTES_MAX;
@@ -22,6 +23,8 @@ use crate::http2::SendStream;
 pub(crate) const GATHER_BYTES: usize = 16 * 1024;
 /// Smaller parts of messages are copied into one chunk. Larger ones are sent without a copy.
 const COPIED_BYTES_MAX: usize = 4096;
+/// The connection gets about this much at a time, so the call knows whether its client reads a larger message.
+const HANDED_BYTES_MAX: usize = 256 << 10;
 
 /// Serves a streaming call until it ends or the client cancels it. `messages` are the client's requests. The responses
 /// are written to `send`. With `is_gzip`, responses may be compressed.
@@ -31,7 +34,7 @@ pub(super) async fn serve<D: Handler>(call: Call<D>, messages: MessageStream, is
         Err(status) => return send.send_head(&status.head(), true),
     };
     send.send_head(message_head(is_gzip), false);
-    StreamSender { call, send, is_gzip, chunks: VecDeque::new(), chunk_bytes: 0, end: None }.run().await;
+    StreamSender { call, send, is_gzip, chunks: VecDeque::new(), chunk_bytes: 0, long: None, end: None }.run().await;
 }
 
 struct StreamSender<D: Handler> {
@@ -42,6 +45,8 @@ struct StreamSender<D: Handler> {
     chunks: VecDeque<Bytes>,
     /// The sum of the lengths in `chunks`.
     chunk_bytes: usize,
+    /// The rest of the message that has begun in `chunks`.
+    long: Option<LongMessage>,
     end: Option<Result<(), Error>>,
 }
 
@@ -68,6 +73,17 @@ impl<D: Handler> StreamSender<D> {
             if self.call.is_given_up() {
                 return Poll::Ready(Some(Err(Error::AnswerUnread)));
             }
+            if let Some(long) = self.long.as_mut().filter(|_| self.chunks.is_empty()) {
+                match ready!(long.pieces.poll_next_unpin(cx)) {
+                    Some(Ok(piece)) => {
+                        self.call.sink().note_progress();
+                        self.chunk_bytes = piece.len();
+                        self.chunks.push_back(piece);
+                    }
+                    Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                    None => self.long = None,
+                }
+            }
             if self.chunks.is_empty() {
                 // Unread messages stay in the queue of the call, where they are counted.
                 let room = if self.call.has_message() { ready!(self.send.poll_room(cx)) } else { Some(1) };
@@ -80,11 +96,30 @@ impl<D: Handler> StreamSender<D> {
             if ready!(self.send.poll_room(cx)).is_none() {
                 return Poll::Ready(None);
             }
+            if self.chunk_bytes > 2 * HANDED_BYTES_MAX {
+                self.send_part();
+                continue;
+            }
             self.chunk_bytes = 0;
             for chunk in self.chunks.drain(..) {
                 self.send.send_data(chunk, false);
             }
         }
+    }
+
+    /// Sends the beginning of `chunks`.
+    fn send_part(&mut self) {
+        let mut left = HANDED_BYTES_MAX;
+        while left > 0
+            && let Some(chunk) = self.chunks.front_mut()
+        {
+            let part = chunk.split_to(left.min(chunk.len()));
+            self.chunks.pop_front_if(|chunk| chunk.is_empty());
+            left -= part.len();
+            self.chunk_bytes -= part.len();
+            self.send.send_data(part, false);
+        }
+        self.call.sink().note_progress();
     }
 
     /// Takes messages until they fill a frame or the window.
@@ -93,6 +128,12 @@ impl<D: Handler> StreamSender<D> {
         while self.end.is_none() && self.chunk_bytes < room.min(GATHER_BYTES) {
             let parts = match self.call.take(cx) {
                 NextMessage::Message(parts) => parts,
+                NextMessage::Long(long) => {
+                    framing::put_prefix(&mut small, long.bytes);
+                    self.chunk_bytes += PREFIX_BYTES;
+                    self.long = Some(long);
+                    break;
+                }
                 NextMessage::End(end) => {
                     self.end = Some(end);
                     break;

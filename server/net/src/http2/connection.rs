@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use daymark_core::budget::Budget;
 use daymark_core::limits;
+use daymark_core::memory;
 use daymark_core::request::HangUp;
 use futures_util::future::{Abortable, LocalBoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
@@ -447,7 +448,7 @@ impl<S: Service> Connection<S> {
         }
         let has_much = streams.held() > UNREAD_BYTES_OF_CONNECTION;
         drop(streams);
-        if has_much && self.thread.unread_bytes.get() > self.thread.unread_bytes_max {
+        if has_much && memory::is_exhausted(self.thread.unread_bytes.get(), self.thread.unread_bytes_max, 0) {
             self.reset_heaviest();
         }
     }

@@ -353,6 +353,7 @@ impl<T: Owner> Streams<T> {
         state.send_credit -= length as i64;
         self.send_window -= length as i64;
         self.queued_bytes_sent += length;
+        queue.share.iter().for_each(Share::note_sent);
         if !queue.pieces.is_empty() {
             self.send_order.push_back(stream);
             return true;

@@ -16,11 +16,12 @@ use parking_lot::Mutex;
 
 /// A queue of waiting tasks with a bound on their total weight. Threads may share it.
 pub struct EvictionQueue {
-    weight_max: usize,
+    /// Whether a total weight is too much, given the weight that was added last.
+    is_too_much: Box<dyn Fn(usize, usize) -> bool + Send + Sync>,
     tasks: Mutex<Tasks>,
 }
 
-/// Invariant: `weight` is the sum of the weights in `waiting`, at most `weight_max`.
+/// Invariant: `weight` is the sum of the weights in `waiting`.
 #[derive(Default)]
 struct Tasks {
     /// Weights and wakers by number, the oldest first.
@@ -40,7 +41,12 @@ impl Tasks {
 impl EvictionQueue {
     /// Creates an empty queue that evicts tasks whenever their total weight exceeds `weight_max`.
     pub fn new(weight_max: usize) -> Arc<Self> {
-        Arc::new(Self { weight_max, tasks: Mutex::default() })
+        Self::with(move |total, _| total > weight_max)
+    }
+
+    /// Creates an empty queue whose bound varies. `is_too_much` gets the total weight, and that of the newest task.
+    pub(crate) fn with(is_too_much: impl Fn(usize, usize) -> bool + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { is_too_much: Box::new(is_too_much), tasks: Mutex::default() })
     }
 
     /// The total weight of the tasks that wait.
@@ -72,7 +78,7 @@ impl EvictionQueue {
         tasks.waiting.insert(number, (weight, waker.clone()));
         tasks.weight += weight;
         let mut evicted = Vec::new();
-        while tasks.weight > self.weight_max {
+        while (self.is_too_much)(tasks.weight, weight) {
             evicted.extend(tasks.evict_oldest());
         }
         drop(tasks);

@@ -11,7 +11,7 @@ mod counts;
 mod log_lines;
 mod quick;
 pub mod registry;
-mod reply_memory;
+pub mod reply_memory;
 mod space;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
 pub mod state;
@@ -126,7 +126,7 @@ impl Applier {
             commands: 0,
             command_bytes: 0,
             replies: Vec::new(),
-            reply_budget: reply_memory::budget(),
+            reply_budget: Budget::new(Use::WriteReplies.bytes(), usize::MAX),
             decoded: Vec::new(),
             wakes,
         };
@@ -332,8 +332,10 @@ impl Applier {
         for (identity, command) in commands.drain(..) {
             let (operation, line) = (counts::operation(&command), AuthLine::of(&command));
             let who = identity.as_ref();
-            let result = match command {
+            let mut in_tenant = None;
+            let mut result = match command {
                 Command::InTenant(tenant, command) => {
+                    in_tenant = Some(tenant);
                     self.tenants.apply_in(tenant, (id, unix_secs_of_entry), who, *command)?
                 }
                 Command::Tenants(_) => self.tenants.administer(&mut self.zero, who, command)?,
@@ -358,7 +360,19 @@ impl Applier {
             }
             last = now;
             if waiter.is_some() {
-                results.push(reply_memory::reserve(result, &self.reply_budget));
+                let bytes = result.as_mut().map_or(0, reply_memory::pairs_bytes);
+                results.push(match result {
+                    Ok(reply) if bytes > reply_memory::UNCOUNTED_REPLY_BYTES => {
+                        let budget = &self.reply_budget;
+                        let hold =
+                            |space: &mut Space| reply_memory::hold(reply, bytes, budget, space.writer.keyspace());
+                        match in_tenant {
+                            Some(tenant) => self.tenants.change(tenant, hold)?,
+                            None => hold(&mut self.zero),
+                        }
+                    }
+                    result => result.into(),
+                });
             }
         }
         self.decoded = commands;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use daymark_core::memory::{self, Pressure};
 use daymark_storage::Result;
 use daymark_storage::mvcc::{Event, Writer};
 
@@ -136,7 +137,10 @@ impl Space {
     pub fn send_events(&self, events: Vec<Event>, entry_bytes: usize, mut wake: impl FnMut(usize)) {
         let last_revision = self.writer.latest_revision();
         let budget = self.published.tenant.as_ref().map(|_| &self.published.tenant_events);
-        let has_room = || budget.is_none_or(|budget| budget.used() < budget.bytes_max());
+        // A follower admits no requests, so this is where its writes draw on the memory.
+        let pressure = memory::draw(entry_bytes);
+        let has_room =
+            || pressure != Pressure::Critical && budget.is_none_or(|budget| budget.used() < budget.bytes_max());
         let batch = (!events.is_empty() && has_room()).then(|| {
             let events_bytes: usize = events.iter().map(|event| event.byte_len() + size_of::<Event>()).sum();
             let bytes = events_bytes.max(entry_bytes);

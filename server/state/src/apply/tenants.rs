@@ -145,7 +145,7 @@ impl Tenants {
     }
 
     /// Runs `change` in the tenant `id`, whose rows must be committed, as a part of the open write batch.
-    fn change<T>(&mut self, id: u64, change: impl FnOnce(&mut Space) -> T) -> Result<T> {
+    pub fn change<T>(&mut self, id: u64, change: impl FnOnce(&mut Space) -> T) -> Result<T> {
         let slot = self.touch(id)?;
         let space = &mut *slot.space()?;
         let (bytes, counted) = (space.writer.batch_bytes(), space.writer.counted_changes());

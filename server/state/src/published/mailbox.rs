@@ -18,6 +18,7 @@ use daymark_storage::mvcc::{Event, KeyRange, KeyValue, Pin};
 use tokio::sync::Notify;
 
 use super::watched::WatchedKeys;
+use crate::apply::reply_memory::HeldReply;
 
 /// A net thread is woken for events that none of its watchers wants, once they have this many revisions or fill a
 /// quarter of its queue. Until then they wait for its next tick. It must be able to take them all at once, before it
@@ -64,14 +65,13 @@ pub type CommandResult = Result<Reply, Error>;
 /// The result of one command, together with the memory that is reserved for it.
 pub struct Answer {
     pub result: CommandResult,
-    /// The memory that a large reply has reserved from the member's budget for replies. Dropping the share releases
-    /// that memory.
-    pub share: Option<Share>,
+    /// Set for a large reply.
+    pub held: Option<Box<HeldReply>>,
 }
 
 impl From<CommandResult> for Answer {
     fn from(result: CommandResult) -> Self {
-        Self { result, share: None }
+        Self { result, held: None }
     }
 }
 

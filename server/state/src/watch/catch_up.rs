@@ -20,17 +20,18 @@ use crossbeam_queue::SegQueue;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
+use daymark_core::memory::{self, Pressure};
 use daymark_core::request::Backlog;
 use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, ReadError};
 use hashbrown::{HashMap, HashSet};
 use prost::Message;
 
-use super::chunk::{Chunk, History, Interests, MATCHES_MAX, Shortage, Source};
+use super::chunk::{Chunk, History, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::payload_cache::{self, PayloadCache};
 use super::watcher::{Flags, WatcherState};
-use super::{Engine, SlotKey};
+use super::{Engine, SlotKey, long_revision};
 use crate::published::mailbox::{Mailbox, lacks_previous};
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
@@ -55,12 +56,6 @@ mod bounds {
     pub const RESPONSE_BYTES: usize = 256 << 10;
 }
 
-/// Why a watcher is cancelled although its history is not compacted. Clients treat both alike: they list again.
-const TOO_LARGE: &str = "daymark: the previous values of one revision exceed the memory of this member";
-const MEMORY_HELD: &str = "daymark: unread responses of other watchers hold the memory for previous values";
-/// A watcher asks for that memory at so many ticks (a minute). A client that has stopped reading never releases it.
-pub(super) const DEFERRALS_MAX: u32 = 600;
-
 /// A thread pool for jobs that may wait for a disk. Such jobs must not run on the thread that serves connections.
 pub trait BlockingPool {
     /// Runs `job` on another thread, at some later time.
@@ -84,7 +79,7 @@ impl BlockingPool for tokio::runtime::Handle {
 /// may take several turns to gather these watchers and to deliver what was read. The chunk is kept for a while, because
 /// parked watchers may need it when they resume.
 pub struct CatchUp {
-    pool: Rc<dyn BlockingPool>,
+    pub(super) pool: Rc<dyn BlockingPool>,
     /// Watchers that wait for their turn, ordered by next revision.
     queue: BTreeSet<(i64, SlotKey)>,
     /// The next scan, while it gathers watchers.
@@ -109,11 +104,8 @@ pub struct CatchUp {
     continues_round: bool,
     /// Encoded events that other watchers of the same group will probably need soon.
     payload_cache: PayloadCache,
-    /// The memory for large revisions, and the watchers that ask for it again at the next tick.
+    /// The memory for large revisions.
     pub(super) memory: Arc<Budget>,
-    deferred: Vec<SlotKey>,
-    /// How often each watcher has been deferred at its next revision.
-    deferrals: HashMap<(SlotKey, i64), u32>,
 }
 
 /// One read of history.
@@ -160,8 +152,6 @@ impl CatchUp {
             continues_round: false,
             payload_cache: PayloadCache::default(),
             memory,
-            deferred: Vec::new(),
-            deferrals: HashMap::new(),
         }
     }
 
@@ -188,13 +178,12 @@ impl CatchUp {
     }
 
     /// Called periodically. Drops the chunk of the last scan if no watcher has used it since the previous call. Does
-    /// the same for the cache of encoded events. Returns the watchers that have waited for memory.
-    pub(super) fn on_tick(&mut self) -> Vec<SlotKey> {
+    /// the same for the cache of encoded events.
+    pub(super) fn on_tick(&mut self) {
         self.payload_cache.on_tick();
         if !mem::take(&mut self.is_used) && self.served.is_empty() {
             self.chunk = Chunk::default();
         }
-        mem::take(&mut self.deferred)
     }
 
     /// Delivers `chunk` from now on, first to `watchers`. Returns the watchers that still waited
@@ -270,9 +259,9 @@ impl CatchUp {
     }
 }
 
-/// Whether `engine` counts ticks for kept history or for watchers that wait for memory. An idle member has fewer ticks.
+/// Whether `engine` counts ticks for kept history or for stalled clients. An idle member has fewer ticks.
 pub fn needs_ticks(engine: &Engine) -> bool {
-    super::kept_history::is_kept(engine) || !engine.catch_up.deferred.is_empty()
+    super::kept_history::is_kept(engine) || !engine.stalls.is_empty()
 }
 
 impl Engine {
@@ -401,6 +390,13 @@ impl Engine {
             let gathered = self.catch_up.gathered.take();
             let ring = self.ring.span(self.cursor);
             let Some(mut scan) = gathered.or_else(|| self.catch_up.choose_scan(ring).map(Scan::new)) else { return };
+            // The next tick tries again, and ends the streams whose unread responses hold the memory.
+            if scan.watchers.is_empty()
+                && memory::draw(bounds::EVENT_BYTES_MAX) == Pressure::Critical
+                && self.backlog.room() == 0
+            {
+                return;
+            }
             let end = self.catch_up.scan_end(scan.start, ring);
             let watchers = self.catch_up.take(scan.start, end);
             let is_complete = watchers.len() < bounds::WATCHERS_MAX || scan.watchers.len() >= bounds::SCAN_WATCHERS_MAX;
@@ -430,7 +426,7 @@ impl Engine {
     pub(super) fn handle_scans(&mut self) {
         while let Some(Scan { from, mut watchers, result, .. }) = self.catch_up.results.pop() {
             self.catch_up.is_scanning = false;
-            let chunk = match result {
+            let mut chunk = match result {
                 Ok(chunk) => chunk,
                 Err(ReadError::Compacted) => Chunk { from, next_revision: from, ..Chunk::default() },
                 Err(error) => {
@@ -451,16 +447,14 @@ impl Engine {
                 }
                 true
             });
-            left_out.retain(|key| {
-                let watcher = &self.watchers[*key];
-                let shortage = chunk.unserved.get(&watcher.group).filter(|_| watcher.next_revision == from);
-                let Some(&shortage) = shortage else { return true };
-                defer_or_cancel(self, *key, from, shortage);
-                false
-            });
-            self.catch_up.deferrals.retain(|(key, revision), _| {
-                self.watchers.get(*key).is_some_and(|watcher| watcher.next_revision == *revision)
-            });
+            if let Some((groups, revision)) = chunk.long.take() {
+                for key in &left_out {
+                    let watcher = &self.watchers[*key];
+                    if watcher.next_revision == from && groups.has(watcher.group) {
+                        long_revision::send(self, *key, &revision);
+                    }
+                }
+            }
             for key in self.catch_up.adopt(chunk, watchers).into_iter().chain(left_out) {
                 if self.watchers.get(key).is_some() {
                     self.update_state(key);
@@ -593,19 +587,6 @@ impl Engine {
             watcher.next_revision = watcher.next_revision.max(up_to + 1);
         }
     }
-}
-
-/// Handles a watcher that is in no list, and has got no memory for the previous values of `revision`.
-fn defer_or_cancel(engine: &mut Engine, key: SlotKey, revision: i64, shortage: Shortage) {
-    let deferrals = engine.catch_up.deferrals.entry((key, revision)).or_insert(0);
-    *deferrals += 1;
-    let reason = match shortage {
-        Shortage::ForNow if *deferrals <= DEFERRALS_MAX => return engine.catch_up.deferred.push(key),
-        Shortage::ForNow => MEMORY_HELD,
-        Shortage::ForGood => TOO_LARGE,
-    };
-    tracing::warn!(revision, reason, "cancelled a watcher");
-    engine.cancel_compacted(key, revision + 1, reason);
 }
 
 /// Builds responses from events. An event is encoded once, when the first watcher gets it.

@@ -13,6 +13,7 @@ use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, Pin, ReadError};
 use hashbrown::HashMap;
 
 use super::SlotKey;
+use super::long_revision::LongRevision;
 use super::watcher::{Flags, Interest};
 use crate::matcher::Matcher;
 use crate::query::encode_event;
@@ -93,6 +94,11 @@ impl Interests {
         (matches, index as usize)
     }
 
+    /// Whether `group` was added.
+    pub fn has(&self, group: SlotKey) -> bool {
+        self.groups.contains_key(&group)
+    }
+
     fn wants(&self, key: &[u8]) -> bool {
         let mut is_wanted = false;
         self.matcher.find(key, |group| is_wanted |= self.groups[&group].contains(key));
@@ -115,17 +121,8 @@ pub struct Chunk {
     pub source: Source,
     /// For a large revision: the first of `events`, encoded with their previous values, which only these bytes have.
     pub encoded: Vec<Bytes>,
-    /// For a large revision: the groups that were left out for lack of memory.
-    pub unserved: HashMap<SlotKey, Shortage>,
-}
-
-/// Why a group does not get a large revision.
-#[derive(Copy, Clone)]
-pub enum Shortage {
-    /// Other watchers hold the memory.
-    ForNow,
-    /// The previous values exceed all of the memory.
-    ForGood,
+    /// For a large revision: the groups that have got no memory, and what they get instead.
+    pub long: Option<(Interests, Arc<LongRevision>)>,
 }
 
 /// An encoded event that keeps the reservation of its revision until all streams have sent it.
@@ -246,7 +243,7 @@ impl Chunk {
         Self::scan_unchecked(history, (from, to), interests, bytes_max)
     }
 
-    /// Reads one revision for the groups that need it next, as far as there is memory for their previous values.
+    /// Reads one revision for the groups that need it next. If there is memory for its previous values, watchers share them.
     fn large_revision(history: &History, revision: i64, interests: &Interests) -> Result<Self, ReadError> {
         let mut sizes = HashMap::<SlotKey, usize>::new();
         history.pin.previous_lengths(revision..=revision, |_, key, length| {
@@ -262,19 +259,16 @@ impl Chunk {
         groups.sort_unstable();
         groups.dedup();
         let mut share = history.memory.share();
-        let [mut plain, mut with_prev] = [(); 2].map(|()| Interests::default());
-        let mut unserved = HashMap::new();
+        let [mut plain, mut with_prev, mut unserved] = [(); 3].map(|()| Interests::default());
         for group in &groups {
             let interest = &interests.groups[group];
             let bytes = sizes.get(group).copied().unwrap_or(0);
             if !interest.flags.has(Flags::PREV_KV) {
                 plain.add(*group, interest);
-            } else if bytes > history.memory.bytes_max() {
-                unserved.insert(*group, Shortage::ForGood);
             } else if share.grow(bytes).is_ok() {
                 with_prev.add(*group, interest);
             } else {
-                unserved.insert(*group, Shortage::ForNow);
+                unserved.add(*group, interest);
             }
         }
         let mut chunk = Self::scan_unchecked(history, (revision, revision), &with_prev, usize::MAX)?;
@@ -290,8 +284,15 @@ impl Chunk {
         chunk.matches.extend(plain.matches.into_iter().map(|(group, index)| (group, offset + index)));
         chunk.matches.sort_unstable();
         chunk.events.extend(plain.events);
-        let served = groups.into_iter().filter(|group| !unserved.contains_key(group)).map(|group| (group, 0));
-        Ok(Self { source: Source::Keys(served.collect()), unserved, ..chunk })
+        let served = groups.into_iter().filter(|group| !unserved.has(*group)).map(|group| (group, 0));
+        chunk.source = Source::Keys(served.collect());
+        if !unserved.groups.is_empty() {
+            unserved.with_prev = false;
+            let Self { events, matches, .. } =
+                Self::scan_unchecked(history, (revision, revision), &unserved, usize::MAX)?;
+            chunk.long = Some((unserved, Arc::new(LongRevision::measure(history.pin.clone(), events, matches)?)));
+        }
+        Ok(chunk)
     }
 
     /// Scans whole revisions however large they are, see [`Keyspace::history_where`].

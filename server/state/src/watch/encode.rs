@@ -17,7 +17,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::query::encode_event;
 
 /// The field `fragment` of a response, set to true.
-const FRAGMENT: &[u8] = &[7 << 3, 1];
+pub(super) const FRAGMENT: &[u8] = &[7 << 3, 1];
 
 /// An event that is encoded when it is first needed, with or without its previous value.
 pub struct EventBytes<'a> {

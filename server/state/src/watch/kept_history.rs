@@ -25,7 +25,7 @@ pub(super) struct KeptHistory {
     /// The oldest first, each with the tick of its arrival. Each begins where the one before it ends.
     compactions: VecDeque<(Compaction, u64)>,
     ticks: u64,
-    /// The sum of the next revisions of the watchers that need the oldest one, and the tick at which that last changed.
+    /// A sum that changes while the clients that need the oldest one read, and the tick of its last change.
     progress: (i64, u64),
 }
 
@@ -87,7 +87,10 @@ pub(super) fn on_tick(engine: &mut Engine) {
         {
             match watcher.state {
                 WatcherState::Queued | WatcherState::Scanned => waits_for_member = true,
-                WatcherState::Parked => parked = Some(parked.unwrap_or(0).wrapping_add(watcher.next_revision)),
+                WatcherState::Parked => {
+                    let read = engine.streams[watcher.stream].sink.progress().map_or(0, i64::from);
+                    parked = Some(parked.unwrap_or(0).wrapping_add(watcher.next_revision + read));
+                }
                 WatcherState::Live | WatcherState::Future | WatcherState::Compacted | WatcherState::HandedBack => {}
             }
         }

@@ -16,10 +16,12 @@ pub mod encode;
 pub mod gauges;
 pub mod kept_history;
 pub mod load;
+pub mod long_revision;
 pub mod moving;
 mod payload_cache;
 pub mod progress;
 pub mod ring;
+mod stalls;
 pub mod tenant;
 pub mod watcher;
 
@@ -39,7 +41,7 @@ use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::budget::{Budget, Share};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
-use daymark_core::memory::Use;
+use daymark_core::memory::{self, Use};
 use daymark_core::request::{Backlog, Context, Sink};
 use daymark_storage::mvcc::Keyspace;
 use hashbrown::HashMap;
@@ -185,6 +187,7 @@ pub struct Engine {
     future: BTreeSet<(i64, SlotKey)>,
     catch_up: CatchUp,
     kept: KeptHistory,
+    stalls: HashMap<SlotKey, stalls::Stall>,
     readers: Readers,
     /// Streams that have credit again and still have parked watchers.
     unparking: VecDeque<SlotKey>,
@@ -267,6 +270,7 @@ impl Engine {
             future: BTreeSet::new(),
             catch_up: CatchUp::new(pool, LARGE_REVISIONS.clone()),
             kept: KeptHistory::default(),
+            stalls: HashMap::new(),
             readers: Readers::default(),
             unparking: VecDeque::new(),
             missing: None,
@@ -403,7 +407,7 @@ impl Engine {
         let bytes = interest.bytes();
         if state.watchers_bytes + bytes > WATCHERS_OF_STREAM_BYTES_MAX
             || self.watchers_memory.bytes() + bytes > WATCHERS_OF_THREAD_BYTES_MAX
-            || WATCHERS.used() + bytes > WATCHERS.bytes_max()
+            || memory::is_exhausted(WATCHERS.used() + bytes, WATCHERS.bytes_max(), bytes)
         {
             let error = Error::TooManyWatchers;
             return self.refuse(stream, format!("rpc error: code = {:?} desc = {error}", error.code()));
@@ -431,7 +435,7 @@ impl Engine {
         let next_revision = if create.start_revision == 0 { current + 1 } else { create.start_revision };
         let watcher = self.add_watcher(stream.0, watch_id, interest, next_revision, flags);
         if next_revision < self.keyspace.compact_revision() {
-            self.cancel_compacted(watcher, self.keyspace.compact_revision(), "");
+            self.cancel_compacted(watcher);
         } else {
             self.update_state(watcher);
         }
@@ -485,15 +489,14 @@ impl Engine {
 
     /// Tells a watcher that the history it needs is compacted. As in etcd, its id stays taken until
     /// the client cancels it. The watcher must be in no list.
-    fn cancel_compacted(&mut self, key: SlotKey, compact_revision: i64, reason: &str) {
+    fn cancel_compacted(&mut self, key: SlotKey) {
         let watcher = &mut self.watchers[key];
         watcher.state = WatcherState::Compacted;
         let response = pb::WatchResponse {
             header: Some(self.headers.at(0)),
             watch_id: watcher.watch_id,
             canceled: true,
-            compact_revision,
-            cancel_reason: reason.into(),
+            compact_revision: self.keyspace.compact_revision(),
             ..Default::default()
         };
         let stream = watcher.stream;
@@ -540,7 +543,7 @@ impl Engine {
             watcher.state = WatcherState::Parked;
             stream.parked.push_back(key);
         } else if watcher.next_revision < self.kept.floor(&self.keyspace, &self.mailbox) {
-            self.cancel_compacted(key, self.keyspace.compact_revision(), "");
+            self.cancel_compacted(key);
         } else {
             watcher.state = self.catch_up.enqueue(watcher.next_revision, watcher.group, key);
         }
@@ -654,11 +657,8 @@ impl WatchTurn for Engine {
         if let Some((_, ticks)) = &mut self.missing {
             *ticks += 1;
         }
-        for key in self.catch_up.on_tick() {
-            if self.watchers.contains_key(key) {
-                self.update_state(key);
-            }
-        }
+        self.catch_up.on_tick();
+        stalls::on_tick(self);
         kept_history::on_tick(self);
     }
 }

@@ -173,6 +173,7 @@ pub fn state_of(tenant: Option<&str>, zero: &Arc<Published>, registry: &Registry
 /// The next response of a stream; none after its end.
 async fn next<M: Message + Default>(sink: &Sink) -> Result<Option<M>, Error> {
     poll_fn(|context| match sink.take(context.waker()) {
+        NextMessage::Long(_) => unreachable!("no large previous values are watched"),
         NextMessage::Pending => Poll::Pending,
         NextMessage::End(end) => Poll::Ready(end.map(|()| None)),
         NextMessage::Message(parts) => {

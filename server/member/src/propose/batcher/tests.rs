@@ -341,6 +341,17 @@ fn on_a_slow_disk_batches_are_not_closed_faster_than_they_are_taken() {
     assert_eq!(batcher.state.borrow().full.len(), 0);
 }
 
+#[tokio::test]
+async fn a_client_with_time_waits_behind_large_writes() {
+    let (batcher, _mailbox, _sent) = batcher();
+    assert!(!batcher.delays(|| None));
+    let _callers: Vec<_> = (0..FULL_BATCHES_WANTED + 2).map(|_| submit(&batcher, 1 << 20)).collect();
+    assert_eq!([None, Some(2 * TIMEOUT), Some(TIMEOUT)].map(|left| batcher.delays(|| left)), [true, true, false]);
+    assert!(batcher.wait_for_room(None).now_or_never().is_none());
+    batcher.expire(Instant::now() + 2 * TIMEOUT);
+    assert!(batcher.wait_for_room(None).now_or_never().is_some());
+}
+
 #[test]
 fn too_many_waiting_bytes_are_refused() {
     let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(Budget::new(8 << 20, 8 << 20));

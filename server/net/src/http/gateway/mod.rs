@@ -27,10 +27,12 @@ use std::time::Instant;
 use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
+use daymark_core::budget::Share;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
-use daymark_core::request::{Context, MessageParts, NextMessage};
+use daymark_core::request::{Context, LongMessage, MessageParts, NextMessage};
 use daymark_core::rpc::RpcKind;
+use futures_util::future::Either;
 use futures_util::{StreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use serde_json::json;
@@ -218,6 +220,9 @@ async fn begin<D: Handler>(
     answer
 }
 
+/// A message of a stream. A long one comes with a share for its line.
+type Taken = Either<MessageParts, (LongMessage, Share)>;
+
 /// The messages of a stream as JSON, one a line. The next line is created only when the client reads. The service runs
 /// on a task of its own, so that it notices when the client stops reading.
 struct Lines<D: Handler> {
@@ -243,7 +248,10 @@ impl<D: Handler> Lines<D> {
 
     /// The next line, or how the stream has ended.
     async fn next(&self) -> Result<Bytes, Status> {
-        let parts = poll_fn(|cx| self.poll_message(cx)).await?;
+        let parts = match poll_fn(|cx| self.poll_message(cx)).await? {
+            Either::Left(parts) => parts,
+            Either::Right((long, share)) => return Ok(Box::pin(long_line(&self.response, long, share)).await?),
+        };
         if parts.iter().map(Bytes::len).sum::<usize>() <= INLINE_BYTES_MAX {
             return Ok(result_line(&self.response, &parts));
         }
@@ -254,11 +262,12 @@ impl<D: Handler> Lines<D> {
         line.await.map_err(|_| Error::Stopped.into())
     }
 
-    fn poll_message(&self, cx: &mut task::Context<'_>) -> Poll<Result<MessageParts, Status>> {
+    fn poll_message(&self, cx: &mut task::Context<'_>) -> Poll<Result<Taken, Status>> {
         let mut slot = self.call.borrow_mut();
         let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::Canceled.into())) };
         match call.take(cx) {
-            NextMessage::Message(parts) => Poll::Ready(Ok(parts)),
+            NextMessage::Message(parts) => Poll::Ready(Ok(Either::Left(parts))),
+            NextMessage::Long(long) => Poll::Ready(Ok(Either::Right((long, call.reply_budget().share())))),
             NextMessage::End(end) => Poll::Ready(Err(slot.take().map_or(Status::OK, |call| call.end(end)))),
             NextMessage::Pending => Poll::Pending,
         }
@@ -269,6 +278,30 @@ impl<D: Handler> Drop for Lines<D> {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Converts a long watch response piece by piece. A WebSocket needs the whole line, so that has to fit into memory.
+async fn long_line(descriptor: &MessageDescriptor, mut long: LongMessage, mut share: Share) -> Result<Bytes, Error> {
+    const EVENTS: &[u8] = b"{\"events\":[";
+    share.grow(long.bytes)?;
+    let mut line = Vec::with_capacity(long.bytes / 2 * 3);
+    line.extend_from_slice(b"{\"result\":");
+    while let Some(piece) = long.pieces.next().await {
+        let mut text = Vec::new();
+        print(&mut text, &Message { descriptor, bytes: &piece? });
+        if let Some(events) = text.strip_prefix(EVENTS).and_then(|rest| rest.strip_suffix(b"]}")) {
+            line.extend_from_slice(events);
+            line.push(b',');
+        } else {
+            // The first piece has all other fields.
+            line.extend_from_slice(&text[..text.len() - 1]);
+            line.push(b',');
+            line.extend_from_slice(&EVENTS[1..]);
+        }
+    }
+    line.pop();
+    line.extend_from_slice(b"]}}\n");
+    Ok(line.into())
 }
 
 fn result_line(descriptor: &MessageDescriptor, parts: &MessageParts) -> Bytes {

@@ -2,11 +2,13 @@
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::budget::Budget;
+use daymark_core::error::Error;
 
 use super::world::{Client, World, on_key, on_range};
 use crate::published::mailbox::leave_out_previous;
-use crate::watch::catch_up::{DEFERRALS_MAX, needs_ticks};
+use crate::watch::catch_up::needs_ticks;
 use crate::watch::kept_history::{STALLED_TICKS_MAX, is_kept};
+use crate::watch::stalls;
 
 fn watch(world: &World, request: pb::WatchCreateRequest, prev_kv: bool) -> Client {
     let client = world.open_with(1);
@@ -72,7 +74,7 @@ fn a_jump_of_the_compact_revision_ends_kept_history() {
 }
 
 #[test]
-fn large_revisions_take_turns_within_their_memory() {
+fn a_large_revision_reaches_every_watcher_whoever_holds_its_memory() {
     let mut world = World::new();
     let memory = Budget::new(3 << 20, usize::MAX);
     world.engine.borrow_mut().catch_up.memory = memory.clone();
@@ -80,36 +82,41 @@ fn large_revisions_take_turns_within_their_memory() {
     keys.iter().for_each(|key| world.put(key, &"v".repeat(5 << 18)));
     let [first, second, both] =
         [("a", "b"), ("b", "c"), ("a", "c")].map(|(from, to)| watch(&world, on_range(from, to), true));
+    let fragmented = watch(&world, pb::WatchCreateRequest { fragment: true, ..on_range("a", "c") }, true);
     delete_unread(&mut world, &keys);
     world.turn();
     let plain = watch(&world, pb::WatchCreateRequest { start_revision: 6, ..on_range("a", "c") }, false);
     world.run_with_ticks();
     assert_eq!(plain.read(), ["events 0 @6: del a1 #6, del a2 #6, del b1 #6, del b2 #6"]);
-    let cancelled = both.next().expect("it is told");
-    assert!(cancelled.canceled && cancelled.compact_revision == 7 && cancelled.cancel_reason.contains("memory"));
-    assert!(second.next().is_none(), "the unread response of the first holds the memory");
-    for client in [first, second] {
-        let events = client.next().expect("it is its turn").events;
-        assert_eq!(events.iter().flat_map(|event| &event.prev_kv).map(|kv| kv.value.len()).sum::<usize>(), 5 << 19);
-        world.run_with_ticks();
-    }
+    assert_eq!(memory.used(), 5 << 19, "the unread response of the first");
+    world.put("b1", "next");
+    world.compact_and_keep(7);
+    let next = |client: &Client| {
+        let response = client.next().expect("a response");
+        let previous = response.events.iter().flat_map(|event| &event.prev_kv);
+        (previous.filter(|kv| kv.value.len() == 5 << 18).count(), response.fragment)
+    };
+    assert_eq!([&both, &second, &first].map(next), [(4, false), (2, false), (2, false)]);
+    assert_eq!([&fragmented; 4].map(next), [(1, true), (1, true), (1, true), (1, false)]);
+    world.run_with_ticks();
+    assert_eq!(both.read(), ["events 0 @7: b1=next #7"]);
     assert_eq!(memory.used(), 0);
 }
 
 #[test]
-fn a_watcher_does_not_wait_forever_behind_one_that_has_stopped_reading() {
+fn a_long_revision_is_kept_only_while_its_client_reads() {
     let mut world = World::new();
-    world.engine.borrow_mut().catch_up.memory = Budget::new(3 << 20, usize::MAX);
-    let keys = ["a1", "a2", "b1", "b2"];
+    world.engine.borrow_mut().catch_up.memory = Budget::new(0, 0);
+    let keys = ["a1", "a2"];
     keys.iter().for_each(|key| world.put(key, &"v".repeat(5 << 18)));
-    let [_stalled, waiting] = [("a", "b"), ("b", "c")].map(|(from, to)| watch(&world, on_range(from, to), true));
+    let [stalled, slow] = [(); 2].map(|()| watch(&world, on_range("a", "b"), true));
     delete_unread(&mut world, &keys);
     world.run_with_ticks();
-    assert!(waiting.next().is_none() && needs_ticks(&world.engine.borrow()));
-    for _ in 0..DEFERRALS_MAX {
+    assert!(needs_ticks(&world.engine.borrow()));
+    for _ in 0..stalls::TICKS_MAX {
+        slow.sink.note_progress();
         world.tick();
-        world.run_until_idle();
     }
-    let cancelled = waiting.next().expect("it is told");
-    assert!(cancelled.canceled && cancelled.compact_revision == 7 && cancelled.cancel_reason.contains("unread"));
+    assert_eq!(stalled.end(), Some(Err(Error::AnswerUnread)));
+    assert_eq!(slow.next().expect("a response").events.len(), 2);
 }
