@@ -17,7 +17,7 @@ use crate::transfer::session::Session;
 use crate::transfer::site::Site;
 use crate::transfer::state::{Address, Goal, Intent, Observed, Side, Step, Store, Transfer};
 use crate::transfer::{NewTenant, Seed, check_splittable, machine};
-use crate::{Context, Result, server_error};
+use crate::{Context, ErrorKind, Result, server_error};
 
 impl Fleet {
     /// Moves the tenant or part `name` to the cell `to`, or resumes that move. With `force`, it moves even if some
@@ -219,8 +219,16 @@ impl Clusters for Cells<'_> {
             (Step::Prepare, _, Some(Transfer { source, target, .. }), _) => {
                 let reply = self.session.execute(step, seen).await?;
                 // The copy may have taken long, and a resumed transfer has not checked this at all.
-                fleet.cell(&target.cell).await?.check_proxies(&fleet.cell(&source.cell).await?, force).await?;
-                return Ok(reply);
+                return match fleet
+                    .cell(&target.cell)
+                    .await?
+                    .check_proxies(&fleet.cell(&source.cell).await?, force)
+                    .await
+                {
+                    // The copy is intact. A conflict postpones the cutover, whereas any other error rolls it back.
+                    Err(error) if error.is_retryable() => Err(error.with_kind(ErrorKind::Conflict)),
+                    checked => checked.map(|_| reply),
+                };
             }
             _ => return self.session.execute(step, seen).await,
         }

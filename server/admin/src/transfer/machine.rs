@@ -8,7 +8,8 @@
 //! | record | compares the directory's revision |
 //! | hand over | compares the attempt, the revision and the version |
 //! | open | the other side was handed over to this very copy; a take-back first stops the copy |
-//! | delete a copy | it was abandoned, the source's version was raised afterwards, and the source still served then |
+//! | take back | compares the attempt; of two stores that were handed over to each other, only the first may serve |
+//! | delete a copy | it was abandoned or claimed, the source's version was raised afterwards, and the source still served then |
 //! | delete the source | it was handed over, and the directory says so |
 //!
 //! For example, a rollback races with a mover. The mover reads the source's version 7, and *then* observes that the
@@ -172,7 +173,7 @@ fn claim_name(exists: bool, source: &Store, run: &Run, seen: &Observed) -> Resul
     let occupant = match found.state() {
         FenceState::Arriving if found.is_copy_of(source) => return Ok(Step::Copy { from_snapshot: false }),
         _ if is_related && found.is_unopened() && seen.transfer.is_some() => return Ok(discard(found, run, seen)),
-        FenceState::Moved if is_related || went_to_source => return Ok(Step::Delete(Side::Target)),
+        FenceState::Moved if is_related || went_to_source => return remove_remains(source, found, run, seen),
         FenceState::Serving if exists && found.tenant.origin.is_none() => {
             return Ok(Step::Copy { from_snapshot: false });
         }
@@ -192,6 +193,37 @@ fn claim_name(exists: bool, source: &Store, run: &Run, seen: &Observed) -> Resul
         }
     };
     refuse(ErrorKind::AlreadyExists, &format!("the new cluster has {occupant}"), Remedy::Rename)
+}
+
+/// The next step of deleting the `remains` of an earlier move, which a concurrent take-back could reactivate.
+///
+/// A take-back stops `source`, and *then* observes that the remains are unclaimed. This claims them, and *then* ends
+/// every attempt that has stopped `source` before. So one of the two notices the other.
+fn remove_remains(source: &Store, remains: &Store, run: &Run, seen: &Observed) -> Result<Step> {
+    // The directory of a fleet allows one transfer at a time.
+    if seen.transfer.is_some() {
+        return Ok(Step::Delete(Side::Target));
+    }
+    require!(
+        source.alarm != Some(SWITCH_MEMBER_ID),
+        FailedPrecondition,
+        "another migration or a take-back has stopped {}: finish that first",
+        source.place
+    );
+    let has_version = source.tenant.id != 0;
+    Ok(match &source.tenant.fence {
+        _ if !remains.is_claimed => Step::Claim,
+        Some(frozen) => Step::Thaw(Side::Source, source.request(FenceAction::Thaw, frozen.clone())),
+        None if has_version && run.invalidated != Some(seen.cancellation()) => Step::Invalidate,
+        None => Step::Delete(Side::Target),
+    })
+}
+
+/// The number of an attempt to take the `handover` back. Its upper half is that of the handover plus one, and its lower
+/// half is `random`. This orders two fences that name each other, without a clock.
+fn attempt_after(handover: &Fence, random: u64) -> u64 {
+    const LOWER_HALF: u64 = u32::MAX as u64;
+    (handover.attempt | LOWER_HALF).wrapping_add(1) | (random & LOWER_HALF)
 }
 
 fn uses_fence(store: &Store, run: &Run) -> bool {
@@ -281,12 +313,18 @@ fn take_back(is_target_lost: bool, run: &Run, seen: &Observed) -> Result<Step> {
         let message = format!("the new store is not the copy of the old store{to}");
         return Err(Error::new(ErrorKind::FailedPrecondition, message).with_remedy(Remedy::DeclareLost));
     };
+    let destination = source.as_destination(source.moved().map_or(run.attempt, |it| attempt_after(it, run.attempt)));
     if target.state() == FenceState::Arriving {
-        return Ok(Step::Abandon(target.request(FenceAction::HandOver, source.as_destination(run.attempt))));
+        return Ok(Step::Abandon(target.request(FenceAction::HandOver, destination)));
     }
     if let Some(fence) = target.moved().filter(|fence| !source.is_destination_of(fence)) {
         fail!(FailedPrecondition, "the new copy has moved on, to {}", fence.destination);
     }
+    require!(
+        source.moved().zip(target.moved()).is_none_or(|(own, other)| own.attempt != attempt_after(other, own.attempt)),
+        FailedPrecondition,
+        "a take-back in the opposite direction is not complete: repeat it, with the two sides swapped"
+    );
     require!(
         target.revision == revision || (target.moved().is_some() && target.revision < revision),
         TargetChanged,
@@ -296,7 +334,12 @@ fn take_back(is_target_lost: bool, run: &Run, seen: &Observed) -> Result<Step> {
     if target.moved().is_some() || (matches!(run.phase, Phase::Switched { .. }) && !uses_fence(target, run)) {
         return Ok(reopen);
     }
-    cut_over(Side::Target, target, source.as_destination(run.attempt), run, None)
+    require!(
+        !source.is_claimed,
+        FailedPrecondition,
+        "a move or a restore has begun to replace the old store: move the tenant back with the two sides swapped"
+    );
+    cut_over(Side::Target, target, destination, run, None)
 }
 
 fn edit(kind: Edit, record: &Record, change: impl FnOnce(&mut Record)) -> Step {

@@ -143,7 +143,7 @@ impl Clusters for Session {
             Step::Freeze(side, _) | Step::HandOver(side, _) | Step::Open(side, _) | Step::Thaw(side, _) => *side,
             Step::RaiseAlarm(side) | Step::DisarmAlarm(side) | Step::Delete(side) => *side,
             Step::Invalidate => Side::Source,
-            Step::Abandon(_) | Step::DeleteUnfilled => Side::Target,
+            Step::Abandon(_) | Step::Claim | Step::DeleteUnfilled => Side::Target,
             Step::Check | Step::Record(..) | Step::Purge | Step::Abort(_) | Step::Restart(_) | Step::Done { .. } => {
                 fail!(Internal, "{step:?} is no step of a session")
             }

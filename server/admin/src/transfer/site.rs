@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 use daymark_client::kv::GetOptions;
-use daymark_client::tenant::{CreateTenantRequest, FenceAction, FenceRequest, ListedTenant, Tenant};
+use daymark_client::tenant::{
+    CreateTenantRequest, FenceAction, FenceRequest, ListTenantsRequest, ListedTenant, Tenant,
+};
 use daymark_client::{Client, ClientError, Config, KeyRange, Refusal};
 use daymark_core::error::Code;
 use daymark_core::messages::SWITCH_MEMBER_ID;
@@ -89,15 +91,22 @@ impl Site {
             }
             return self.complete(store).await.map(Some);
         }
-        let listed = match self.root.tenants().get(self.name()).await {
+        // The empty name would list all tenants.
+        if self.name().is_empty() {
+            return Ok(None);
+        }
+        let request = ListTenantsRequest { name: self.name().to_owned(), ..Default::default() };
+        let named = match self.root.tenants().list_with(request).await {
             // A tenant's own root may move it, but cannot read its record.
             Err(error @ ClientError::Refused { .. })
                 if !self.needs_root && !error.is_retryable() && !error.outcome_unknown() =>
             {
                 return self.complete(store).await.map(Some);
             }
-            listed => listed?,
+            listed => listed?.tenants,
         };
+        store.is_claimed = named.len() > 1;
+        let listed = named.into_iter().min_by_key(|listed| listed.tenant.as_ref().is_none_or(|it| it.filling));
         let Some(ListedTenant { tenant: Some(tenant), usage, .. }) = listed else { return Ok(None) };
         require!(usage.is_some() || tenant.filling, Conflict, "{} has just changed", self.place);
         let usage = usage.unwrap_or_default();
@@ -155,6 +164,12 @@ impl Site {
             Step::DisarmAlarm(_) => {
                 self.store.maintenance().alarm_disarm(ALARM).await?;
                 progress.report(Event::Released { place });
+            }
+            Step::Claim => {
+                let name = self.name().to_owned();
+                tenants
+                    .create_with(CreateTenantRequest { name, fill: true, replace: true, ..Default::default() })
+                    .await?;
             }
             Step::Invalidate => drop(tenants.update(self.name(), |_| {}).await?),
             Step::Delete(_) => {

@@ -80,6 +80,8 @@ pub struct Store {
     pub revision: i64,
     /// The member id of its CORRUPT alarm.
     pub alarm: Option<u64>,
+    /// Whether an unfinished tenant waits to replace it. See [`Step::Claim`].
+    pub is_claimed: bool,
     /// Where it is, for people.
     pub place: String,
 }
@@ -112,7 +114,7 @@ pub struct Run {
     pub may_have_reopened: bool,
     /// Why it rolls back.
     pub failure: Option<Error>,
-    /// The directory's revision and the abandoned copy that were observed before the last [`Step::Invalidate`].
+    /// The directory's revision and the abandoned or claimed copy that were observed before the last [`Step::Invalidate`].
     pub invalidated: Option<(i64, Option<Identity>)>,
     pub has_checked: bool,
     /// Its changes of the directory.
@@ -194,6 +196,9 @@ pub enum Step {
     DisarmAlarm(Side),
     /// Keep the arriving copy from being opened.
     Abandon(FenceRequest),
+    /// Keep a take-back from beginning to reactivate the target, which has moved. A moved fence accepts no further
+    /// mark, so the claim is an empty, unfinished replacement. The creation of the new copy removes it.
+    Claim,
     /// Raise the source's version, so that every handover fails that was decided earlier.
     Invalidate,
     /// Delete exactly the observed tenant.
@@ -295,7 +300,7 @@ impl Observed {
 
     /// What a [`Step::Invalidate`] that follows this observation makes final.
     pub fn cancellation(&self) -> (i64, Option<Identity>) {
-        let abandoned = self.target.as_ref().filter(|copy| copy.is_abandoned());
+        let abandoned = self.target.as_ref().filter(|copy| copy.is_abandoned() || copy.is_claimed);
         (self.record.as_ref().map_or(0, |stored| stored.revision), abandoned.map(Store::identity))
     }
 }

@@ -1,8 +1,9 @@
 //! A deterministic simulation of transfers. The real driver and state machine run against a [`World`], two commands at a
 //! time, while clients write. At any call, a command may crash or stall, the request or its response may be lost, or
-//! the request may arrive much later. Freezes expire, proxies open copies, and a cell may be lost.
+//! the request may arrive much later. Freezes expire, proxies open copies, and a cell may be lost. Outside a fleet,
+//! migrations and take-backs run in both directions.
 //!
-//! `DAYMARK_TRANSFERS` (5,000) sets how many transfers run, and `DAYMARK_SEED` the first seed.
+//! `DAYMARK_TRANSFERS` (10,000) sets how many transfers run, and `DAYMARK_SEED` the first seed.
 
 mod world;
 
@@ -48,6 +49,9 @@ struct Network {
     /// The chance of a fault at a write. Reads fail less often, or few commands would get far.
     fault_percent: usize,
     delayed: Vec<Request>,
+    /// Whether the client library retries each freeze, and its first try stays in the network. Delayed requests then
+    /// arrive together, as after a partition. So a freeze and its handover can follow the thaw of a rollback.
+    repeats_freezes: bool,
     has_crashed: bool,
     /// The running command has decided on a write, which is the most dangerous moment to stall.
     is_about_to_write: bool,
@@ -69,18 +73,27 @@ impl Network {
         response
     }
 
+    fn deliver_delayed(&mut self) {
+        std::mem::take(&mut self.delayed).into_iter().for_each(|request| self.change(request));
+    }
+
     /// What happens between two calls.
     fn tick(&mut self, may_write: bool) {
         match self.below(100) {
             group @ 0..8 if may_write => self.world.write(group % 2),
             8 | 9 => self.change(World::expire_freezes),
             10 | 11 => _ = self.change(World::carry_receipt),
+            12..24 if self.repeats_freezes => {
+                if self.is_about_to_write {
+                    self.deliver_delayed();
+                }
+            }
             12 | 13 if !self.delayed.is_empty() => {
                 let index = self.below(self.delayed.len());
                 let request = self.delayed.swap_remove(index);
                 self.change(request);
             }
-            14 if self.world.lost.is_none() && self.below(20) == 0 => self.world.lost = Some(CELLS[self.below(3)]),
+            24 if self.world.lost.is_none() && self.below(20) == 0 => self.world.lost = Some(CELLS[self.below(3)]),
             _ => {}
         }
     }
@@ -89,8 +102,8 @@ impl Network {
         let to = CELLS[self.below(3)];
         let is_fleet = self.world.directory.is_some();
         match (self.below(10), self.world.lost) {
-            (0..6, _) if !is_fleet => MIGRATE,
-            _ if !is_fleet => Intent::TakeBack { is_target_lost: false },
+            (0..5, _) if !is_fleet => MIGRATE,
+            _ if !is_fleet => TAKE_BACK,
             (0..3, Some(cell)) => in_fleet(Goal::Lose(cell.into())),
             (0..3, None) => in_fleet(Goal::Settle),
             (3..5, _) => in_fleet(Goal::Place { name: PART.into(), to: to.into(), prefix: Some(PREFIX.into()) }),
@@ -101,6 +114,7 @@ impl Network {
 }
 
 const MIGRATE: Intent = Intent::Migrate(Target::Created { exists: false });
+const TAKE_BACK: Intent = Intent::TakeBack { is_target_lost: false };
 
 fn in_fleet(goal: Goal) -> Intent {
     Intent::Fleet { whole: HOME.into(), goal }
@@ -110,19 +124,29 @@ fn move_to(name: &str, cell: &str) -> Intent {
     in_fleet(Goal::Place { name: name.into(), to: cell.into(), prefix: None })
 }
 
-/// Outside a fleet, the tenant migrates from the first cell to the second.
-fn address(side: Side, of: Option<&Transfer>) -> Address {
-    of.map_or_else(|| Address { name: HOME.into(), cell: CELLS[side as usize].into() }, |it| it.address(side).clone())
-}
-
 /// The view of one command. Each call first yields to the scheduler.
 #[derive(Clone)]
-struct Link(Arc<Mutex<Network>>);
+struct Link {
+    network: Arc<Mutex<Network>>,
+    /// The source and the target outside a fleet.
+    direction: [&'static str; 2],
+}
+
+const DIRECTIONS: [[&str; 2]; 2] = [[CELLS[0], CELLS[1]], [CELLS[1], CELLS[0]]];
 
 impl Link {
+    fn between(&self, direction: [&'static str; 2]) -> Self {
+        Self { direction, ..self.clone() }
+    }
+
+    fn address(&self, side: Side, of: Option<&Transfer>) -> Address {
+        let outside = || Address { name: HOME.into(), cell: self.direction[side as usize].into() };
+        of.map_or_else(outside, |transfer| transfer.address(side).clone())
+    }
+
     async fn read<T>(&self, request: impl FnOnce(&mut World) -> Result<T>) -> Result<T> {
         futures_util::pending!();
-        let mut network = self.0.lock();
+        let mut network = self.network.lock();
         require!(network.below(2_000) >= network.fault_percent, Unavailable, "no response");
         request(&mut network.world)
     }
@@ -132,10 +156,11 @@ impl Link {
         step: &'static str,
         request: impl FnOnce(&mut World) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.0.lock().is_about_to_write = true;
+        self.network.lock().is_about_to_write = true;
         futures_util::pending!();
-        let mut network = self.0.lock();
-        let fate = if network.below(100) < network.fault_percent { FAULTS[network.below(4)] } else { Fate::Delivered };
+        let mut network = self.network.lock();
+        let percent = network.fault_percent * if network.repeats_freezes && step == "hand over" { 3 } else { 1 };
+        let fate = if network.below(100) < percent { FAULTS[network.below(4)] } else { Fate::Delivered };
         *network.coverage.entry((step, fate)).or_default() += 1;
         network.has_crashed = fate == Fate::Crash;
         match fate {
@@ -154,7 +179,7 @@ impl Link {
     }
 
     async fn create(&self, step: &'static str, like: Side, seen: &Observed) -> Result<u64> {
-        let at = address(Side::Target, seen.transfer.as_ref());
+        let at = self.address(Side::Target, seen.transfer.as_ref());
         let source = seen.store(like)?.clone();
         self.write(step, move |world| world.create(&at, &source)).await
     }
@@ -181,7 +206,7 @@ impl Clusters for Link {
     }
 
     async fn read_store(&mut self, side: Side, of: Option<&Transfer>) -> Result<Option<Store>> {
-        self.read(|world| Ok(world.named(&address(side, of))?.map(|it| it.store.clone()))).await
+        self.read(|world| Ok(world.named(&self.address(side, of))?.map(|it| it.store.clone()))).await
     }
 
     async fn execute(&mut self, step: &Step, seen: &Observed) -> Result<Reply> {
@@ -205,7 +230,7 @@ impl Clusters for Link {
                     copy = self.create("create", Side::Source, seen).await?;
                     self.write("fill", move |world| world.finish_filling(copy)).await?;
                 }
-                let mut network = self.0.lock();
+                let mut network = self.network.lock();
                 network.transfers += u64::from(network.fault_percent > 0);
                 return Ok(Reply::Following((copy, copy)));
             }
@@ -220,7 +245,19 @@ impl Clusters for Link {
                 }
                 return Ok(Reply::Reached(phase));
             }
-            Step::Freeze(_, request) => return self.fence("freeze", request).await,
+            Step::Freeze(_, request) => {
+                let reply = self.fence("freeze", request).await;
+                let mut network = self.network.lock();
+                if network.repeats_freezes {
+                    let first_try = request.clone();
+                    network.delayed.push(Box::new(move |world| drop(world.fence(&first_try))));
+                }
+                return reply;
+            }
+            Step::Claim => {
+                let at = self.address(Side::Target, None);
+                self.write("claim", move |world| world.claim(&at)).await?;
+            }
             Step::HandOver(_, request) => return self.fence("hand over", request).await,
             Step::Open(Side::Target, request) => return self.fence("open", request).await,
             Step::Open(Side::Source, request) => return self.fence("take back", request).await,
@@ -244,24 +281,25 @@ impl Clusters for Link {
     async fn back_off(&mut self) {}
 
     fn new_attempt(&mut self) -> u64 {
-        2 + self.0.lock().below(1 << 30) as u64
+        2 + self.network.lock().below(1 << 30) as u64
     }
 }
 
 /// Runs random commands under faults, two at a time.
 fn run_commands(link: &Link, decide: Decide) {
     let mut commands: Vec<(BoxFuture<'static, bool>, usize)> = Vec::new();
-    let mut intent = link.0.lock().random_intent();
+    let mut intent = link.network.lock().random_intent();
     // A take-back succeeds only if nobody has written.
-    let may_write = link.0.lock().below(4) > 0;
+    let may_write = link.network.lock().below(3) > 0;
     let mut started = 0;
     while started < COMMANDS_PER_SEED || !commands.is_empty() {
-        let mut network = link.0.lock();
+        let mut network = link.network.lock();
         if commands.len() < 2 && started < COMMANDS_PER_SEED && (commands.is_empty() || network.below(2) == 0) {
             if network.below(4) > 0 {
                 intent = network.random_intent();
             }
-            commands.push((link.start(intent.clone(), decide), 0));
+            let direction = DIRECTIONS[usize::from(started > 0 && network.below(5) < 2)];
+            commands.push((link.between(direction).start(intent.clone(), decide), 0));
             started += 1;
         }
         // One command makes a few calls or many, while the other stalls.
@@ -273,7 +311,7 @@ fn run_commands(link: &Link, decide: Decide) {
             let (command, age) = &mut commands[index];
             *age += 1;
             let has_ended = poll(command).is_ready() || *age > CALLS_MAX;
-            let mut network = link.0.lock();
+            let mut network = link.network.lock();
             network.tick(may_write);
             if std::mem::take(&mut network.has_crashed) || has_ended {
                 drop(commands.swap_remove(index));
@@ -288,18 +326,23 @@ fn run_commands(link: &Link, decide: Decide) {
 
 /// Ends the faults, and runs what an operator would. Returns whether the tenant serves then.
 fn settles(link: &Link, decide: Decide) -> bool {
-    let mut network = link.0.lock();
+    let mut network = link.network.lock();
     network.fault_percent = 0;
-    std::mem::take(&mut network.delayed).into_iter().for_each(|request| network.change(request));
+    network.deliver_delayed();
     let is_fleet = network.world.directory.is_some();
     // Outside a fleet, declaring a cluster lost gives up its writes by design. So it comes back instead.
     network.world.lost.take_if(|_| !is_fleet);
     network.change(World::expire_freezes);
+    if !is_fleet {
+        network.change(World::delete_orphans);
+    }
     let lost = network.world.lost;
     drop(network);
     let run = |intent| link.run_alone(intent, decide);
     let has_succeeded = match lost {
-        _ if !is_fleet => run(MIGRATE) || run(Intent::TakeBack { is_target_lost: false }),
+        _ if !is_fleet => [MIGRATE, TAKE_BACK].iter().any(|intent| {
+            DIRECTIONS.into_iter().any(|direction| link.between(direction).run_alone(intent.clone(), decide))
+        }),
         None => run(in_fleet(Goal::Settle)),
         Some(cell) => {
             let has_succeeded = run(in_fleet(Goal::Lose(cell.into())));
@@ -308,24 +351,26 @@ fn settles(link: &Link, decide: Decide) -> bool {
             has_succeeded
         }
     };
-    has_succeeded && link.0.lock().world.is_settled()
+    has_succeeded && link.network.lock().world.is_settled()
 }
 
 fn simulate(seed: u64, decide: Decide) -> Network {
-    let link = Link(Arc::new(Mutex::new(Network {
-        world: World::new(!seed.is_multiple_of(4)),
+    let network = Arc::new(Mutex::new(Network {
+        world: World::new(seed % 5 < 3),
         random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15),
         fault_percent: [5, 15, 30][(seed % 3) as usize],
         delayed: Vec::new(),
+        repeats_freezes: seed.is_multiple_of(4),
         has_crashed: false,
         is_about_to_write: false,
         violation: None,
         coverage: Coverage::new(),
         transfers: 0,
-    })));
+    }));
+    let link = Link { network, direction: DIRECTIONS[0] };
     run_commands(&link, decide);
     let has_settled = settles(&link, decide);
-    let mut network = Arc::into_inner(link.0).expect("all commands have ended").into_inner();
+    let mut network = Arc::into_inner(link.network).expect("all commands have ended").into_inner();
     network.violation = network.violation.or((!has_settled).then_some(Violation::Unsettled));
     network
 }
@@ -350,12 +395,14 @@ fn transfers_keep_one_writer_and_the_last_copy() {
     }
     println!("{transfers} transfers, {lost_cells} lost cells: {coverage:?}");
     assert!(lost_cells > 0);
-    assert_eq!(coverage.len(), 15 * (FAULTS.len() + 1), "each of the 15 steps must meet each fault");
+    assert_eq!(coverage.len(), 16 * (FAULTS.len() + 1), "each of the 16 steps must meet each fault");
 }
 
 fn assert_found(bug: Decide, expected: Violation) {
     let seed = (0..50_000).find(|seed| simulate(*seed, bug).violation == Some(expected));
-    println!("{expected:?} at seed {}", seed.expect("the simulation finds the bug"));
+    let seed = seed.expect("the simulation finds the bug");
+    assert_eq!(simulate(seed, next).violation, None, "seed {seed} fails without the bug");
+    println!("{expected:?} at seed {seed}");
 }
 
 #[test]
@@ -388,4 +435,34 @@ fn finds_a_rollback_that_overlooks_the_handover() {
         (step, _) => Ok(step),
     };
     assert_found(bug, Violation::LastCopyDeleted);
+}
+
+#[test]
+fn finds_a_rollback_that_deletes_an_arriving_copy() {
+    let bug: Decide = |intent, run, seen| match (next(intent, run, seen)?, intent) {
+        (Step::Abandon(_), Intent::Fleet { .. }) => Ok(Step::Delete(Side::Target)),
+        (step, _) => Ok(step),
+    };
+    assert_found(bug, Violation::Unsettled);
+}
+
+#[test]
+fn finds_a_move_that_deletes_unclaimed_remains() {
+    let bug: Decide = |intent, run, seen| match next(intent, run, seen)? {
+        Step::Claim => Ok(Step::Delete(Side::Target)),
+        step => Ok(step),
+    };
+    assert_found(bug, Violation::Unsettled);
+}
+
+#[test]
+fn finds_take_backs_that_ignore_the_order_of_handovers() {
+    let bug: Decide = |intent, run, seen| {
+        let mut step = next(intent, run, seen)?;
+        if let Step::Freeze(_, request) | Step::HandOver(_, request) | Step::Abandon(request) = &mut step {
+            request.fence.get_or_insert_default().attempt = run.attempt;
+        }
+        Ok(step)
+    };
+    assert_found(bug, Violation::TwoWriters);
 }

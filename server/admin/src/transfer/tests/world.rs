@@ -121,9 +121,25 @@ impl World {
             layout: if at.name == PART { Some(part) } else { source.tenant.layout.clone() },
             ..Tenant::default()
         };
-        let store = Store { tenant, revision: 0, ..source.clone() };
+        let store = Store { tenant, revision: 0, is_claimed: false, ..source.clone() };
         self.replicas.push(Replica { cell: at.cell.clone(), store, writes: [0; 2] });
         Ok(self.last_id)
+    }
+
+    /// Creates an unfinished replacement. Like any creation, that removes an unfilled copy.
+    pub fn claim(&mut self, at: &Address) -> Result<()> {
+        match self.named(at)?.map(|it| &it.store.tenant) {
+            Some(&Tenant { filling: true, id, .. }) => self.delete(id),
+            Some(&Tenant { id, .. }) => self.get(id).map(|it| it.store.is_claimed = true),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the arriving copies whose original is gone, as a migration advises when it meets one.
+    pub fn delete_orphans(&mut self) {
+        let stores: Vec<_> = self.replicas.iter().map(|it| it.store.clone()).collect();
+        let has_original = |copy: &Store| stores.iter().any(|original| copy.is_copy_of(original));
+        self.replicas.retain(|it| it.store.state() != FenceState::Arriving || has_original(&it.store));
     }
 
     pub fn finish_filling(&mut self, id: u64) -> Result<()> {
