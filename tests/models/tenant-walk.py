@@ -181,9 +181,14 @@ class Walk:
         if row.needs_backups and not self.values["backups"]:
             self.back_up()
         if row.needs_backups and row.keys:
+            # A suspended tenant takes no writes, and without one a restore that does nothing would pass.
+            if self.state == "suspended":
+                self.must("tenant resume {name} --fleet")
             for piece in self.pieces("name"):
                 [name] = (it["name"] for cluster, it in self.records() if (cluster, it["id"]) == piece[:2])
                 self.site.gateways[piece.cluster].put(next(iter(piece.keys)), "after the backup", name)
+            if self.state == "suspended":
+                self.must("tenant suspend {name} --fleet")
         records = list(self.records())
         before = self.pieces("name")
         has_succeeded, said = self.execute(row, f"{row.line} {way}")

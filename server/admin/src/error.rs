@@ -59,6 +59,8 @@ pub enum ErrorKind {
     TargetChanged,
     /// The store is only the home or a part of a split tenant.
     TenantSplit,
+    /// The tenant has moved to another cluster, or has not arrived from there yet.
+    TenantMoved,
     /// The proxies of the fleet cannot use a cell.
     UnreachableByProxies,
     /// A file or a stored record is damaged.

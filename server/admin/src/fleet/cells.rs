@@ -89,11 +89,12 @@ impl Fleet {
         );
         self.cells.lock().remove(name);
         self.take_over(&cell, &takeover).await?;
-        takeover.clashes.iter().for_each(|clash| self.progress.report(Event::TenantSkipped(clash.clone())));
+        let skipped = [takeover.clashes, takeover.strays].concat();
+        skipped.iter().for_each(|why| self.progress.report(Event::TenantSkipped(why.clone())));
         if is_protected && !self.is_directory_protected().await? {
             self.progress.report(Event::DirectoryUnprotected);
         }
-        Ok(tenants.len() - takeover.clashes.len())
+        Ok(tenants.len() - skipped.len())
     }
 
     /// Decides whether the cell `name` gets further tenants. Returns its record.

@@ -230,8 +230,26 @@ fn describe(record: &mut Tenant, cell: &Cell, tenant: &tenant::Tenant) -> Result
 
 /// A part in `record` whose keys `tenant`, if it is their home, does not refuse.
 fn unfenced_part<'a>(record: &'a Tenant, tenant: &tenant::Tenant) -> Option<&'a Part> {
-    let is_fenced = |part: &Part| departures(tenant).iter().any(|departure| departure.name == part.name);
-    record.parts.iter().find(|part| !tenancy::is_part(tenant) && part.stage != Stage::Splitting && !is_fenced(part))
+    record
+        .parts
+        .iter()
+        .find(|part| !tenancy::is_part(tenant) && part.stage != Stage::Splitting && !has_part(tenant, &part.name))
+}
+
+/// Fails if `copy`, which `cell` has at `place`, belongs to a move out of the fleet or into it. The tenant then serves
+/// outside. A restored cell may also have copies from the fleet's own moves, which are harmless.
+fn check_not_outside(place: &Place, cell: &str, copy: &tenant::Tenant) -> Result<()> {
+    let is_of_fleet =
+        match copy.fence.as_ref().filter(|it| it.state() == FenceState::Moved && it.destination_epoch != 0) {
+            Some(fence) => place.stays.iter().any(|stay| stay.cell == cell && stay.until >= fence.unix_seconds),
+            None => copy.origin.as_ref().is_some_and(|origin| origin.in_fleet),
+        };
+    if is_of_fleet { Ok(()) } else { crate::tenants::check_not_moved(copy) }
+}
+
+/// Whether `home` has given keys to the part `name`. It has not if it was joined or created anew since.
+fn has_part(home: &tenant::Tenant, name: &str) -> bool {
+    departures(home).iter().any(|departure| departure.name == name)
 }
 
 fn not_found(message: String) -> Error {

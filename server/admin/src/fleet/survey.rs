@@ -10,7 +10,7 @@ use daymark_state::published::tenancy::{self, fence_state};
 use futures_util::future::join_all;
 
 use super::placement::{Load, Pool};
-use super::{Event, Fleet, is_resident, unfenced_part, whole_name};
+use super::{Event, Fleet, check_not_outside, has_part, is_resident, unfenced_part, whole_name};
 use crate::tenants::with_access_of;
 use crate::{Context, Progress, Result};
 
@@ -176,6 +176,13 @@ impl Survey {
             {
                 let place = self.contents.tenants.get(whole_name(tenant)).map(|known| known.record.place(&tenant.name));
                 match place.filter(|place| !place.cell.is_empty()) {
+                    _ if self.is_former_part(tenant) => add(
+                        format!("{name} has {}, which is no longer a part of {}", tenant.name, whole_name(tenant)),
+                        format!(
+                            "if {name} was restored, delete the old copy: `daymark tenant delete {} --cell {name}`",
+                            tenant.name
+                        ),
+                    ),
                     Some(place) if place.cells().any(|cell| cell == name) => {}
                     Some(Place { cell, .. }) => add(
                         format!("{} serves in {name}, but the fleet has it in {cell}", tenant.name),
@@ -204,6 +211,18 @@ impl Survey {
         findings
     }
 
+    /// Whether `tenant` is a part that neither the directory nor the serving home has.
+    fn is_former_part(&self, tenant: &daymark_client::tenant::Tenant) -> bool {
+        let whole = whole_name(tenant);
+        let known = self
+            .contents
+            .tenants
+            .get(whole)
+            .filter(|it| whole != tenant.name && it.record.part(&tenant.name).is_none());
+        let home = known.and_then(|known| self.listed(&known.record.home.cell, whole)?.tenant.as_ref());
+        home.is_some_and(|home| is_resident(home) && !has_part(home, &tenant.name))
+    }
+
     /// What is wrong with the home or the part `name` of the tenant `whole`.
     fn finding(&self, whole: &str, record: &Tenant, name: &str, place: &Place) -> Option<Finding> {
         let found = |problem: String, remedy: String| Some(Finding { problem, remedy });
@@ -227,7 +246,11 @@ impl Survey {
         else {
             // Then that cell has a finding.
             let is_elsewhere = self.cells.values().flatten().any(|other| other.serves(name));
-            let remedy = format!("add the cell that has it, or {restore}");
+            let copy = listing.get(name).and_then(|listed| listed.tenant.as_ref());
+            let remedy = match copy.map(|copy| check_not_outside(place, cell, copy)) {
+                Some(Err(moved)) => format!("{moved}: add that cell, or run `daymark tenant delete {whole} --fleet`"),
+                _ => format!("add the cell that has it, or {restore}"),
+            };
             return found(format!("{name} is missing in {cell}, or has left it"), remedy).filter(|_| !is_elsewhere);
         };
         if let Some(part) = unfenced_part(record, tenant) {

@@ -10,8 +10,9 @@ use daymark_state::published::tenancy::{is_part, settings};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::cells::WRITES_MAX;
-use super::{Cell, Fleet, describe, is_resident, now, whole_name};
-use crate::{Context, Error, Result};
+use super::{Cell, Fleet, describe, has_part, is_resident, now, whole_name};
+use crate::tenants::with_access_of;
+use crate::{Context, Error, ErrorKind, Result};
 
 /// What has to change in the directory for one cell.
 #[derive(Default)]
@@ -21,6 +22,10 @@ pub(super) struct Takeover<'a> {
     changed: Vec<&'a tenant::Tenant>,
     /// For each tenant that cannot be taken over, the reason.
     pub clashes: Vec<Error>,
+    /// For each part that neither the directory nor its home is known to have, why it is left out.
+    pub strays: Vec<Error>,
+    /// The parts whose access differs from that of their home, each with that home.
+    other_access: Vec<(&'a tenant::Tenant, tenant::Tenant)>,
 }
 
 /// A place in the directory whose cell is known not to have the home or the part `name`.
@@ -63,8 +68,25 @@ impl Fleet {
             holders.extend(record.client_names.iter().map(|client| (client.clone(), whole.clone())));
         }
         for tenant in tenants {
-            match is_changed(records.get(whole_name(tenant)), &mut holders, cell, tenant) {
-                Ok(is_changed) => takeover.changed.extend(is_changed.then_some(tenant)),
+            let record = records.get(whole_name(tenant));
+            let is_listed = record.is_some_and(|record| record.part(&tenant.name).is_some());
+            let home = match home_of(self, tenant, record, cell, tenants).await {
+                Ok(Some(home)) if has_part(&home, &tenant.name) => Some(home),
+                Ok(None) => None,
+                _ if is_listed => None,
+                unconfirmed => {
+                    let denial = || Error::new(ErrorKind::NotFound, format!("{} has no such part", whole_name(tenant)));
+                    takeover.strays.push(unconfirmed.err().unwrap_or_else(denial).context(&tenant.name));
+                    continue;
+                }
+            };
+            match is_changed(record, &mut holders, cell, tenant) {
+                Ok(is_changed) => {
+                    takeover.changed.extend(is_changed.then_some(tenant));
+                    let home =
+                        home.filter(|home| with_access_of(settings(tenant), settings(home)) != *settings(tenant));
+                    takeover.other_access.extend(home.map(|home| (tenant, home)));
+                }
                 Err(error) => takeover.clashes.push(error),
             }
         }
@@ -72,6 +94,10 @@ impl Fleet {
     }
 
     pub(super) async fn take_over(&self, cell: &Cell, takeover: &Takeover<'_>) -> Result<()> {
+        // A restored part must lose revoked access before proxies reach it.
+        for (part, home) in &takeover.other_access {
+            cell.root.tenants().update(&part.name, |own| *own = with_access_of(own, settings(home))).await?;
+        }
         for outdated in &takeover.outdated {
             let correct = |record: &mut Option<Tenant>| {
                 outdated.correct(record);
@@ -118,6 +144,22 @@ impl Fleet {
         }
         found
     }
+}
+
+/// The serving home of `tenant`, if that is a part. `cell` serves `tenants`, and may not be in the directory yet.
+async fn home_of(
+    fleet: &Fleet,
+    tenant: &tenant::Tenant,
+    record: Option<&Tenant>,
+    cell: &Cell,
+    tenants: &[tenant::Tenant],
+) -> Result<Option<tenant::Tenant>> {
+    let whole = whole_name(tenant);
+    Ok(match record.map(|record| &record.home.cell).filter(|name| !name.is_empty() && **name != cell.name) {
+        _ if !is_part(tenant) => None,
+        Some(other) => fleet.cell(other).await?.find(whole).await?.and_then(|listed| listed.tenant).filter(is_resident),
+        None => tenants.iter().find(|home| home.name == whole).cloned(),
+    })
 }
 
 /// Whether `record` lacks something of `tenant`. Fails if one of its names is taken. `holders` has the tenant of each

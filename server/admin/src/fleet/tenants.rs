@@ -15,7 +15,7 @@ use super::cells::{DEFAULT_POOL, WRITES_MAX};
 use super::placement::{Load, Pool};
 use super::survey::pool_of;
 use super::transfer::check_settled;
-use super::{Cell, Event, Fleet, is_resident, not_found};
+use super::{Cell, Event, Fleet, check_not_outside, is_resident, not_found};
 use crate::snapshot::Numbering;
 use crate::tenants::{Destination, Profile, with_access_of};
 use crate::{Context, Error, ErrorKind, Result, server_error};
@@ -304,8 +304,16 @@ impl Fleet {
             destination.profile = destination.profile.for_part(&whole, prefix);
         }
         let mut found = cell.find(name).await?.and_then(|listed| listed.tenant);
-        // A restore in its place would not serve. The directory has no transfer, so this is from a restored cell.
+        // A restore in its place would not serve.
         if let Some(remains) = found.take_if(|tenant| !is_resident(tenant)) {
+            check_not_outside(place, &cell.name, &remains).map_err(|error| {
+                let message = format!(
+                    "{error}, and a restore would make a second copy serve: restore it there. If that cluster is lost \
+                     for good, run `daymark tenant adopt {name} --cell {}` first",
+                    cell.name
+                );
+                Error::new(error.kind(), message)
+            })?;
             cell.delete(&remains).await?;
         }
         let used = if found.is_some() { 0 } else { used_by_lost(self, &whole, &record).await? };

@@ -13,7 +13,7 @@ use futures_util::future::try_join_all;
 
 use super::tenants::{Restore, Wish, used_keys};
 use super::transfer::check_settled;
-use super::{Cell, Fleet, describe, is_resident, unfenced_part, whole_name};
+use super::{Cell, Fleet, describe, has_part, is_resident, unfenced_part, whole_name};
 use crate::snapshot::{self, EtcdFile, Joined, Numbering};
 use crate::tenants::{self, Destination, Event, Profile, Staged, with_access_of};
 use crate::{Context, Error, Progress, Result, source};
@@ -48,6 +48,8 @@ pub struct RestoreOptions<'a> {
     pub replace: bool,
     /// Whether a cell may get tenants although its authentication is off.
     pub allow_unprotected: bool,
+    /// Whether a new or lost tenant gets no client names. A tenant that is replaced keeps its own.
+    pub without_client_names: bool,
     /// Where a tenant or piece goes that has no cell.
     pub wish: Wish<'a>,
     pub progress: Progress<Event>,
@@ -127,6 +129,9 @@ impl Fleet {
     /// Restores a tenant that is not split, or some pieces of one that is. Nothing is replaced before all their cells
     /// have all data.
     pub async fn restore_pieces(&self, images: Vec<Image>, options: &RestoreOptions<'_>) -> Result<Vec<Restored>> {
+        if let Some(first) = images.first().filter(|_| options.without_client_names) {
+            check_names_removable(self, &first.name).await?;
+        }
         let mut all = Vec::<(Restore, Staged)>::new();
         for image in images {
             let wish = Wish { cell: options.wish.cell.filter(|_| all.is_empty()), ..options.wish };
@@ -175,7 +180,7 @@ impl Fleet {
         let there = self.cell(&place.cell).await?;
         if is_part(piece) && record.part(&piece.name).is_none() {
             let home = there.expect(whole, place).await?;
-            return Ok(is_resident(&home) && departures(&home).iter().all(|it| it.name != piece.name));
+            return Ok(is_resident(&home) && !has_part(&home, &piece.name));
         }
         if place.cell == cell { Ok(unfenced_part(&record, piece).is_some()) } else { there.serves(&piece.name).await }
     }
@@ -191,11 +196,43 @@ async fn stage_piece(
     if let Some(other) = serving_piece(fleet, &image.name).await? {
         image.profile.settings = with_access_of(&image.profile.settings, settings(&other));
     }
-    let restore = fleet.begin_restore(&image.name, &image.profile, wish).await?;
+    if options.without_client_names {
+        image.profile.settings.client_names.clear();
+    }
+    let mut restore = fleet.begin_restore(&image.name, &image.profile, wish).await?;
+    if options.without_client_names && !restore.exists {
+        let removed = std::mem::take(&mut restore.destination.profile.settings.client_names);
+        fleet.raise_used(used_keys(None, &removed), restore.used).await?;
+    }
     match stage(&restore, image, options).await {
         Ok(staged) => Ok((restore, staged)),
         Err(error) => Err(fleet.end_restore(&restore, Err(error.clone())).await.err().unwrap_or(error)),
     }
+}
+
+/// Fails if a restore that begins with the piece `name` cannot leave a split tenant without client names.
+async fn check_names_removable(fleet: &Fleet, name: &str) -> Result<()> {
+    let Some((whole, record)) = fleet.directory.whole_of(name).await? else { return Ok(()) };
+    let Some(client) = record.client_names.first().filter(|_| !record.parts.is_empty()) else { return Ok(()) };
+    require!(
+        whole == name && serving_piece(fleet, name).await?.is_none(),
+        FailedPrecondition,
+        "all pieces of {whole} keep its current client names: restore it with them, and remove each with `daymark \
+         tenant update {whole} --remove-client-name {client} --fleet`"
+    );
+    Ok(())
+}
+
+/// The profile of the tenant that joins `home`, which is in `cell`, with `parts`.
+async fn joined_profile(cell: &Cell, home: &tenant::Tenant, parts: &[(Cell, tenant::Tenant)]) -> Result<Profile> {
+    let mut profile = parts.iter().fold(Profile::of(home), |profile, (_, part)| profile.with_part(&Profile::of(part)));
+    // An interrupted join may have deleted parts. Its unfinished tenant still has their quota.
+    let request = tenant::ListTenantsRequest { name: home.name.clone(), ..Default::default() };
+    for earlier in cell.root.tenants().list_with(request).await?.tenants.into_iter().filter_map(|it| it.tenant) {
+        let quotas = [profile.settings.quota_bytes, settings(&earlier).quota_bytes];
+        profile.settings.quota_bytes = if quotas.contains(&-1) { -1 } else { quotas[0].max(quotas[1]) };
+    }
+    Ok(profile)
 }
 
 /// The first piece that serves, of the tenant that `name` belongs to. The home comes first.
@@ -225,7 +262,7 @@ async fn join(fleet: &Fleet, mut image: Image, options: &RestoreOptions<'_>) -> 
     let pieces = fleet.pieces(&name, &record).await?;
     // After an interruption, the unfinished tenant in the place of the home has the settings.
     match pieces.first() {
-        Some((_, home)) if home.name == name => image.profile = Profile::of(home),
+        Some((cell, home)) if home.name == name => image.profile = joined_profile(cell, home, &pieces[1..]).await?,
         Some((_, part)) => image.profile.settings = with_access_of(&image.profile.settings, settings(part)),
         None => {}
     }

@@ -1,6 +1,6 @@
-//! Checks that a tenant has got the access and the protection that were asked for.
+//! Checks that a tenant has got the access and the protection that were asked for, and that a copy is current.
 
-use daymark_client::tenant::{ListTenantsRequest, SharedName, Tenant, TenantSettings};
+use daymark_client::tenant::{Fence, FenceState, ListTenantsRequest, SharedName, Tenant, TenantSettings};
 use daymark_client::{Client, ClientError};
 
 use crate::Result;
@@ -51,4 +51,19 @@ pub async fn check_client_names(root: &Client, tenant: &Tenant, shared: &[String
          another client name",
         tenant.name
     )
+}
+
+/// Fails if `tenant` is only one side of a move, while another cluster has its current keys.
+pub fn check_not_moved(tenant: &Tenant) -> Result<()> {
+    let name = &tenant.name;
+    match &tenant.fence {
+        Some(fence @ Fence { revision, destination, .. }) if fence.state() == FenceState::Moved => {
+            fail!(TenantMoved, "the tenant {name} has moved at revision {revision}, to {destination}")
+        }
+        Some(fence) if fence.state() == FenceState::Arriving => {
+            let source = tenant.origin.as_ref().map_or("another cluster", |origin| &origin.source);
+            fail!(TenantMoved, "the tenant {name} is the unfinished copy of {source}")
+        }
+        _ => Ok(()),
+    }
 }

@@ -6,7 +6,7 @@ mod fill;
 mod profile;
 pub mod sieve;
 
-pub use checks::{check_client_names, check_protection, shared_names};
+pub use checks::{check_client_names, check_not_moved, check_protection, shared_names};
 pub use daymark_core::tenant_settings::with_access_of;
 pub use fill::{Destination, Event, Staged, fill, stage};
 pub use profile::{Aspect, Profile};

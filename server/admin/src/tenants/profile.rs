@@ -107,6 +107,21 @@ impl Profile {
         Self { settings, users, used_revision, shared_names: Vec::new(), kamaji: false, layout }
     }
 
+    /// The profile of this tenant once it has taken over the keys and the load of `part`.
+    #[must_use]
+    pub fn with_part(self, part: &Self) -> Self {
+        // A negative limit is none.
+        let join = |own: i64, other: i64, by: fn(i64, i64) -> i64| if own.min(other) < 0 { -1 } else { by(own, other) };
+        let own = self.settings;
+        let settings = TenantSettings {
+            quota_bytes: join(own.quota_bytes, part.settings.quota_bytes, i64::saturating_add),
+            requests_per_second: join(own.requests_per_second, part.settings.requests_per_second, i64::max),
+            max_watchers: join(own.max_watchers, part.settings.max_watchers, i64::max),
+            ..own
+        };
+        Self { settings, ..self }
+    }
+
     /// How `other` differs. Users that were read for only one of the two count as different.
     pub fn differences(&self, other: &Self) -> Vec<Aspect> {
         // Used revisions belong to the past of a name, and say nothing about the tenant's state.

@@ -183,3 +183,30 @@ async fn a_split_tenant_stays_whole_and_reports_a_full_part() {
     Caller::connect(&fleet.cells[1].endpoint()).await.tenant("big.pods").ok(alarm).await;
     fleet.refuses("fleet status", "big.pods has reached its quota").await;
 }
+
+#[tokio::test]
+async fn a_restored_cell_revives_no_joined_part_and_no_access() {
+    let mut fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("saved").display().to_string();
+    for name in ["joined", "closed"] {
+        fleet.run(&format!("tenant create {name} --fleet --cell c0 --quota-bytes 3000000")).await;
+        fleet.run(&format!("fleet split {name} pods --to c1 --force")).await;
+    }
+    let restore = remember(&mut fleet.cells[1]);
+    fleet.run("tenant update joined.pods --fleet --quota-bytes 5000000").await;
+    fleet.run(&format!("tenant save joined {file} --fleet")).await;
+    fleet.run(&format!("tenant restore joined {file} --fleet --replace")).await;
+    assert_eq!(fleet.json("tenant show joined --cell c0").await["settings"]["quota_bytes"], 8_000_000);
+    fleet.run(&format!("put {POD} new --fleet --tenant joined")).await;
+    fleet.run("tenant suspend closed --fleet").await;
+
+    restore(&mut fleet.cells[1]);
+    fleet.run("fleet add-cell c1").await;
+    let proxy = fleet.proxy().await;
+    assert_eq!(proxy.tenant("joined").await.value(POD).await.as_deref(), Some("new"));
+    assert_eq!(fleet.json("tenant show closed.pods --cell c1").await["settings"]["suspended"], true);
+    fleet.refuses("fleet status", "tenant delete joined.pods --cell c1").await;
+    fleet.run("tenant delete joined.pods --cell c1").await;
+    fleet.run("fleet status").await;
+}
