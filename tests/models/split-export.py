@@ -92,7 +92,9 @@ def check(program: str, files: Certificates, cleanup: contextlib.ExitStack) -> N
         etcd.kill()
         print(f"{name}: etcd serves the same {len(expected)} objects", flush=True)
 
-    create(original, "lost", 1)
+    # No event: the API server might take a new lease for it, and would use that for a minute after any restore.
+    kubectl(original, "delete", "pods/after-2", "secrets/after-2", "--wait=false")
+    kubectl(original, "create", "secret", "generic", "lost")
     daymark("tenant", "restore", "big", saved["etcdctl"], "--replace", "--fleet")
     deadline = time.monotonic() + AWAITED_SECONDS_MAX
     while listed(original) != expected:
