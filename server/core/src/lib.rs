@@ -14,6 +14,7 @@ pub mod error;
 pub mod failure;
 pub mod go_duration;
 pub mod limits;
+pub mod lists;
 #[allow(clippy::disallowed_methods, reason = "it reads the clock, and limits from files")]
 pub mod machine;
 pub mod memory;

@@ -12,14 +12,13 @@ use std::collections::binary_heap::PeekMut;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use daymark_core::error::Error;
-use daymark_core::limits;
 pub use daymark_core::messages::{all_ops, contains_put, contains_write, memory, memory_of};
 use daymark_core::request::Request;
+use daymark_core::{limits, lists};
 use daymark_storage::mvcc::{
     Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, Unread, WriteTxn,
 };
 use prost::Message;
-use prost::encoding::encoded_len_varint;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -382,13 +381,9 @@ pub fn encoded_len(kv: &KeyValue) -> usize {
     encoded_len_with(kv, kv.value.len())
 }
 
-/// As [`encoded_len`], with a value of this length. Each tag is one byte, and protobuf leaves out empty fields.
+/// As [`encoded_len`], with a value of this length.
 fn encoded_len_with(kv: &KeyValue, value_len: usize) -> usize {
-    let field = |number: u64| if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
-    let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease].map(|number| field(number as u64));
-    let strings = [kv.key.len(), value_len].map(|len| field(len as u64) + len);
-    let length = numbers.iter().chain(&strings).sum::<usize>();
-    1 + encoded_len_varint(length as u64) + length
+    lists::pair_len(kv.key.len(), [kv.create_revision, kv.mod_revision, kv.version, kv.lease], value_len)
 }
 
 /// The smallest key that is greater than `key`, which is `key` followed by a zero byte.

@@ -10,19 +10,22 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
-use daymark_core::limits;
 use daymark_core::request::Sink;
+use daymark_core::{limits, lists};
 use daymark_state::query::{self, Plan};
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{KeyRange, RangeEnd, RangeOptions, ReadError, ReadTxn};
-use prost::Message;
 use smallvec::smallvec;
 
 use super::STREAM_FIRST_PAIRS;
 use super::kv::Kv;
 use crate::pool::CancelCheck;
 
+/// While memory is plentiful, one visit to the pool reads so many pieces more. That saves waking two threads for each.
+const PIECES_AHEAD: usize = 3;
+
 /// The state of a stream.
+#[derive(Clone)]
 struct Progress {
     view: ReadTxn,
     plan: Plan,
@@ -30,10 +33,10 @@ struct Progress {
     rest: KeyRange,
     /// The limit of the request.
     limit: usize,
-    /// The revision in the header: the current one when the stream began.
-    current: i64,
-    /// The number of keys that were sent.
-    sent: usize,
+    /// Its revision is the current one when the stream began. The last piece takes it.
+    header: Option<pb::ResponseHeader>,
+    /// The number of keys that were read.
+    read: usize,
 }
 
 impl Kv {
@@ -49,103 +52,119 @@ impl Kv {
         request: pb::RangeRequest,
         sink: &Sink,
     ) -> Result<(), Error> {
-        let (mut progress, mut piece) = self.begin_stream(&request).await?;
+        let (mut progress, mut pieces) = self.begin_stream(&request).await?;
         let mut share = self.answers.share();
-        if piece.header.is_none() {
-            // There are more pieces. This is the most memory that the stream takes at any time.
+        if !progress.has_ended() {
+            // This is the memory that the stream needs to go on with one piece at a time.
             share.grow(limits::STREAM_QUEUE_BYTES_MAX + 2 * limits::RANGE_PIECE_BYTES)?;
         }
+        let mut ahead = self.answers.share();
         loop {
-            self.access.confirm(caller.as_ref())?;
-            let is_last = piece.header.is_some();
-            let response = pb::RangeStreamResponse { range_response: Some(piece) };
-            sink.push(smallvec![Bytes::from(response.encode_to_vec())]);
-            if is_last {
-                return Ok(());
+            let count = pieces.len();
+            for (number, piece) in (1..).zip(pieces) {
+                self.access.confirm(caller.as_ref())?;
+                sink.push(smallvec![piece]);
+                if progress.has_ended() && number == count {
+                    return Ok(());
+                }
+                // The server reads no faster than the client does.
+                sink.wait_for_reader().await;
+                if sink.is_closed() {
+                    return Ok(());
+                }
+                self.check_compaction(&progress)?;
             }
-            // The server reads no faster than the client does.
-            sink.wait_for_reader().await;
-            if sink.is_closed() {
-                return Ok(());
-            }
-            piece = self.next_piece(&mut progress).await?;
+            ahead.shrink(ahead.bytes());
+            let bytes = PIECES_AHEAD * limits::RANGE_PIECE_BYTES;
+            let has_room = !ahead.is_budget_tight() && ahead.grow(bytes).is_ok();
+            (progress, pieces) = self.read_pieces(progress, if has_room { bytes } else { 0 }).await?;
         }
     }
 
     /// Reads the first piece.
-    async fn begin_stream(&self, request: &pb::RangeRequest) -> Result<(Progress, pb::RangeResponse), Error> {
+    async fn begin_stream(&self, request: &pb::RangeRequest) -> Result<(Progress, Vec<Bytes>), Error> {
         self.reader
             .at_current_revision(async |now| {
-                let current = now.revision();
+                let header = Some(self.reader.full_header(now.revision()));
                 let view = self.reader.view_at(now, request.revision)?;
                 let plan = Plan::new(&pb::RangeRequest { sort_order: 0, limit: 0, ..request.clone() });
                 let rest = KeyRange::from_wire(&request.key, &request.range_end);
                 let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-                let mut progress = Progress { view, plan, rest, limit, current, sent: 0 };
-                let piece = self.next_piece(&mut progress).await?;
-                Ok((progress, piece))
+                let progress = Progress { view, plan, rest, limit, header, read: 0 };
+                self.check_compaction(&progress)?;
+                let (mut tried, short) =
+                    (progress.clone(), progress.view.clone().within(limits::RANGE_INLINE_STEPS_MAX));
+                match at_once(|| tried.next_piece(&short)) {
+                    None | Some(Err(ReadError::TooLong)) => self.read_pieces(progress, 0).await,
+                    Some(piece) => Ok((tried, vec![piece?])),
+                }
             })
             .await
     }
 
-    async fn next_piece(&self, progress: &mut Progress) -> Result<pb::RangeResponse, Error> {
-        // Clients get this error whether or not the data is still on the disk.
+    /// Clients get this error whether or not the data is still on the disk.
+    fn check_compaction(&self, progress: &Progress) -> Result<(), Error> {
         if progress.view.revision() < self.reader.keyspace().compact_revision() {
             return Err(Error::Compacted);
         }
-        if progress.plan.options.count_only {
-            let count = self.count_rest(progress).await?;
-            return Ok(pb::RangeResponse {
-                header: Some(self.reader.full_header(progress.current)),
-                count,
-                ..Default::default()
-            });
-        }
-        let left = progress.limit - progress.sent;
-        let is_first = progress.sent == 0;
+        Ok(())
+    }
+
+    /// Reads pieces on the pool until they exceed `ahead_bytes`. They are encoded there, too, while their values are still
+    /// in the cache of that core.
+    async fn read_pieces(&self, mut progress: Progress, ahead_bytes: usize) -> Result<(Progress, Vec<Bytes>), Error> {
+        let read = move |caller: &CancelCheck| {
+            let (view, mut pieces, mut bytes) =
+                (progress.view.clone().while_wanted(caller.is_waiting()), Vec::new(), 0);
+            while bytes <= ahead_bytes && !progress.has_ended() {
+                let piece = progress.next_piece(&view)?;
+                bytes += piece.len();
+                pieces.push(piece);
+            }
+            Ok((progress, pieces))
+        };
+        self.pool.run(read).await
+    }
+}
+
+impl Progress {
+    fn has_ended(&self) -> bool {
+        self.header.is_none()
+    }
+
+    /// Reads and encodes a piece. `view` is the stream's own, with the bounds of the calling thread. The stream cannot go on
+    /// after an error.
+    fn next_piece(&mut self, view: &ReadTxn) -> Result<Bytes, ReadError> {
+        let piece = if self.plan.options.count_only {
+            pb::RangeResponse { count: view.count(&self.rest)?, header: self.header.take(), ..Default::default() }
+        } else {
+            self.next_pairs(view)?
+        };
+        Ok(lists::stream_response(&piece).into())
+    }
+
+    fn next_pairs(&mut self, view: &ReadTxn) -> Result<pb::RangeResponse, ReadError> {
+        let (left, is_first) = (self.limit - self.read, self.read == 0);
         let options = RangeOptions {
             limit: if is_first { left.min(STREAM_FIRST_PAIRS) } else { left },
             bytes_max: if is_first { limits::RANGE_INLINE_BYTES_MAX } else { limits::RANGE_PIECE_BYTES },
             without_count: true,
-            ..progress.plan.options
+            ..self.plan.options
         };
-        let (view, range) = (progress.view.clone(), progress.rest.clone());
-        let short = || view.clone().within(limits::RANGE_INLINE_STEPS_MAX).range(&range, &options);
-        let found = match is_first.then(|| at_once(short)).flatten() {
-            None | Some(Err(ReadError::TooLong)) => {
-                let read =
-                    move |caller: &CancelCheck| Ok(view.while_wanted(caller.is_waiting()).range(&range, &options)?);
-                self.pool.run(read).await?
-            }
-            Some(found) => found?,
-        };
-        progress.sent += found.kvs.len();
-        if let Some(last) = found.kvs.last().filter(|_| progress.rest.end != RangeEnd::Point) {
-            progress.rest.start = query::successor(&last.key);
+        let found = view.range(&self.rest, &options)?;
+        self.read += found.kvs.len();
+        if let Some(last) = found.kvs.last().filter(|_| self.rest.end != RangeEnd::Point) {
+            self.rest.start = query::successor(&last.key);
         }
         let (more, cut_by_limit) = (found.more, found.more && found.kvs.len() == left);
         if more {
-            progress.plan.keep_key_order();
+            self.plan.keep_key_order();
         }
-        let mut piece = progress.plan.finish(found);
-        (piece.count, piece.more) = (0, false);
+        let kvs = self.plan.finish(found).kvs;
         if more && !cut_by_limit {
-            return Ok(piece);
+            return Ok(pb::RangeResponse { kvs, ..Default::default() });
         }
-        let behind = if more { self.count_rest(progress).await? } else { 0 };
-        (piece.count, piece.more) = (progress.sent as i64 + behind, more);
-        piece.header = Some(self.reader.full_header(progress.current));
-        Ok(piece)
-    }
-
-    async fn count_rest(&self, progress: &Progress) -> Result<i64, Error> {
-        let (view, range) = (progress.view.clone(), progress.rest.clone());
-        match at_once(|| view.clone().within(limits::RANGE_INLINE_STEPS_MAX).count(&range)) {
-            None | Some(Err(ReadError::TooLong)) => {
-                let read = move |caller: &CancelCheck| Ok(view.while_wanted(caller.is_waiting()).count(&range)?);
-                self.pool.run(read).await
-            }
-            Some(count) => Ok(count?),
-        }
+        let behind = if more { view.count(&self.rest)? } else { 0 };
+        Ok(pb::RangeResponse { header: self.header.take(), kvs, more, count: self.read as i64 + behind })
     }
 }

@@ -51,7 +51,7 @@ fn piece(pairs: &mut std::vec::IntoIter<mvccpb::KeyValue>) -> Option<Bytes> {
         }
     }
     let mut piece = Vec::with_capacity(bytes);
-    pairs.take(count).for_each(|pair| message::encode(PAIRS_TAG, &pair, &mut piece));
+    pairs.take(count).for_each(|pair| daymark_core::lists::put_pair(&pair, &mut piece));
     (count > 0).then(|| piece.into())
 }
 

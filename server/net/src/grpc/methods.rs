@@ -47,19 +47,26 @@ pub(super) fn decode(rpc: Rpc, message: Bytes) -> Result<Request, Error> {
 pub(super) async fn encode(reply: Reply, answers: &Arc<Budget>) -> Result<Bytes, Error> {
     let memory = memory(&reply);
     if memory <= ANSWER_MEMORY_INLINE {
-        return Ok(framing::encode_with(reply.encoded_len(), |bytes| reply.encode(bytes)));
+        return Ok(framed(&reply));
     }
     // Counts the reply and its encoded form. This may exceed the budget, because the reply is already in memory.
     let mut share = answers.share();
     share.grow_unchecked(memory);
     let encoding = daymark_core::threads::spawn_blocking(move || {
-        let message = framing::encode_with(reply.encoded_len(), |bytes| reply.encode(bytes));
+        let message = framed(&reply);
         drop(reply);
         (message, share)
     });
     // This fails only when the runtime ends.
     let (message, _share) = encoding.await.map_err(|_| Error::Stopped)?;
     Ok(message)
+}
+
+fn framed(reply: &Reply) -> Bytes {
+    framing::encode_with(reply.encoded_len(), |bytes| match reply {
+        Reply::Range(list) => daymark_core::lists::put_list(list, bytes),
+        _ => reply.encode(bytes),
+    })
 }
 
 /// The memory of the key-value pairs in a reply. Replies without pairs are small.

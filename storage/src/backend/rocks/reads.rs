@@ -2,6 +2,7 @@
 //! side once its reads are slow.
 
 use std::path::Path;
+use std::ptr;
 
 use rocksdb::{DBRawIteratorWithThreadMode, ErrorKind, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
@@ -121,7 +122,7 @@ impl RocksBackend {
             options.set_iterate_upper_bound(end);
         }
         let iterator = self.db.raw_iterator_cf_opt(self.family(family), options);
-        let mut cursor = RocksCursor { iterator, direction, dir: &self.dir, hidden };
+        let mut cursor = RocksCursor { iterator, direction, dir: &self.dir, hidden, item: None };
         cursor.step(|iterator| match direction {
             Direction::Forward => iterator.seek_to_first(),
             Direction::Backward => iterator.seek_to_last(),
@@ -163,6 +164,9 @@ struct RocksCursor<'a> {
     direction: Direction,
     dir: &'a Path,
     hidden: Option<HiddenRows<'a>>,
+    /// The key and the value that the iterator stands on. Scans ask for them several times, and each question to RocksDB
+    /// takes three calls.
+    item: Option<(*const [u8], *const [u8])>,
 }
 
 impl<'a> RocksCursor<'a> {
@@ -172,7 +176,8 @@ impl<'a> RocksCursor<'a> {
             Some(hidden) => hidden.count(|| step(&mut self.iterator)),
             None => step(&mut self.iterator),
         }
-        if self.iterator.valid() {
+        self.item = self.iterator.item().map(|(key, value)| (ptr::from_ref(key), ptr::from_ref(value)));
+        if self.item.is_some() {
             return Ok(());
         }
         self.iterator.status().map_err(|error| explain_read(self.dir, error))
@@ -181,11 +186,12 @@ impl<'a> RocksCursor<'a> {
 
 impl Cursor for RocksCursor<'_> {
     fn item(&self) -> Option<(&[u8], &[u8])> {
-        self.iterator.item()
+        // SAFETY: RocksDB keeps both in its own memory until the iterator moves. Only `step` moves it, and renews them.
+        self.item.map(|(key, value)| unsafe { (&*key, &*value) })
     }
 
     fn advance(&mut self) -> Result<()> {
-        assert!(self.iterator.valid(), "a cursor is not moved past its end");
+        assert!(self.item.is_some(), "a cursor is not moved past its end");
         match self.direction {
             Direction::Forward => self.step(DBRawIteratorWithThreadMode::next),
             Direction::Backward => self.step(DBRawIteratorWithThreadMode::prev),

@@ -1,0 +1,105 @@
+//! Encodes the key-value pairs of a `Range` response. The result is that of the generated code, which clones each key and
+//! value to write it, and so allocates twice for each pair.
+
+use daymark_api::{etcdserverpb as pb, mvccpb};
+use prost::Message;
+use prost::encoding::{WireType, encoded_len_varint};
+
+/// The number of the field `kvs`.
+const PAIRS_TAG: u32 = 2;
+
+/// The length of a pair without its own tag and length. Each tag is one byte, and protobuf leaves out empty fields.
+#[inline]
+fn content_len(key_len: usize, [create, modified, version, lease]: [i64; 4], value_len: usize) -> usize {
+    let number = |number: i64| if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) };
+    let string = |len: usize| number(len as i64) + len;
+    string(key_len) + number(create) + number(modified) + number(version) + string(value_len) + number(lease)
+}
+
+/// The bytes that a pair takes in a response. `numbers` are its two revisions, its version and its lease.
+#[inline]
+pub fn pair_len(key_len: usize, numbers: [i64; 4], value_len: usize) -> usize {
+    let len = content_len(key_len, numbers, value_len);
+    1 + encoded_len_varint(len as u64) + len
+}
+
+#[inline]
+fn put_field(tag: u32, kind: WireType, mut number: u64, out: &mut Vec<u8>) {
+    out.push((tag << 3) as u8 | kind as u8);
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+#[inline]
+fn put_number(tag: u32, number: i64, out: &mut Vec<u8>) {
+    if number != 0 {
+        put_field(tag, WireType::Varint, number as u64, out);
+    }
+}
+
+#[inline]
+fn put_string(tag: u32, string: &[u8], out: &mut Vec<u8>) {
+    if !string.is_empty() {
+        put_field(tag, WireType::LengthDelimited, string.len() as u64, out);
+        out.extend_from_slice(string);
+    }
+}
+
+/// Appends `pair` as an element of the field `kvs`.
+pub fn put_pair(pair: &mvccpb::KeyValue, out: &mut Vec<u8>) {
+    let mvccpb::KeyValue { ref key, create_revision, mod_revision, version, ref value, lease } = *pair;
+    let len = content_len(key.len(), [create_revision, mod_revision, version, lease], value.len());
+    put_field(PAIRS_TAG, WireType::LengthDelimited, len as u64, out);
+    put_string(1, key, out);
+    put_number(2, create_revision, out);
+    put_number(3, mod_revision, out);
+    put_number(4, version, out);
+    put_string(5, value, out);
+    put_number(6, lease, out);
+}
+
+/// Appends `list` as a whole message.
+pub fn put_list(list: &pb::RangeResponse, out: &mut Vec<u8>) {
+    let pb::RangeResponse { header, kvs, more, count } = list;
+    if let Some(header) = header {
+        prost::encoding::message::encode(1, header, out);
+    }
+    kvs.iter().for_each(|pair| put_pair(pair, out));
+    put_number(3, i64::from(*more), out);
+    put_number(4, *count, out);
+}
+
+/// Encodes the `RangeStreamResponse` that holds `list`.
+pub fn stream_response(list: &pb::RangeResponse) -> Vec<u8> {
+    let len = list.encoded_len();
+    let mut out = Vec::with_capacity(1 + encoded_len_varint(len as u64) + len);
+    put_field(1, WireType::LengthDelimited, len as u64, &mut out);
+    put_list(list, &mut out);
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_is_that_of_the_generated_code() {
+        for case in 0..1_usize << 12 {
+            let number = |field: usize| [0, 127, 128, -1_i64][(case >> (2 * field)) & 3];
+            let string = |field: usize| vec![field as u8; [0, 1, 128, 20_000][(case >> (2 * field)) & 3]].into();
+            let numbers = [0, 1, 2, 3].map(number);
+            let [create_revision, mod_revision, version, lease] = numbers;
+            let pair =
+                mvccpb::KeyValue { key: string(4), create_revision, mod_revision, version, value: string(5), lease };
+            let expected_len = prost::encoding::message::encoded_len(PAIRS_TAG, &pair);
+            assert_eq!(pair_len(pair.key.len(), numbers, pair.value.len()), expected_len);
+            let header = (case % 5 > 0).then(|| pb::ResponseHeader { revision: version, ..Default::default() });
+            let list = pb::RangeResponse { header, kvs: vec![pair; case % 3], more: case % 7 > 2, count: lease };
+            let encoded = stream_response(&list);
+            assert!(encoded == pb::RangeStreamResponse { range_response: Some(list) }.encode_to_vec(), "{case}");
+        }
+    }
+}
