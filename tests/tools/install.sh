@@ -8,6 +8,7 @@
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
 #   measuring      these and etcd's load generator, for benches/scripts/compare.py and the guard
+#   etcd-3.6       etcd and etcdutl 3.6.5, for the generated take-overs
 #   mixes          the generator of loads under a memory limit, with etcd and strace
 #   client-crate   the load generator of that name, fully optimised
 #   api-server     kube-apiserver
@@ -67,6 +68,16 @@ is_built() {
     local dir=$1
     shift
     [ "$(cat "$dir/built-from" 2>/dev/null)" = "$(stamp "$@")" ]
+}
+
+install_etcd_3_6() {
+    local source="$here/tests/tools/etcd-3.6" dir="$tools_dir/etcd-3.6.5"
+    is_built "$dir" "$source"/go.* && return 0
+    say "building etcd and etcdutl 3.6.5 into $dir"
+    build_go "$source" go.etcd.io/etcd/server/v3 "$dir/etcd" &&
+        build_go "$source" go.etcd.io/etcd/etcdutl/v3 "$dir/etcdutl" || fail "etcd 3.6.5 could not be built"
+    is_version "$dir/etcd" 3.6.5
+    stamp "$source"/go.* >"$dir/built-from"
 }
 
 install_etcd_3_7() {
@@ -385,6 +396,7 @@ for group; do
     clients) install_python_clients; install_node_client; install_rust_client ;;
     traces) install_go; install_collector ;;
     etcd) install_go; install_etcd_3_7 ;;
+    etcd-3.6) install_go; install_etcd_3_6 ;;
     measuring) install_go; install_etcd_3_7; install_benchmark ;;
     mixes) install_packages strace; install_go; install_etcd_3_7; install_mixes ;;
     client-crate) install_rust_load ;;
