@@ -158,3 +158,33 @@ fn a_fill_is_reported_after_an_hour() {
     assert_eq!(at(3699), [""; 0]);
     assert_eq!(at(3700), ["The fill of a tenant has not ended after 60 minutes: stuck."]);
 }
+
+#[test]
+fn a_take_over_is_not_mistaken_for_a_network_fault() {
+    let waits = Some("daymark_taking_over{activity=\"waiting\"} 1");
+    let serves = Some("daymark_taking_over 0\netcd_server_has_leader 1");
+    let has_no_leader = Some("daymark_taking_over 0");
+    let founder = Some("etcd_server_has_leader 1");
+    let etcd = Some("go_info 1\netcd_server_has_leader 1");
+    let lone_etcd = Some("go_info 1");
+    for (pages, expected, last_state) in [
+        ([etcd, etcd, waits], "taking-over", "taking over"),
+        ([waits, None, None], "taking-over", "not asked"),
+        ([waits, waits, lone_etcd], "taking-over taking-over not-taken-over", "not taken over"),
+        ([serves, serves, lone_etcd], "not-taken-over", "not taken over"),
+        ([serves, serves, None], "not-taken-over", "not taken over"),
+        ([has_no_leader, None, lone_etcd], "quorum-lost not-taken-over not-taken-over", "not taken over"),
+        ([founder, founder, None], "never-started", "not joined"),
+        ([etcd, etcd, lone_etcd], "cut-off", "no leader"),
+    ] {
+        let member = |(id, page): (u64, Option<&str>)| {
+            let metrics = page.map(|page| Metrics::parse(&format!("etcd_server_id{{server_id=\"{id}\"}} 1\n{page}")));
+            let report = metrics.map(|metrics| Report { metrics, ..Report::default() });
+            let listed = pb::Member { id, name: id.to_string(), ..Default::default() };
+            Member { listed, has_served: report.is_some(), report, peer_certificate_expiry: None }
+        };
+        let survey = Survey { cluster_id: None, members: (1..).zip(pages).map(member).collect(), strays: Vec::new() };
+        let kinds: Vec<_> = peers::findings(&survey, false, 0).iter().map(|finding| finding.kind).collect();
+        assert_eq!((kinds.join(" ").as_str(), survey.state(&survey.members[2])), (expected, last_state), "{pages:?}");
+    }
+}

@@ -95,6 +95,21 @@ fn files_of_etcd_stop_a_member_only_if_they_have_keys() {
 }
 
 #[test]
+fn a_file_named_proxy_matters_only_during_a_take_over() {
+    let mut cluster = on_data_of_etcd("restored");
+    let file = cluster.data_dir(0).join("proxy");
+    fs::write(&file, "notes").expect("written");
+    assert_refused(&mut cluster, "move it away");
+    fs::remove_file(&file).expect("removed");
+    cluster.start(0);
+    cluster.kill(0);
+    fs::write(&file, "notes").expect("written");
+    cluster.start(0);
+    assert_eq!(ok(&cluster, "get a"), "a\n3\n");
+    assert_eq!(fs::read(&file).expect("kept"), b"notes");
+}
+
+#[test]
 fn the_program_answers_to_the_names_of_etcds_tools() {
     let mut cluster = members(1).start();
     ok(&cluster, "put own key");

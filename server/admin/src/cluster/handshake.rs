@@ -3,7 +3,8 @@
 //! This module does the TLS handshake itself instead of using the client library, for two reasons. First,
 //! `daymark status` needs the expiry time of the server's certificate. Second, a member that is starting and still
 //! waits for its cluster answers no client except `daymark status`. The command identifies itself to such a member by
-//! offering the text [`STATUS_MARK`] as an ALPN protocol.
+//! offering the text [`STATUS_MARK`] as an ALPN protocol. A member that is taking over etcd's data has no HTTP/2 server
+//! yet. It selects that protocol, which then means HTTP/1.
 
 use std::io;
 use std::sync::Arc;
@@ -37,17 +38,27 @@ pub async fn tls_error(dialer: &Dialer) -> Option<io::Error> {
     begin.await.err().filter(|error| error.kind() == io::ErrorKind::InvalidData)
 }
 
-/// Connects to the endpoint of `dialer`. Returns the stream and, with TLS, the time at which the server's certificate
-/// expires.
-pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<(Stream, Option<Time>)> {
-    let Some(tls) = tls.filter(|_| dialer.scheme() == "https") else { return Ok((dialer.connect().await?, None)) };
+/// A connection that is ready for an HTTP request.
+pub struct Opened {
+    pub stream: Stream,
+    pub is_http2: bool,
+    /// When the server's certificate expires. `None` without TLS.
+    pub certificate_expiry: Option<Time>,
+}
+
+/// Connects to the endpoint of `dialer`.
+pub async fn open(dialer: &Dialer, tls: Option<&Tls>) -> io::Result<Opened> {
+    let Some(tls) = tls.filter(|_| dialer.scheme() == "https") else {
+        return Ok(Opened { stream: dialer.connect().await?, is_http2: false, certificate_expiry: None });
+    };
     let plain = Dialer::new(&dialer.to_string(), None).map_err(io::Error::other)?;
     let host = dialer.authority().rsplit_once(':').map_or(dialer.authority(), |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     let stream = TlsConnector::from(config(tls)?).connect(name, plain.connect().await?).await.map_err(explain)?;
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let end = shown.and_then(|der| Some(Certificate::read(der).ok()?.not_after()));
-    Ok((Box::new(stream), end))
+    let certificate_expiry = shown.and_then(|der| Some(Certificate::read(der).ok()?.not_after()));
+    let is_http2 = stream.get_ref().1.alpn_protocol() != Some(STATUS_MARK.as_bytes());
+    Ok(Opened { stream: Box::new(stream), is_http2, certificate_expiry })
 }
 
 /// Returns a copy of `tls` that accepts any server certificate, so that even an expired one can be inspected. If `tls`

@@ -19,18 +19,20 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// still starting recognizes `daymark status` by this header. The header is sent only without TLS. With TLS,
 /// `daymark status` identifies itself in the handshake, by an ALPN protocol name.
 pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> io::Result<(StatusCode, String)> {
-    exchange(dialer, stream, path, agent).await.map_err(io::Error::other)
+    // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.
+    exchange(dialer, stream, dialer.scheme() == "https", path, agent).await.map_err(io::Error::other)
 }
 
-async fn exchange(
+/// As [`get`], with the given version of HTTP.
+pub(super) async fn exchange(
     dialer: &Dialer,
     stream: Stream,
+    is_http2: bool,
     path: &str,
     agent: &str,
 ) -> Result<(StatusCode, String), Box<dyn std::error::Error + Send + Sync>> {
     let stream = TokioIo::new(stream);
-    // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.
-    let response = if dialer.scheme() == "https" {
+    let response = if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         if agent == STATUS_MARK {
             builder.max_header_list_size(OPERATOR_MARK);

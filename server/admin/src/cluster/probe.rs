@@ -46,9 +46,9 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
         Err(error) if error.kind() == ErrorKind::InvalidData => return Ok(()),
         Err(error) => return Err(down(&error.to_string())),
     };
-    (report.is_listening, report.certificate_expiry) = (true, opened.1);
+    (report.is_listening, report.certificate_expiry) = (true, opened.certificate_expiry);
     // A port may serve gRPC only.
-    if let Ok((_, page)) = http::get(&dialer, opened.0, "/metrics", STATUS_MARK).await {
+    if let Ok((_, page)) = http::exchange(&dialer, opened.stream, opened.is_http2, "/metrics", STATUS_MARK).await {
         report.metrics = Metrics::parse(&page);
     }
     if report.metrics.value("daymark_member_serving") == Some(0.0) {
@@ -130,5 +130,5 @@ fn down(cause: &str) -> Failure {
 pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
-    timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.1
+    timeout(connection.timeout, handshake::open(&dialer, Some(&tls))).await.ok()?.ok()?.certificate_expiry
 }

@@ -18,6 +18,7 @@ pub mod report;
 pub mod space;
 pub mod stopped;
 pub mod survey;
+mod take_over;
 pub mod tenants;
 
 use std::time::Duration;

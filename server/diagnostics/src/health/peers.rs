@@ -11,7 +11,8 @@ use super::finding::{Finding, argument, listing, size, span};
 use super::metrics::Series;
 use super::remedies;
 use super::report::{Failure, Report};
-use super::survey::{Member, REPLICA_LAG_SECS_MAX, Survey};
+use super::survey::{Member, Pending, REPLICA_LAG_SECS_MAX, Survey};
+use super::take_over;
 
 /// A member is reported as lagging if it is more than this many log entries behind the leader. The number comes from
 /// etcd, where a member refuses writes when its applied index is this far behind its committed index.
@@ -49,12 +50,15 @@ pub fn findings(survey: &Survey, after_certificates: bool, now_secs: i64) -> Vec
     // For a moment, members still name a leader that has lost its quorum. One whose disk holds it up does so for long.
     let has_none = !survey.has_leader() || (survey.is_stopped() && lacks_voters);
     let is_stopped = of_disks.is_some() || (has_none && !is_misconfigured);
-    if !survey.members.is_empty() && is_stopped {
+    let reports_quorum = !survey.members.is_empty() && !take_over::is_under_way(survey);
+    if reports_quorum && is_stopped {
         findings.push(of_disks.unwrap_or_else(|| no_leader(survey, after_certificates)));
     }
     let is_stopped = is_stopped && survey.is_stopped();
     for member in &survey.members {
-        if member.has_served || survey.has_leader() && !is_misconfigured {
+        if let Some(pending) = Pending::of(survey, member) {
+            findings.extend(take_over::finding(pending, member));
+        } else if member.has_served || survey.has_leader() && !is_misconfigured {
             // Without a quorum, leaders come and go, and the network is not why a member knows none.
             let finding =
                 of_member(survey, member, after_certificates).filter(|it| !is_stopped || it.kind != "cut-off");
@@ -67,8 +71,7 @@ pub fn findings(survey: &Survey, after_certificates: bool, now_secs: i64) -> Vec
     findings.extend(frequent_elections(survey));
     for stray in &survey.strays {
         // Without a member list, a missing member cannot be matched with its endpoint. Its finding exists already.
-        let is_told =
-            !survey.members.is_empty() && !survey.has_leader() && matches!(stray.failure, Some(Failure::Down(_)));
+        let is_told = reports_quorum && !survey.has_leader() && matches!(stray.failure, Some(Failure::Down(_)));
         if stray.id().is_none() && !is_told {
             findings.extend(wrong_port(stray).or_else(|| of_failure(&stray.endpoint, stray, "")));
         }
@@ -287,7 +290,7 @@ fn no_leader(survey: &Survey, after_certificates: bool) -> Finding {
     );
     let mut summary = "The cluster has no quorum. It serves neither writes nor up-to-date reads.".to_owned();
     let mut remedy = first.to_owned() + &remedies::bring_back(&format!("at least {} of {away}", needed - running));
-    if missing.iter().all(|member| !member.has_served) {
+    if missing.iter().all(|member| !member.has_served && Pending::of(survey, member).is_none()) {
         remedy += &format!(" They have never served: each needs {SAME_FLAGS}.");
     } else if unasked.len() >= needed {
         // They may form a quorum of their own. A new cluster beside it would split the data.

@@ -214,9 +214,14 @@ impl Report {
         Some(match self.metrics.value("daymark_log_lines_dropped_total") {
             // The first release does not tell its version.
             Some(_) => "Daymark 0.1".to_owned(),
-            None if self.metrics.series("go_info").next().is_some() => format!("etcd {version}"),
+            None if self.is_etcd() => format!("etcd {version}"),
             None => format!("API {version}"),
         })
+    }
+
+    /// Whether the metrics show that the program is etcd.
+    pub fn is_etcd(&self) -> bool {
+        self.metrics.value("go_info").is_some() && self.metrics.value("daymark_member_info").is_none()
     }
 
     /// Whether this member has a connection to the member `id`. `None` if its metrics do not say.

@@ -10,6 +10,8 @@ use super::report::{Failure, Report};
 
 /// A replica that is further behind is reported. With the default timeouts, its linearizable reads then fail.
 pub const REPLICA_LAG_SECS_MAX: f64 = 7.0;
+/// 1 while a member takes over etcd's data, with the label `activity`, and 0 ever after. Other members lack the metric.
+pub const TAKING_OVER: &str = "daymark_taking_over";
 
 /// The members of a cluster and their answers at one moment.
 pub struct Survey {
@@ -106,6 +108,9 @@ impl Survey {
 
     /// The state of a member in a word or two.
     pub fn state(&self, member: &Member) -> &'static str {
+        if let Some(pending) = Pending::of(self, member) {
+            return pending.state();
+        }
         let Some(report) = &member.report else {
             return match self.runs(member) {
                 false if !member.has_served => "not joined",
@@ -143,14 +148,56 @@ impl Survey {
     }
 
     /// Whether `member` seems to be running: it has answered, or another member has a connection to it. Connections do
-    /// not count if the query of `member` has timed out.
+    /// not count if the query of `member` has timed out. A member that has not finished its take-over is not running.
     pub fn runs(&self, member: &Member) -> bool {
-        let is_connected = || self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(true));
         match member.report.as_ref() {
-            Some(report) if report.id().is_some() => true,
+            Some(report) if report.id().is_some() => Pending::of(self, member).is_none(),
             // The connections of a frozen process stay open for a while.
             Some(Report { failure: Some(Failure::Silent), .. }) => false,
-            _ => is_connected(),
+            _ => self.is_connected(member),
+        }
+    }
+
+    fn is_connected(&self, member: &Member) -> bool {
+        self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(true))
+    }
+}
+
+/// How far a member is that has not finished its take-over.
+#[derive(Copy, Clone)]
+pub(super) enum Pending<'a> {
+    /// It runs Daymark, and reports this activity.
+    UnderWay(&'a str),
+    /// It runs etcd, which has lost its quorum to Daymark.
+    RunsEtcd,
+    /// The cluster runs Daymark, and has not heard from it.
+    Absent,
+    /// Only members that are taking over have listed it, and they do not know its client URLs.
+    Unknown,
+}
+
+impl<'a> Pending<'a> {
+    pub fn of(survey: &Survey, member: &'a Member) -> Option<Self> {
+        let progress = survey.answers().filter_map(|(_, report)| report.metrics.value(TAKING_OVER));
+        let has_any_finished = progress.reduce(f64::min)? == 0.0;
+        match member.answer() {
+            Some(report) if report.is_etcd() => (!report.has_leader()).then_some(Self::RunsEtcd),
+            Some(report) => {
+                let series = report.metrics.series(TAKING_OVER).find(|series| series.value > 0.0)?;
+                Some(Self::UnderWay(series.label("activity")))
+            }
+            // A member that was added later has no name until it starts.
+            None if member.has_served || member.listed.name.is_empty() || survey.is_connected(member) => None,
+            None if has_any_finished => Some(Self::Absent),
+            None => Some(Self::Unknown),
+        }
+    }
+
+    fn state(self) -> &'static str {
+        match self {
+            Self::UnderWay(_) => "taking over",
+            Self::RunsEtcd | Self::Absent => "not taken over",
+            Self::Unknown => "not asked",
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use daymark_storage::bbolt::BboltReader;
+use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, OpenMode};
 use daymark_storage::{Result, snapshot};
 use rustix::io::Errno;
@@ -13,6 +14,10 @@ use super::start_error::StartError;
 /// The file in the data directory that records an unfinished take-over. It has this name because every version of etcd
 /// exits if its data directory contains both `member` and `proxy`. So one rename records a step and locks etcd out.
 pub const TAKE_OVER_FILE: &str = "proxy";
+/// The directory in `member` that holds the new state until a take-over has installed it.
+pub const TAKE_OVER_DIR: &str = "take-over";
+/// A record takes about 70 bytes for each voter.
+const RECORD_BYTES_MAX: usize = 64 << 10;
 
 /// The remedy for etcd's data in the directory of a member that was not asked to take it over.
 const ASK_FOR_TAKE_OVER: &str = "to convert it in place, start each member with --daymark-take-over; otherwise choose \
@@ -35,17 +40,25 @@ pub enum EtcdFiles {
 impl EtcdFiles {
     /// Looks at `data_dir` without changing it.
     pub fn find(disk: &dyn Disk, data_dir: &Path) -> Result<Self> {
-        let record = data_dir.join(TAKE_OVER_FILE);
-        if disk.exists(&record)? && !is_directory(disk, &record)? {
-            return Ok(Self::TakeOver);
-        }
         let member = data_dir.join("member");
+        let found = Self::in_member(disk, &member)?;
+        if !is_file(disk, &data_dir.join(TAKE_OVER_FILE))? {
+            return Ok(found);
+        }
+        // Where a take-over may be unfinished, an unreadable file may be its damaged record, and ignoring it could break
+        // a pledge. Anywhere else it is somebody else's file.
+        let may_be_unfinished = found == Self::Data || disk.exists(&member.join(TAKE_OVER_DIR))?;
+        let is_record = may_be_unfinished || matches!(record_line(disk, data_dir), Ok(Some(_)));
+        Ok(if is_record { Self::TakeOver } else { found })
+    }
+
+    fn in_member(disk: &dyn Disk, member: &Path) -> Result<Self> {
         let snap = member.join("snap");
         if !is_directory(disk, &snap)? {
             return Ok(Self::Nothing);
         }
         // During a repair there may be no state.
-        if !snapshot::exists(disk, &member)? && !disk.exists(&member.join(super::pairing::STATE_FILE))? {
+        if !snapshot::exists(disk, member)? && !disk.exists(&member.join(super::pairing::STATE_FILE))? {
             return Ok(Self::Data);
         }
         let has_log = !log_files(disk, &member.join("wal"))?.is_empty();
@@ -76,6 +89,20 @@ impl EtcdFiles {
     }
 }
 
+/// Whether a take-over has set etcd's files aside.
+pub fn was_taken_over(disk: &dyn Disk, data_dir: &Path) -> Result<bool> {
+    is_file(disk, &data_dir.join("member/snap"))
+}
+
+/// The first line of [`TAKE_OVER_FILE`], or `None` unless the second line is its checksum.
+pub fn record_line(disk: &dyn Disk, data_dir: &Path) -> Result<Option<String>> {
+    let mut bytes = vec![0; RECORD_BYTES_MAX];
+    let length = disk.open(&data_dir.join(TAKE_OVER_FILE), OpenMode::Read)?.read_at(&mut bytes, 0)?;
+    let lines = str::from_utf8(&bytes[..length]).ok().and_then(|text| text.split_once('\n'));
+    let intact = lines.filter(|(line, checksum)| checksum.trim().parse() == Ok(crc32c(line.as_bytes())));
+    Ok(intact.map(|(line, _)| line.to_owned()))
+}
+
 /// The sequence numbers and names of etcd's log files in `wal_dir`, in order. Those of Daymark have no dash.
 pub fn log_files(disk: &dyn Disk, wal_dir: &Path) -> Result<Vec<(u64, String)>> {
     let numbered = |name: String| {
@@ -84,6 +111,10 @@ pub fn log_files(disk: &dyn Disk, wal_dir: &Path) -> Result<Vec<(u64, String)>> 
     };
     let names = if disk.exists(wal_dir)? { disk.list(wal_dir)? } else { Vec::new() };
     Ok(names.into_iter().filter_map(numbered).collect())
+}
+
+fn is_file(disk: &dyn Disk, path: &Path) -> Result<bool> {
+    Ok(disk.exists(path)? && !is_directory(disk, path)?)
 }
 
 fn is_directory(disk: &dyn Disk, path: &Path) -> Result<bool> {

@@ -14,6 +14,7 @@ use daymark_core::metrics::exposition::{Exposition, Labels};
 use daymark_core::metrics::{HistogramSample, MemberMetrics};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_diagnostics::health::peers;
+use daymark_diagnostics::health::survey::TAKING_OVER;
 use daymark_state::apply::state::bookmarks::rows::Listing;
 use daymark_state::published::members::Role;
 use daymark_state::published::{DiskSpace, Published};
@@ -170,6 +171,9 @@ pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, ou
     }
     let serving = u8::from(published.diagnosis.is_serving());
     out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
+    if address.has_taken_over {
+        out.gauge(TAKING_OVER, "1: this member is taking over etcd's data; 0: it has finished", 0);
+    }
     let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
     out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
     let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");

@@ -4,13 +4,17 @@
 use std::net::{IpAddr, UdpSocket};
 
 use daymark_core::values::{Url, parse_url};
+use daymark_storage::disk::RealDisk;
 
+use crate::bootstrap::etcd_files::was_taken_over;
 use crate::config::Config;
 
 /// This member's name and peer URLs according to its flags.
 #[derive(Clone)]
 pub(super) struct OwnAddress {
     pub name: String,
+    /// Whether it has inherited its entry from a member of etcd.
+    pub has_taken_over: bool,
     listening: Vec<Url>,
     advertised: Vec<Url>,
 }
@@ -19,6 +23,7 @@ impl OwnAddress {
     pub fn of(config: &Config) -> Self {
         Self {
             name: config.name.clone(),
+            has_taken_over: was_taken_over(&RealDisk::new(), &config.data_dir).unwrap_or(false),
             listening: config.listen_peer.clone(),
             advertised: config.advertise_peer.clone(),
         }

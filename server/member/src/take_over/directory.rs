@@ -18,14 +18,13 @@ use std::sync::Arc;
 use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, replace_file};
 use daymark_storage::wal::Identity;
-use daymark_storage::{LogId, Result, StorageError, snapshot};
+use daymark_storage::{LogId, Result, snapshot};
 use serde_json::{Value, json};
 
 use super::agreement::{Status, log_id};
-use super::etcd_data::read_file;
-use crate::bootstrap::etcd_files::{TAKE_OVER_FILE, log_files};
+use crate::bootstrap::etcd_files::{TAKE_OVER_DIR, TAKE_OVER_FILE, log_files, record_line, was_taken_over};
 use crate::bootstrap::pairing::Pairing;
-use crate::bootstrap::start_error::StartError;
+use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::member::create_log;
 
 const NOTICE: &str =
@@ -61,7 +60,7 @@ impl Directory {
     }
 
     pub fn scratch(&self) -> PathBuf {
-        self.member().join("take-over")
+        self.member().join(TAKE_OVER_DIR)
     }
 
     pub fn converted(&self) -> PathBuf {
@@ -86,15 +85,20 @@ impl Directory {
         if self.disk.exists(dir)? { self.disk.remove_dir(dir) } else { Ok(()) }
     }
 
-    pub fn read_record(&self) -> Result<Option<Record>> {
+    pub fn read_record(&self) -> std::result::Result<Option<Record>, StartError> {
         let path = self.record_path();
         if !self.disk.exists(&path)? {
             return Ok(None);
         }
         // An earlier process may have ended between its rename and its sync.
         self.disk.sync_dir(&self.data_dir)?;
-        let record = Record::decode(&read_file(&*self.disk, &path)?);
-        record.map(Some).ok_or_else(|| StorageError::corrupt(&path, 0, "it is no record of a take-over"))
+        let record = record_line(&*self.disk, &self.data_dir)?.and_then(|line| Record::decode(&line));
+        record.map(Some).ok_or_else(|| {
+            StartError::new(
+                format!("a take-over keeps its record in {}, but that file is no valid record", path.display()),
+                format!("if Daymark has not written the file, move it away; else it is damaged: {REPLACE}"),
+            )
+        })
     }
 
     pub fn write_record(&self, record: &Record) -> Result<()> {
@@ -103,6 +107,17 @@ impl Directory {
 
     /// Sets etcd's files aside, and puts the state and a new log in their place. The record must have `outcome`.
     pub fn install(&self, identity: Identity, outcome: Outcome) -> std::result::Result<(), StartError> {
+        let disk = &*self.disk;
+        // The scratch directory goes last. Without it, the log is in place, and must not be created again.
+        if disk.exists(&self.scratch())? || !was_taken_over(disk, &self.data_dir)? {
+            self.replace_files(identity, outcome)?;
+        }
+        disk.sync_dir(&self.member())?;
+        disk.remove(&self.record_path())?;
+        Ok(disk.sync_dir(&self.data_dir)?)
+    }
+
+    fn replace_files(&self, identity: Identity, outcome: Outcome) -> std::result::Result<(), StartError> {
         let disk = &*self.disk;
         let member = self.member();
         let [kept_snap, kept_log] = self.originals();
@@ -130,10 +145,7 @@ impl Directory {
         disk.sync_dir(&kept_log)?;
         create_log(self.disk.clone(), &self.wal_dir, identity, outcome.applied, self.segment_bytes)?;
         Pairing::new(disk, &self.data_dir, &self.wal_dir).renew(identity, rand::random())?;
-        self.discard(&self.scratch())?;
-        disk.sync_dir(&member)?;
-        disk.remove(&self.record_path())?;
-        Ok(disk.sync_dir(&self.data_dir)?)
+        Ok(self.discard(&self.scratch())?)
     }
 }
 
@@ -149,12 +161,10 @@ impl Record {
         format!("{line}\n{}\n", crc32c(line.as_bytes()))
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let (line, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+    fn decode(line: &str) -> Option<Self> {
         let json: Value = serde_json::from_str(line).ok()?;
         let outcome = log_id(&json["applied"]).map(|applied| Outcome { is_source: json["is_source"] == true, applied });
-        (checksum.trim().parse() == Ok(crc32c(line.as_bytes())))
-            .then_some(Self { status: Status::from_json(&json)?, outcome })
+        Some(Self { status: Status::from_json(&json)?, outcome })
     }
 }
 

@@ -202,7 +202,7 @@ fn open(disk: &dyn Disk, path: &Path) -> daymark_storage::Result<Arc<dyn DiskFil
 }
 
 /// Reads a small file.
-pub(super) fn read_file(disk: &dyn Disk, path: &Path) -> daymark_storage::Result<Vec<u8>> {
+fn read_file(disk: &dyn Disk, path: &Path) -> daymark_storage::Result<Vec<u8>> {
     let file = open(disk, path)?;
     let mut bytes = vec![0; file.len()? as usize];
     file.read_at(&mut bytes, 0)?;

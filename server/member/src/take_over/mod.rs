@@ -83,7 +83,10 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
     let directory = directory(config);
     let dir = config.data_dir.display();
     match EtcdFiles::find(&*directory.disk, &config.data_dir)? {
-        EtcdFiles::TakeOver => return Ok(Some(format!("the member will continue its take-over of {dir}"))),
+        EtcdFiles::TakeOver => {
+            directory.read_record()?;
+            return Ok(Some(format!("the member will continue its take-over of {dir}")));
+        }
         EtcdFiles::Data => {}
         _ => return Ok(None),
     }
@@ -221,7 +224,7 @@ impl<'a> TakeOver<'a> {
         if !data.members.current.contains_key(&id) {
             urls.extend(config.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string));
         }
-        let ports = Ports::open(config)?;
+        let ports = Ports::open(config, members().cloned().collect())?;
         let runtime =
             current_thread_runtime().map_err(|error| StartError::new(error, "see the limits of this process"))?;
         Ok(Self { config, directory, data, status, is_converted, urls, ports, runtime, logged_at: Instant::now() })

@@ -9,10 +9,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use daymark_core::limits;
+use daymark_core::metrics::admission::STATUS_MARK;
+use daymark_core::metrics::exposition::Exposition;
+use daymark_core::version::VERSION;
+use daymark_diagnostics::health::survey::TAKING_OVER;
 use daymark_net::listen::eviction::EvictionQueue;
 use daymark_net::listen::listener::{AcceptedSocket, BoundListener, Role, Security, TLS_HANDSHAKE, bind};
 use daymark_net::listen::tls::Tls;
-use daymark_raft::PeerStream;
+use daymark_raft::{MemberInfo, PeerStream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::oneshot;
@@ -38,7 +42,10 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 const SETTINGS_AND_GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 /// What the ports tell.
+#[derive(Default)]
 pub(super) struct Bulletin {
+    /// The members according to etcd's files.
+    pub members: Vec<MemberInfo>,
     /// A pledge is published only after it is durable.
     pub status: Option<Status>,
     /// What the member does or waits for.
@@ -62,14 +69,14 @@ pub(super) struct Server {
 
 impl Ports {
     /// Binds all ports and reads the certificates, so that a wrong setting is refused before anything changes.
-    pub fn open(config: &Config) -> Result<Self, StartError> {
+    pub fn open(config: &Config, members: Vec<MemberInfo>) -> Result<Self, StartError> {
         let mut bound = bind(&config.listen_peer, Role::Peer, config.socket)?;
         bound.extend(bind(&config.listen_client, Role::Client, config.socket)?);
         bound.extend(bind(&config.listen_client_http, Role::ClientHttp, config.socket)?);
         bound.extend(bind(&config.listen_metrics, Role::Metrics, config.socket)?);
         bound.extend(bind(&config.listen_console, Role::Console, config.socket)?);
         let server = Arc::new(Server {
-            bulletin: Mutex::new(Bulletin { status: None, activity: "starting".into(), working_since: None }),
+            bulletin: Mutex::new(Bulletin { members, activity: "starting".into(), ..Bulletin::default() }),
             peer_tls: config.peer_tls.as_ref().map(PeerTls::open).transpose()?,
             client_tls: config.client_tls.as_ref().filter(|_| config.needs_tls()).map(Tls::open).transpose()?,
         });
@@ -128,6 +135,8 @@ impl Server {
             };
             let protocols = &mut Arc::make_mut(&mut settings).alpn_protocols;
             protocols.retain(|protocol| protocol != b"h2");
+            // `daymark status` then speaks HTTP/1.
+            protocols.push(STATUS_MARK.into());
             // As the last choice, so that probes which offer both versions get HTTP/1.
             protocols.extend(is_local_client.then(|| b"h2".to_vec()));
             stream = Box::new(TlsAcceptor::from(settings).accept(stream).await?);
@@ -144,7 +153,10 @@ impl Server {
             }
         }
         let (code, body) = self.bulletin.lock().respond(&request, role, Instant::now());
-        let head = format!("HTTP/1.1 {code}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 {code}\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
         stream.write_all((head + &body).as_bytes()).await?;
         stream.shutdown().await
     }
@@ -165,8 +177,12 @@ async fn ask_to_reconnect(mut stream: PeerStream) -> io::Result<()> {
 impl Bulletin {
     fn respond(&self, request: &str, role: Role, now: Instant) -> (&'static str, String) {
         let path = request.split([' ', '?']).nth(1).unwrap_or_default();
-        if let Some(status) = self.status.as_ref().filter(|_| path == STATUS_PATH && role == Role::Peer) {
-            return ("200 OK", status.to_json().to_string());
+        match (&self.status, path, role) {
+            (Some(status), STATUS_PATH, Role::Peer) => return ("200 OK", status.to_json().to_string()),
+            (Some(status), "/metrics", Role::Client | Role::ClientHttp | Role::Metrics) => {
+                return ("200 OK", self.metrics(status));
+            }
+            _ => {}
         }
         let reason = format!("taking over etcd's data: {}", self.activity);
         let is_slow = self.working_since.is_some_and(|since| now - since >= STARTUP_PROBE_GRACE);
@@ -178,6 +194,26 @@ impl Bulletin {
             }
             _ => ("503 Service Unavailable", reason + "\n"),
         }
+    }
+
+    /// What `daymark status` and the alerts need. The cluster may have users, so the page contains no addresses.
+    fn metrics(&self, status: &Status) -> String {
+        let mut out = Exposition::default();
+        let name = self.members.iter().find(|member| member.id == status.id).map_or("", |me| me.name.as_str());
+        let cluster_id = format!("{:x}", status.cluster_id);
+        out.gauges("etcd_server_id", "id of this member").row(&[("server_id", &format!("{:x}", status.id))], 1);
+        out.gauge("etcd_server_has_leader", "whether a leader exists", 0);
+        out.gauges("daymark_member_info", "this member")
+            .row(&[("name", &name), ("version", &VERSION), ("cluster_id", &cluster_id)], 1);
+        out.gauge("daymark_member_serving", "0: this member still waits for its cluster", 0);
+        out.gauges(TAKING_OVER, "1: this member is taking over etcd's data; 0: it has finished")
+            .row(&[("activity", &self.activity)], 1);
+        let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
+        for member in &self.members {
+            let role = if member.is_learner { "learner" } else { "voter" };
+            members.row(&[("id", &format!("{:x}", member.id)), ("name", &member.name), ("role", &role)], 0);
+        }
+        out.finish()
     }
 }
 
@@ -196,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_local_grpc_client_is_asked_to_reconnect() {
-        let bulletin = Mutex::new(Bulletin { status: None, activity: String::new(), working_since: None });
+        let bulletin = Mutex::new(Bulletin::default());
         let server = Server { bulletin, peer_tls: None, client_tls: None };
         for (is_local, expected) in [(true, SETTINGS_AND_GOAWAY), (false, &[][..])] {
             let (mut client, accepted) = tokio::net::UnixStream::pair().unwrap();
@@ -221,7 +257,7 @@ mod tests {
             (Some(begun), 200, "/health?serializable=false", "kube-probe/1.30", true),
             (None, 0, STATUS_PATH, "curl/8", false),
         ] {
-            let bulletin = Bulletin { status: Some(Status::default()), activity: String::new(), working_since };
+            let bulletin = Bulletin { status: Some(Status::default()), working_since, ..Bulletin::default() };
             let request = format!("GET {path} HTTP/1.1\r\nUser-Agent: {agent}\r\n\r\n");
             let (code, _) = bulletin.respond(&request, Role::Metrics, begun + Duration::from_secs(secs));
             assert_eq!(code == "200 OK", passes, "{request}");
