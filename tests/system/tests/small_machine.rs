@@ -3,13 +3,16 @@
 
 use std::{fs, time::Duration};
 
+use daymark_api::etcdserverpb::{self as pb, request_op::Request as Op};
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::{
+    caller::{self, Caller},
     command::{Run, daymark},
     process::{Program, Server},
     wait::WAIT_MAX,
 };
 use futures_util::future::join_all;
+use tempfile::TempDir;
 
 const LIMIT_BYTES: u64 = 192 << 20;
 
@@ -20,16 +23,55 @@ fn anonymous_bytes(pid: u32) -> u64 {
     kibibytes.expect("Linux has it").parse::<u64>().expect("a number") << 10
 }
 
-#[tokio::test]
-async fn large_lists_at_once_stay_within_a_small_container() {
+/// A member in such a container, and the files that describe it.
+fn start(test: &str) -> Option<(Server, TempDir)> {
     let groups = tempfile::tempdir().expect("a directory");
     fs::create_dir(groups.path().join("memory")).expect("made");
     for name in ["memory.max", "memory/memory.limit_in_bytes"] {
         fs::write(groups.path().join(name), LIMIT_BYTES.to_string()).expect("written");
     }
-    let test = "large_lists_at_once_stay_within_a_small_container";
-    let Some(program) = Program::daymark().with_mount_or_skip(test, groups.path(), "/sys/fs/cgroup") else { return };
-    let server = Server::start(&program, &[]);
+    let program = Program::daymark().with_mount_or_skip(test, groups.path(), "/sys/fs/cgroup")?;
+    Some((Server::start(&program, &[]), groups))
+}
+
+#[tokio::test]
+async fn writes_and_events_return_more_values_than_fit_into_memory() {
+    const KEYS: usize = 60;
+    let Some((server, _groups)) = start("writes_and_events_return_more_values_than_fit_into_memory") else { return };
+    let caller = Caller::connect(&server.endpoint()).await;
+    let value = "v".repeat(1_000_000);
+    for number in 0..KEYS {
+        caller.put(&format!("k{number}"), &value).await;
+    }
+    let branch = |op| vec![pb::RequestOp { request: Some(op) }];
+    let create = pb::TxnRequest {
+        compare: vec![pb::Compare {
+            key: "k0".into(),
+            target_union: Some(pb::compare::TargetUnion::Version(0)),
+            ..Default::default()
+        }],
+        success: branch(Op::RequestPut(caller::put("k0", ""))),
+        failure: branch(Op::RequestRange(caller::get("k0"))),
+    };
+    for mut conflict in join_all((0..200).map(|_| caller.ok(create.clone()))).await {
+        let read = conflict.responses.remove(0).response;
+        assert!(matches!(read, Some(pb::response_op::Response::ResponseRange(range)) if range.kvs[0].value == value));
+    }
+
+    let watch = pb::WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+    let watch = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(watch)) };
+    let other = Caller::connect(&server.endpoint()).await;
+    let _stalled = other.stream(watch.clone()).await.expect("a stream");
+    let mut reading = caller.stream(watch).await.expect("a stream");
+    assert!(reading.message().await.created);
+    caller.ok(pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).await;
+    let events = reading.message().await.events;
+    assert_eq!(events.iter().flat_map(|event| &event.prev_kv).filter(|kv| kv.value == value).count(), KEYS);
+}
+
+#[tokio::test]
+async fn large_lists_at_once_stay_within_a_small_container() {
+    let Some((server, _groups)) = start("large_lists_at_once_stay_within_a_small_container") else { return };
     let config = Config { request_timeout: Some(WAIT_MAX), read_retries: 0, ..Config::new([server.endpoint()]) };
     let kv = || Client::new(config.clone()).expect("a valid endpoint").kv();
     let writer = kv();
@@ -54,6 +96,12 @@ async fn large_lists_at_once_stay_within_a_small_container() {
     }
     assert!(peak < LIMIT_BYTES, "{} MiB", peak >> 20);
     assert_eq!(writer.get(KeyRange::prefix("pods/")).await.expect("one list alone is served").kvs.len(), 4000);
+
+    let put = |number| writer.put(format!("pods/large/{number}"), vec![7; 16_000]);
+    join_all((0..1000).map(put)).await.into_iter().for_each(|put| drop(put.expect("a put")));
+    daymark(&["del", "pods/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()])
+        .run()
+        .expect(0, &["5000"]);
 
     for number in 0..40 {
         writer.put(format!("large/{number}"), vec![7; 1_000_000]).await.expect("a put");

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc/metadata"
@@ -76,7 +77,7 @@ func run(ctx context.Context, groups *groups, m mix, program string, steps int) 
 	peak := make(chan int)
 	go func() {
 		most := 0
-		for ; ctx.Err() == nil && death() == nil; time.Sleep(25 * time.Millisecond) {
+		for ; ctx.Err() == nil && death() == nil; time.Sleep(100 * time.Millisecond) {
 			for _, one := range members {
 				most = max(most, one.anonymousMiB())
 			}
@@ -244,10 +245,26 @@ func (l *load) step(name string, isLast bool) error {
 	return errors.Join(failures...)
 }
 
+// check fails if a pair in the response to a write has a wrong value.
+func (l *load) check(pairs ...*mvccpb.KeyValue) error {
+	for _, pair := range pairs {
+		if string(pair.Value) != l.value {
+			return fmt.Errorf("%w: a response has a wrong value of %s", errBroken, pair.Key)
+		}
+	}
+	return nil
+}
+
 func (l *load) calls(name string) error {
 	do := func(count, atOnce int, op func(number int) clientv3.Op) error {
 		return l.each(count, atOnce, func(client *clientv3.Client, number int) error {
-			_, err := client.Do(l.ctx, op(number))
+			response, err := client.Do(l.ctx, op(number))
+			if put := response.Put(); put != nil && put.PrevKv != nil {
+				return l.check(put.PrevKv)
+			}
+			if deleted := response.Del(); deleted != nil {
+				return l.check(deleted.PrevKvs...)
+			}
 			return err
 		})
 	}
@@ -268,6 +285,16 @@ func (l *load) calls(name string) error {
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return guarded(n, put(n)) })
 	case "swaps":
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return put(n, clientv3.WithPrevKV()) })
+	case "conflicts":
+		// Small requests whose responses are large.
+		return l.each(l.keys, l.atOnce, func(client *clientv3.Client, n int) error {
+			never := clientv3.Compare(clientv3.ModRevision(key(n)), "=", 1)
+			response, err := client.Txn(l.ctx).If(never).Then(clientv3.OpPut(key(n), "")).Else(clientv3.OpGet(key(n))).Commit()
+			if err != nil {
+				return err
+			}
+			return l.check(response.Responses[0].GetResponseRange().GetKvs()...)
+		})
 	case "gets":
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return clientv3.OpGet(key(n)) })
 	case "lists":

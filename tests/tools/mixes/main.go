@@ -2,8 +2,7 @@
 //
 //   - a member ends, for example because the kernel kills it;
 //   - a watcher gets wrong events;
-//   - a call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit. The documented
-//     limit on the size of one delete is counted separately.
+//   - a call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit.
 //
 // etcd runs only for the mixes in which something has failed. The program needs strace, and the right to create control
 // groups below its own. With cgroup v2, it must be alone in its group: start it by `systemd-run --scope -p Delegate=yes`.
@@ -17,10 +16,14 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
-	"strings"
+	"runtime/debug"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
+
+	"google.golang.org/grpc/experimental"
+	"google.golang.org/grpc/mem"
 )
 
 var (
@@ -32,8 +35,17 @@ var (
 	list    = flag.Bool("list", false, "only print the mixes")
 )
 
-// The mixes in which only the documented limit on one delete has refused what etcd serves.
-var largeDeletes atomic.Uint64
+// The client would otherwise use as much CPU as the members: gRPC clears a buffer of 1 MiB for each message above 32 KiB,
+// and each garbage collection scans thousands of stacks.
+func init() {
+	var sizes []int
+	for size := 256; size <= 2<<20; size *= 2 {
+		sizes = append(sizes, size, size+size/4)
+	}
+	experimental.SetDefaultBufferPool(mem.NewTieredBufferPool(sizes...))
+	debug.SetGCPercent(400)
+	debug.SetMemoryLimit(3 << 30)
+}
 
 // A mix is a cluster and a load. Its seed decides everything but the timing.
 type mix struct {
@@ -78,6 +90,9 @@ func generate(seed uint64) mix {
 		m.steps = append(m.steps, pick(random, "updates", "swaps", "gets", "lists", "updates+lists"))
 	}
 	m.steps = append(m.steps, pick(random, "deletes", "takes", "txn-deletes", "range-delete", "revokes", "expiry"))
+	if random.IntN(6) == 0 {
+		m.steps = slices.Insert(m.steps, 1, "conflicts")
+	}
 	return m
 }
 
@@ -95,10 +110,6 @@ func judge(ctx context.Context, groups *groups, m mix) (string, bool) {
 	}
 	m.inTenant, m.netThreads = false, 0
 	theirs := run(ctx, groups, m, *etcd, ours.step+1)
-	if theirs.err == nil && strings.Contains(ours.err.Error(), "what is deleted or replaced needs more than") {
-		largeDeletes.Add(1)
-		return fmt.Sprintf("%s; DOCUMENTED LIMIT, which etcd does not have: %v", usage, ours.err), false
-	}
 	if theirs.err == nil {
 		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB", usage, ours.err, theirs.peakMiB), true
 	}
@@ -155,5 +166,5 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	fmt.Printf("%d mixes have no fault; %d have reached the limit on one delete\n", *count, largeDeletes.Load())
+	fmt.Printf("%d mixes have no fault\n", *count)
 }
