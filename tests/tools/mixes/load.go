@@ -35,9 +35,10 @@ var (
 )
 
 type outcome struct {
-	// The first failure, and its step.
+	// The first failure, its step, and what the members had logged by then.
 	err  error
 	step int
+	log  string
 	// A later failure that needs no judge.
 	fatal   error
 	peakMiB int
@@ -105,6 +106,9 @@ func run(ctx context.Context, groups *groups, m mix, program string, steps int) 
 		err = fmt.Errorf("%s: %w", m.steps[step], err)
 		if result.err == nil {
 			result.err, result.step = err, step
+			for _, one := range members {
+				result.log += one.lastLines()
+			}
 		}
 		if errors.Is(err, errBroken) || ctx.Err() != nil {
 			result.fatal = err

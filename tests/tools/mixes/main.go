@@ -111,7 +111,7 @@ func judge(ctx context.Context, groups *groups, m mix) (string, bool) {
 	m.inTenant, m.netThreads = false, 0
 	theirs := run(ctx, groups, m, *etcd, ours.step+1)
 	if theirs.err == nil {
-		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB", usage, ours.err, theirs.peakMiB), true
+		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB%s", usage, ours.err, theirs.peakMiB, ours.log), true
 	}
 	return fmt.Sprintf("%s; %v; etcd fails, too: %.100v", usage, ours.err, theirs.err), errors.Is(theirs.err, errSetup)
 }

@@ -88,6 +88,18 @@ func (m *member) anonymousMiB() int {
 	return counter(m.group, "memory.stat", "anon", "rss") >> 20
 }
 
+// lastLines returns the end of the log, without the lines about slow requests.
+func (m *member) lastLines() string {
+	log, _ := os.ReadFile(m.log)
+	var lines []string
+	for line := range strings.Lines(string(log)) {
+		if !strings.Contains(line, "request stats") && !strings.Contains(line, "took too long") {
+			lines = append(lines, fmt.Sprintf("\n      %s: %.250s", filepath.Base(m.log), strings.TrimSpace(line)))
+		}
+	}
+	return strings.Join(lines[max(0, len(lines)-6):], "")
+}
+
 // death says why the member has ended, if it has.
 func (m *member) death() error {
 	if counter(m.group, "memory.oom_control", "oom_kill")+counter(m.group, "memory.events", "oom_kill") > 0 {
