@@ -34,6 +34,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/member", &["api", "raft", "storage", "tls", "client", "core", "net", "state", "diagnostics", "config"]),
     ("server/proxy", &["api", "client", "core", "net"]),
     ("server/admin", &["api", "storage", "tls", "client", "core", "state", "diagnostics", "proxy"]),
+    ("server/backup", &["api", "raft", "storage", "tls", "client", "core", "state", "member", "proxy", "admin"]),
     (
         "server/tools",
         &[
@@ -50,6 +51,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "member",
             "proxy",
             "admin",
+            "backup",
         ],
     ),
     ("server", &["core", "member", "tools"]),
@@ -137,6 +139,22 @@ fn crates_depend_in_one_direction() {
         }
     }
     assert_none("dependencies against the direction", &wrong);
+}
+
+/// Other programs embed these crates. Clippy keeps them from printing.
+#[test]
+fn the_libraries_leave_the_process_to_their_caller() {
+    let unwanted =
+        ["anyhow", "clap", "stdin()", "stdout()", "stderr()", "signal::", "Runtime::new", "new_current_thread"];
+    let mut found = Vec::new();
+    for (path, text) in files(".rs") {
+        if path.starts_with("server/admin/src/") || path.starts_with("server/backup/src/") {
+            let lines = production(&path, &text).lines().map(code);
+            let hits = lines.filter(|line| unwanted.iter().any(|name| line.contains(name)));
+            found.extend(hits.map(|line| format!("{path}: {}", line.trim())));
+        }
+    }
+    assert_none("untyped errors, flags, standard streams, signals or runtimes in a library", &found);
 }
 
 /// The lines of a source file that are compiled into the product: none of a file of tests.

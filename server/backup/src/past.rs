@@ -23,6 +23,7 @@ use crate::restore::choice::{MARK_AGE_MAX, Wanted, marks_around};
 use crate::restore::replay::{Checks, Later, replay};
 use crate::restore::scratch::Scratch;
 use crate::restore::tenants::State;
+use crate::snapshot::import::LaterChanges;
 use crate::snapshot::input::Input;
 use crate::snapshot::tenants::TenantImport;
 use crate::time::Time;

@@ -31,6 +31,11 @@ impl Background {
         Ok(Self(handle))
     }
 
+    /// The runtime, for a library that blocks on it.
+    pub fn handle(&self) -> Handle {
+        self.0.clone()
+    }
+
     /// Runs a future to completion on the calling thread. The future may block, but must not call `wait` again.
     pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
         self.0.block_on(future)

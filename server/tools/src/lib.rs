@@ -1,8 +1,6 @@
 //! The operator's tools, which are the sub-commands of the program `daymark`: status and maintenance ([`cli`]),
 //! [`backup`], etcd's snapshot files ([`etcd_snapshot`]) and the live migration ([`migrate`]).
-//! The operations behind the commands are in `daymark-admin`.
-//!
-//! The modules that parse backups and snapshots are public only for the fuzzers, and hidden from these pages.
+//! The operations behind the commands are in `daymark-admin` and `daymark-backup`.
 
 #![deny(clippy::unwrap_used)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -21,7 +19,6 @@ mod connection;
 pub mod etcd_snapshot;
 mod fleet;
 pub mod migrate;
-pub mod saved_text;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
 mod times;

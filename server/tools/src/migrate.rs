@@ -8,15 +8,16 @@ use clap::Args;
 use daymark_admin::snapshot::{Checksum, EtcdFile};
 use daymark_admin::transfer::{Completion, Event, Migration, NewTenant, Outcome, Seed};
 use daymark_admin::{Access, Error, ErrorKind, Progress, Remedy, tenants};
+use daymark_backup::snapshot::{receive, save_to};
 use daymark_client::Client;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags};
-use crate::etcd_snapshot::output::Output;
 use crate::etcd_snapshot::progress::Progress as Bar;
-use crate::etcd_snapshot::save::{self, NEEDS_ROOT};
+use crate::etcd_snapshot::save::NEEDS_ROOT;
+use crate::etcd_snapshot::{output, progress};
 use crate::tenant_fill;
 
 /// The flags of `daymark migrate`.
@@ -121,9 +122,9 @@ impl MigrateArgs {
         let path = path.to_owned();
         let runtime = runtime.clone();
         let save = move |client: Client, endpoint: String| {
-            let output = Output::open(&path)?;
+            let output = output::open(&path)?;
             ensure!(output.dir().is_some(), "--snapshot needs a file");
-            save::save_to(output, |write| runtime.wait(save::receive(&client, &endpoint, write)))?;
+            save_to(output, |write| runtime.wait(receive(&client, &endpoint, write, &progress::display())))?;
             let (file, _) = EtcdFile::open(&path, Checksum::Ignored)?;
             errln!("{advice}");
             Ok(file)

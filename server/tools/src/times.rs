@@ -5,6 +5,7 @@ use std::fmt;
 
 use anyhow::bail;
 use daymark_api::daymark::v1::{TimesRequest, TimesResponse};
+use daymark_backup::Time;
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Code;
 use daymark_core::values::parse_duration;
@@ -52,6 +53,12 @@ impl Second {
     /// As `2026-03-01T14:05:00Z`, for programs.
     pub fn utc(self) -> String {
         format!("{:.0}", Timestamp::from_second(self.0).unwrap_or(Timestamp::MAX))
+    }
+}
+
+impl From<Time> for Second {
+    fn from(time: Time) -> Self {
+        Self(time.0.div_euclid(1000))
     }
 }
 

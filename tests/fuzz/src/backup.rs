@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use daymark_api::daymark::v1::Tenant;
 use daymark_api::mvccpb::{Event, KeyValue};
+use daymark_backup::Time;
+use daymark_backup::files::bundle;
+use daymark_backup::files::catalog::{Catalog, Content, Entry, SeriesNumber};
+use daymark_backup::files::changes::{Changes, Mark, Position, unpack};
+use daymark_backup::files::roster::{Roster, TenantKey, TenantRecord};
 use daymark_client::history::Fingerprint;
 use daymark_state::snapshot_writer::Lease;
-use daymark_tools::backup::bundle;
-use daymark_tools::backup::catalog::{Catalog, Content, Entry, SeriesNumber, Time};
-use daymark_tools::backup::changes::{Changes, Mark, Position, unpack};
-use daymark_tools::backup::roster::{Roster, TenantKey, TenantRecord};
 use prost::Message;
 
 use crate::input::tagged;

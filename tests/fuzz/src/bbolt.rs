@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
+use daymark_admin::snapshot::{Checksum, EtcdFile};
 use daymark_api::{authpb, etcdserverpb as pb, mvccpb};
 use daymark_state::snapshot_writer::Lease;
 use daymark_storage::bbolt::{BboltWriter, PAGE_BYTES};
-use daymark_tools::etcd_snapshot::reader::{Checksum, EtcdFile};
 use prost::Message;
 
 use crate::Target;

@@ -130,7 +130,7 @@ impl Position {
     }
 
     /// Like [`Position::read`], but tells a damaged file from one that could not be fetched.
-    pub(super) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
+    pub(crate) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
         match place.note(&entry.name()).map_err(Unreadable::Failed)? {
             Some(note) => {
                 Ok(Self::decode(&note[..]).ok().filter(|it| it.revision == entry.revision()).unwrap_or_default())
@@ -175,7 +175,7 @@ impl Changes {
     }
 
     /// Like [`Changes::read`], but tells a damaged file from one that could not be fetched.
-    pub(super) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
+    pub(crate) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
         let mut packed = Vec::new();
         let read = place.read(&entry.name(), &mut |piece| packed.write_all(piece));
         let read = read.and_then(|()| Self::from_packed(&packed, entry).map_err(Unreadable::Damaged));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use daymark_admin::snapshot::{Change, EtcdFile, Numbering};
 use daymark_admin::source::ENDED_LEASE_TTL_SECS;
-use daymark_admin::{Progress, Result, fail, require};
+use daymark_admin::{Progress, Result, require};
 use daymark_member::bootstrap::ids;
 use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_raft::MemberInfo;
@@ -81,7 +81,7 @@ pub fn open(dir: &Path) -> Result<Arc<dyn Backend>> {
 /// Fails, because a data directory needs RocksDB.
 #[cfg(not(feature = "rocksdb"))]
 pub fn open(_dir: &Path) -> Result<Arc<dyn Backend>> {
-    fail!(FailedPrecondition, "a restore needs the feature rocksdb of daymark-backup")
+    daymark_admin::fail!(FailedPrecondition, "a restore needs the feature rocksdb of daymark-backup")
 }
 
 /// Fills the empty `backend`, and returns the revision at which it continues. `member` has the last applied entry and

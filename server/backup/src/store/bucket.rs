@@ -20,7 +20,6 @@ use tokio::runtime::Handle;
 use super::answer::{Failure, is_xml};
 use super::parts::{PART_BYTES, PartSizes};
 use crate::error::OfKind;
-use crate::snapshot::output::Output;
 
 /// A download asks for this many parts at once, so that the network is busy while the reader works.
 const PARTS_AHEAD: usize = 3;

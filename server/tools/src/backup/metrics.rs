@@ -3,11 +3,10 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use daymark_backup::Success;
 use http::{Response, header::CONTENT_TYPE};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -20,23 +19,13 @@ const NAME: &str = "daymark_backup_last_success_timestamp_seconds";
 /// The longest time for which a connection stays open. It is also the pause after a failed `accept`.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Up to when a restore is possible, in seconds since 1970. The running backup keeps both values up to date.
-#[derive(Clone)]
-pub struct Success {
-    /// For the keys outside the tenants. 0 if there is no backup.
-    pub own_secs: Arc<AtomicI64>,
-    /// For the tenant that is furthest behind.
-    pub tenants_secs: Arc<AtomicI64>,
-}
-
-/// Listens on `address` and returns; a task on `runtime` then answers every request with the gauge. The gauge reports
-/// the earlier time of `success`.
+/// Listens on `address` and returns; a task on `runtime` then answers every request with the gauge.
 pub fn serve(runtime: &Background, address: SocketAddr, success: Success) -> anyhow::Result<()> {
     let listener =
         runtime.wait(TcpListener::bind(address)).with_context(|| format!("could not listen on {address}"))?;
     let answer = move |_| {
         let help = "The time up to which the cluster can be restored; 0 if it cannot.";
-        let value = success.own_secs.load(Ordering::Relaxed).min(success.tenants_secs.load(Ordering::Relaxed));
+        let value = success.unix_secs();
         let mut answer = Response::new(format!("# HELP {NAME} {help}\n# TYPE {NAME} gauge\n{NAME} {value}\n"));
         answer.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("text/plain; version=0.0.4"));
         std::future::ready(Ok::<_, Infallible>(answer))

@@ -1,69 +1,30 @@
-//! `daymark backup`: continuous backups. `run` records every change of a cluster in a directory or an S3 bucket, and
-//! `restore` creates a data directory with the state at any recorded revision or second. `run` is an ordinary client of
-//! the cluster, so it can also back up etcd.
-//!
-//! `run` writes full backups, which are etcd snapshots, and files of changes, which hold watch events.
-//!
-//! ```text
-//! revisions   100 ─────────── 180 ─────────── 260 ─────────── 340
-//! changes     ├── 101..180 ──┤├── 181..260 ──┤├── 261..340 ──┤       one file a minute, without gaps
-//! full        ▲ 100                     ▲ 231                         one file a day
-//! ```
-//!
-//! A restore starts from the newest full backup before the wanted revision, and applies the changes that follow that
-//! backup. `docs/formats/backup.md` describes the files. Each tenant has such files of its own, see `roster.rs`.
+//! The flags and the output of `daymark backup`. The crate `daymark-backup` does the work.
 
-mod answer;
-mod aws_variables;
-mod bucket;
-#[doc(hidden)]
-pub mod bundle;
-mod bundles;
-#[doc(hidden)]
-pub mod catalog;
-#[doc(hidden)]
-pub mod changes;
-mod choice;
-mod clouds;
-mod compare;
-mod decrypted;
-mod encryption;
-mod expiry;
+mod flags;
 mod list;
 mod metrics;
-mod newest;
-mod parts;
-pub mod past;
 mod past_flags;
-mod place;
-mod recorder;
-mod replay;
 mod restore;
-#[doc(hidden)]
-pub mod roster;
-mod s3;
-mod scratch;
-mod storage;
-mod tenant_restore;
-mod transport;
 mod verify;
 
 use std::net::SocketAddr;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use daymark_backup::{Access, Error, ErrorKind, Event, INCOMPLETE, Progress, Recorder, RecorderEvent, Schedule};
+use tokio::signal::unix::{SignalKind, signal};
 
+pub use self::flags::BackupsFlags;
+use self::flags::{EncryptFlags, StoreFlags};
 use self::list::ListArgs;
-pub use self::newest::{BackupsFlags, NewestBackup};
 pub use self::past_flags::PastFlags;
-use self::place::Place;
-use self::recorder::{INCOMPLETE, Recorder, Schedule};
 use self::restore::RestoreArgs;
 use self::verify::VerifyArgs;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, duration};
+use crate::etcd_snapshot::save::NEEDS_ROOT;
 
 /// How long the recorder may take to write its last changes after `--command-timeout` has passed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,9 +67,9 @@ pub struct RunArgs {
     #[arg(long, value_name = "ADDRESS", conflicts_with = "once")]
     listen_metrics: Option<SocketAddr>,
     #[command(flatten)]
-    store: s3::Flags,
+    store: StoreFlags,
     #[command(flatten)]
-    keys: encryption::EncryptFlags,
+    keys: EncryptFlags,
     #[command(flatten, next_help_heading = "Connection")]
     reach: ClientFlags,
 }
@@ -158,24 +119,51 @@ fn record(
     stop: mpsc::Sender<()>,
     stopped: mpsc::Receiver<()>,
 ) -> anyhow::Result<()> {
-    ensure!(!args.every.is_zero() && !args.full_every.is_zero(), "--every and --full-every must be above 0");
+    let schedule = Schedule::new(args.every, args.full_every, args.keep)?;
     ensure!(
         !args.reach.is_fleet(),
         "a backup does not follow a tenant to its next cell: back up each cell, with --cell"
     );
-    let place = Place::open(&args.to, &args.store, runtime)?.encrypting(&args.keys)?;
-    place.create()?;
-    let schedule = Schedule { every: args.every, full_every: args.full_every, keep: args.keep };
-    let mut recorder = Recorder::new(runtime, &args.reach, place, schedule)?;
+    let mut to = args.store.location(&args.to, runtime);
+    to.recipients = args.keys.recipients()?.map(Arc::new);
+    to.progress = with_remedies(&to.progress, args.reach.clone());
+    let (config, caller) = args.reach.settings()?;
+    let mut recorder = Recorder::new(&Access::of(config, caller), &to, schedule)?;
     if args.without_tenants {
+        recorder.exclude_tenants();
         errln!("warning: with --without-tenants, only the full backups have the tenants");
     } else if let Some(name) = args.reach.tenant() {
         errln!("backing up only the tenant {name}");
-    } else {
-        recorder.include_tenants(args.once)?;
     }
     if let Some(address) = args.listen_metrics {
         metrics::serve(runtime, address, recorder.last_success())?;
     }
-    if args.once { recorder.run_once() } else { recorder.run(stop, stopped) }
+    if args.once {
+        return recorder.run_once().map_err(|error| explain(&args.reach, error));
+    }
+    for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
+        let mut signals = runtime.wait(async { signal(kind) })?;
+        let stop = stop.clone();
+        runtime.spawn(async move { while signals.recv().await.is_some() && stop.send(()).is_ok() {} });
+    }
+    recorder.run(stopped).map_err(|error| explain(&args.reach, error))
+}
+
+/// Adds remedies to the failed calls that the recorder of the cluster reports to `display`.
+fn with_remedies(display: &Progress<Event>, reach: ClientFlags) -> Progress<Event> {
+    use RecorderEvent::{Interrupted, TenantsUnlisted, UpkeepFailed};
+    display.nested(move |mut event| {
+        if let Event::Recorder { tenant: None, event } = &mut event
+            && let Interrupted(error) | TenantsUnlisted(error) | UpkeepFailed(error) = event
+        {
+            *error = Error::new(error.kind(), format!("{:#}", explain(&reach, error.clone())));
+        }
+        event
+    })
+}
+
+fn explain(reach: &ClientFlags, error: Error) -> anyhow::Error {
+    let Some(cause) = error.client_error() else { return error.into() };
+    let explained = reach.explain(cause.clone(), NEEDS_ROOT);
+    if error.kind() == ErrorKind::Incomplete { explained.context(INCOMPLETE) } else { explained }
 }

@@ -1,18 +1,13 @@
 //! The flags with which `daymark history` and `daymark undo` read compacted history from backups or a snapshot.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::ensure;
 use clap::Args;
+use daymark_backup::Recording;
 use daymark_core::text;
 
-use super::past::Recording;
-use super::place::Place;
-use super::{encryption, s3};
+use super::flags::{DecryptFlags, StoreFlags, series_id};
 use crate::blocking::Background;
-
-/// In `--from`.
-const CELL: &str = "{cell}";
 
 /// The flags of a command that may read the past from a backup.
 #[derive(Args, Clone, Debug)]
@@ -22,7 +17,7 @@ pub struct PastFlags {
     #[arg(long, value_name = "PLACE")]
     from: Option<String>,
     /// Look only at this series, as daymark backup list names it.
-    #[arg(long, value_name = "NAME", requires = "from", value_parser = super::choice::series_id)]
+    #[arg(long, value_name = "NAME", requires = "from", value_parser = series_id)]
     series: Option<u32>,
     /// Use the backup even if it cannot be compared with this store, as with a snapshot or a nightly backup.
     #[arg(long, requires = "from")]
@@ -31,9 +26,9 @@ pub struct PastFlags {
     #[arg(long, value_name = "DIR", requires = "from")]
     scratch_dir: Option<PathBuf>,
     #[command(flatten)]
-    store: s3::Flags,
+    store: StoreFlags,
     #[command(flatten)]
-    keys: encryption::DecryptFlags,
+    keys: DecryptFlags,
 }
 
 impl PastFlags {
@@ -53,30 +48,7 @@ impl PastFlags {
     /// in these `cells`. This blocks.
     pub fn open(&self, tenant: Option<&str>, cells: &[String]) -> anyhow::Result<Vec<Recording>> {
         let Some(from) = &self.from else { return Ok(Vec::new()) };
-        if !from.contains(CELL) {
-            return self.open_one(from, tenant);
-        }
-        ensure!(!cells.is_empty(), "{CELL} in --from needs --fleet or --cell");
-        let mut all = Vec::new();
-        for cell in cells {
-            match self.open_one(&from.replace(CELL, cell), tenant) {
-                Ok(found) => all.extend(found),
-                // Those of an earlier stay may have expired. If they are needed, the caller finds a gap.
-                Err(error) if cells.len() > 1 => errln!("Warning: the backups of {cell} are left out: {error:#}"),
-                Err(error) => return Err(error),
-            }
-        }
-        all.sort_by_key(|recording| *recording.revisions.start());
-        Ok(all)
-    }
-
-    fn open_one(&self, from: &str, tenant: Option<&str>) -> anyhow::Result<Vec<Recording>> {
-        let scratch_parent = self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
-        if from == "-" || Path::new(from).metadata().is_ok_and(|found| !found.is_dir()) {
-            ensure!(self.series.is_none(), "a single snapshot has no --series");
-            return Ok(vec![Recording::of_snapshot(Path::new(from), tenant, &scratch_parent)?]);
-        }
-        let place = Place::open(from, &self.store, &Background::start()?)?.decrypting(&self.keys)?;
-        Recording::all_in(place, tenant, self.series, &scratch_parent)
+        let location = self.store.source(from, &self.keys, self.scratch_dir.as_deref(), &Background::start()?)?;
+        Ok(Recording::all_in(&location, tenant, self.series, cells)?)
     }
 }

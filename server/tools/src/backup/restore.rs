@@ -1,39 +1,21 @@
-//! `daymark backup restore`: creates the data directory of one member, with the state at a given time or revision. The
-//! input is what `daymark backup run` has written: full backups, which are snapshots, and files of changes, which hold
-//! watch events. One tenant can also be restored to a snapshot file, or into a running cluster.
-//!
-//! `replay.rs` chooses a full backup and the files of changes that follow it. The code of `daymark snapshot restore`
-//! then builds the directory from them. By default the restored cluster continues at a much higher revision, and all
-//! earlier revisions count as compacted. A client that resumes a watch then gets an error instead of missing events.
+//! `daymark backup restore`: creates the data directory of one member, with the state at a given time or revision. One
+//! tenant can also be restored to a snapshot file, or into a running cluster or fleet.
 
-mod in_fleet;
-
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{anyhow, ensure};
 use clap::Args;
-use daymark_admin::ErrorKind;
-use daymark_admin::tenants::Profile;
-use daymark_client::tenant::{Departure, Tenant};
+use daymark_admin::fleet::whole::Restored;
+use daymark_admin::snapshot::PieceWriter;
+use daymark_backup::snapshot::save_to;
+use daymark_backup::{ErrorKind, FleetRestore, Numbering, Restore, RestoredTenant, TenantOptions};
 
-use super::catalog::Catalog;
-use super::choice::Choice;
-use super::place::Place;
-use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
-use super::s3;
-use super::scratch::Scratch;
-use super::tenant_restore::{CHOOSE_ONE, Options, State, Tenants, revisions_of_names};
+use super::flags::{ChoiceFlags, DecryptFlags, StoreFlags};
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, boolean};
-use crate::etcd_snapshot::import::Numbering;
-use crate::etcd_snapshot::input::{self, TemporaryFile};
-use crate::etcd_snapshot::output::Output;
-use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
-use crate::etcd_snapshot::restore::NewMember;
-use crate::etcd_snapshot::save::{PieceWriter, save_to};
-use crate::etcd_snapshot::tenants::TenantImport;
-use crate::tenant_fill::{self, Destination};
+use crate::etcd_snapshot::output;
+use crate::etcd_snapshot::restore::MemberFlags;
+use crate::tenant_fill;
 
 /// The flags of `daymark backup restore`.
 #[derive(Args, Clone, Debug)]
@@ -43,9 +25,9 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
-    choice: Choice,
+    choice: ChoiceFlags,
     #[command(flatten)]
-    member: NewMember,
+    member: MemberFlags,
     /// Keep the revision and the history. Clients that have seen later revisions then miss events in silence.
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
     keep_revision: bool,
@@ -59,9 +41,9 @@ pub struct RestoreArgs {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     skip_hash_check: Option<bool>,
     #[command(flatten)]
-    store: s3::Flags,
+    store: StoreFlags,
     #[command(flatten)]
-    keys: super::encryption::DecryptFlags,
+    keys: DecryptFlags,
     /// Leave this tenant out of the restored cluster, for example because its files are damaged. May be repeated.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
     without_tenant: Vec<String>,
@@ -96,178 +78,82 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
     if args.keep_revision {
         errln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
     }
-    ensure!(!args.is_snapshot() || !args.choice.is_given(), "a single snapshot has no --time, --revision or --series");
     ensure!(args.reach.command_timeout().is_none(), "a restore has no --command-timeout");
+    let mut restore = Restore::new(args.store.source(&args.from, &args.keys, args.scratch_dir.as_deref(), runtime)?);
+    restore.choice = args.choice.into();
+    restore.without_tenants.clone_from(&args.without_tenant);
+    restore.tenant = args.reach.tenant().map(str::to_owned);
+    restore.numbering = args.keep_revision.then_some(Numbering::Keep).or(args.bump_revision.map(Numbering::RaiseBy));
+    restore.skip_hash_check = args.skip_hash_check == Some(true);
+    restore.allow_incomplete = args.allow_incomplete;
     if args.reach.is_fleet() {
-        return in_fleet::restore(args, runtime);
+        return args
+            .restore_in_fleet(restore, runtime)
+            .map_err(|error| tenant_fill::explain(&args.reach.for_directory(), error));
     }
-    // The name may come from a variable.
-    if let Some(name) = args.reach.tenant() {
-        errln!("restoring only the tenant {name}");
+    match (&args.to_snapshot, &args.into_tenant) {
+        (Some(path), _) => write_snapshot(path, |write| restore.into_snapshot(write).map(|()| false)),
+        (None, Some(name)) => args.restore_online(restore, name, runtime),
+        (None, None) => Ok(restore.into_directory(&args.member.member())?),
     }
-    if let Some(path) = &args.to_snapshot {
-        save_to(Output::open(path)?, |write| args.check_whole(args.export(runtime, write)?.1.as_ref()))?;
-        errln!("wrote the snapshot {}; it has the revision and the history of the backup", path.display());
-        return Ok(());
-    }
-    if let Some(name) = &args.into_tenant {
-        return args.restore_online(name, runtime);
-    }
-    let directory = args.member.directory()?;
-    if args.reach.tenant().is_some() {
-        let (file, numbering, saved) = args.exported(runtime)?;
-        args.check_whole(saved.as_ref())?;
-        return directory.fill(&file, None, numbering);
-    }
-    if args.is_snapshot() {
-        ensure!(args.without_tenant.is_empty(), "--without-tenant needs a continuous backup: delete it afterwards");
-        let file = directory.open(Path::new(&args.from), args.skips_checks())?;
-        return directory.fill(&file, None, args.numbering().unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
-    }
-    let place = args.place(runtime)?;
-    let catalog = Catalog::read(&place)?;
-    let wanted = args.choice.find(&place, &catalog)?;
-    let tenants = Tenants::find(&place, &catalog, wanted)?;
-    let numbering = args.numbering().unwrap_or(raised(catalog.newest_revision()));
-    let options = Options {
-        numbering: args.numbering(),
-        checks: args.checks(),
-        left_out: &args.without_tenant,
-        allows_incomplete: args.allow_incomplete,
-    };
-    let mut build = |file: &EtcdFile, later: &Later<'_>| {
-        let report = |line, _: &_| errln!("{line}");
-        directory.fill_with(file, Some(later), numbering, &|import| tenants.restore(file, import, &options, &report))
-    };
-    replay(&place, &catalog, wanted, args.checks(), directory.path(), &mut build).map(drop)
+}
+
+/// `fill` returns whether it has joined the parts of a split tenant.
+fn write_snapshot(
+    path: &Path,
+    fill: impl FnOnce(&mut PieceWriter) -> daymark_backup::Result<bool>,
+) -> anyhow::Result<()> {
+    let is_joined = save_to(output::open(path)?, fill)?;
+    let content =
+        if is_joined { "all parts, at a raised revision" } else { "the revision and the history of the backup" };
+    errln!("wrote the snapshot {}; it has {content}", path.display());
+    Ok(())
 }
 
 impl RestoreArgs {
-    /// Whether `--from` is one snapshot.
-    fn is_snapshot(&self) -> bool {
-        self.from == "-" || Path::new(&self.from).metadata().is_ok_and(|found| !found.is_dir())
+    fn tenant_options(&self) -> TenantOptions {
+        let mut options = TenantOptions::default();
+        options.replace = self.replace;
+        options.allow_unprotected = self.allow_unprotected;
+        options.without_client_names = self.without_client_names;
+        options.progress = tenant_fill::progress();
+        options
     }
 
-    fn place(&self, runtime: &Background) -> anyhow::Result<Place> {
-        Place::open(&self.from, &self.store, runtime)?.decrypting(&self.keys)
-    }
-
-    /// The numbering that the flags ask for.
-    fn numbering(&self) -> Option<Numbering> {
-        self.keep_revision.then_some(Numbering::Keep).or(self.bump_revision.map(Numbering::RaiseBy))
-    }
-
-    /// The parts that had left the `saved` tenant in the chosen state.
-    fn departures(&self, saved: Option<&Tenant>) -> Vec<Departure> {
-        let all = saved.into_iter().flat_map(daymark_state::published::tenancy::departures);
-        all.filter(|it| self.choice.revision.is_none_or(|revision| revision > it.revision)).cloned().collect()
-    }
-
-    /// Fails if `saved` is only the home of a split tenant.
-    fn check_whole(&self, saved: Option<&Tenant>) -> anyhow::Result<()> {
-        let parts = Vec::from_iter(self.departures(saved).into_iter().map(|departure| departure.name)).join(", ");
-        ensure!(
-            parts.is_empty(),
-            "the tenant was split, and this restore would lack {parts}: give --fleet, with {{cell}} in --from"
-        );
-        Ok(())
-    }
-
-    fn skips_checks(&self) -> bool {
-        self.skip_hash_check == Some(true)
-    }
-
-    fn checks(&self) -> Checks {
-        if self.skips_checks() { Checks::Nothing } else { Checks::Hash }
-    }
-
-    fn scratch_parent(&self) -> PathBuf {
-        self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir)
-    }
-
-    /// Makes the chosen state the tenant `name` of a running cluster.
-    fn restore_online(&self, name: &str, runtime: &Background) -> anyhow::Result<()> {
+    fn restore_online(&self, restore: Restore, name: &str, runtime: &Background) -> anyhow::Result<()> {
         let root = runtime.wait(async { self.reach.with_tenant(None).client() })?;
-        let explain = |error| tenant_fill::explain(&self.reach, error);
-        // Before the long work.
-        let existing = runtime.wait(root.tenants().get(name)).map_err(|error| explain(error.into()))?;
-        let serves = existing.and_then(|listed| listed.tenant).is_some_and(|tenant| !tenant.filling);
-        ensure!(self.replace || !serves, "the tenant {name} exists: give --replace, or another name");
-        let (file, numbering, saved) = self.exported(runtime)?;
-        self.check_whole(saved.as_ref())?;
-        let (replace, allow_unprotected) = (self.replace, self.allow_unprotected);
-        let mut destination =
-            Destination { name: name.to_owned(), replace, allow_unprotected, ..Destination::default() };
-        let saved = saved.filter(|_| !serves);
-        if let Some(saved) = &saved {
-            let profile = Profile { layout: None, ..Profile::of(saved) };
-            destination.profile = if saved.name == name { profile } else { profile.for_copy() };
-        }
-        if self.without_client_names {
-            destination.profile.settings.client_names.clear();
-        }
-        let filled = runtime.wait(tenant_fill::fill(&root, &destination, file.into(), numbering));
-        let (tenant, revision) = filled.map_err(|error| match error.kind() {
-            ErrorKind::ClientNameTaken => anyhow::anyhow!("{error}, or restore it with --without-client-names"),
-            _ => explain(error.into()),
-        })?;
+        let restored = restore.into_tenant(&root, name, &self.tenant_options()).map_err(|error| match error.kind() {
+            ErrorKind::ClientNameTaken => anyhow!("{error}, or restore it with --without-client-names"),
+            _ => tenant_fill::explain(&self.reach, error.into()),
+        });
+        let RestoredTenant { tenant, revision, has_replaced, has_saved_settings, .. } = restored?;
         errln!("restored revision {revision} into the tenant {name}");
         let names = tenant.settings.map(|settings| settings.client_names).unwrap_or_default();
-        match (serves, saved) {
+        match (has_replaced, has_saved_settings) {
             (true, _) => {}
-            (false, None) => {
+            (false, false) => {
                 errln!("it has the default settings and no client names: give them with daymark tenant update")
             }
-            (false, Some(_)) if names.is_empty() => errln!("it has the settings of the backup, and no client names"),
-            (false, Some(_)) => errln!("it has the settings of the backup, with the client names {names:?}"),
+            (false, true) if names.is_empty() => errln!("it has the settings of the backup, and no client names"),
+            (false, true) => errln!("it has the settings of the backup, with the client names {names:?}"),
         }
         Ok(())
     }
 
-    /// The chosen state as a temporary snapshot, the numbering with which it is to be restored, and its tenant.
-    fn exported(&self, runtime: &Background) -> anyhow::Result<(EtcdFile, Numbering, Option<Tenant>)> {
-        let copy = TemporaryFile::create(&self.scratch_parent())?;
-        let (default, tenant) = self.export(runtime, &mut |piece, _| copy.write(piece))?;
-        Ok((copy.open(Checksum::Required)?.0, self.numbering().unwrap_or(default), tenant))
-    }
-
-    /// Restores one keyspace into a scratch directory, and writes it as a snapshot: the tenant of `--tenant`, or else a
-    /// cluster without tenants. Returns the default numbering for a restore of that snapshot, and the tenant's record.
-    fn export(&self, runtime: &Background, write: &mut PieceWriter<'_>) -> anyhow::Result<(Numbering, Option<Tenant>)> {
-        let scratch = Scratch::create(&self.scratch_parent())?;
-        let mut import = TenantImport::new(&scratch.path().join("db"));
-        if !self.is_snapshot() {
-            let place = self.place(runtime)?;
-            let state = match self.reach.tenant() {
-                Some(name) => State::find(&place, name, &self.choice)?,
-                None => State::of_plain_cluster(place.clone(), &self.choice)?,
-            };
-            state.import(&mut import, 1, Numbering::Keep, self.checks())?;
-            errln!("found revision {} of series {:08x}", import.revision(1)?, state.wanted.series);
-            import.export(1, write)?;
-            let mut newest = state.catalog.newest_revision();
-            if self.numbering().is_none() && self.to_snapshot.is_none() {
-                let used = revisions_of_names(&place, Some(newest))?;
-                let names = self.reach.tenant().into_iter().chain(self.into_tenant.as_deref());
-                newest = names.filter_map(|name| used.get(name).copied()).fold(newest, i64::max);
+    fn restore_in_fleet(&self, restore: Restore, runtime: &Background) -> anyhow::Result<()> {
+        ensure!(restore.tenant.is_some(), "--fleet restores one --tenant; a cell is restored as any cluster is");
+        let fleet = runtime.wait(crate::fleet::connect(&self.reach))?;
+        let restore = FleetRestore::new(restore, &fleet)?;
+        match (&self.to_snapshot, &self.into_tenant) {
+            (Some(path), _) => write_snapshot(path, |write| restore.into_snapshot(write)),
+            (None, Some(name)) => {
+                let restored = restore.into_tenant(name, self.reach.cell(), &self.tenant_options())?;
+                for Restored { tenant, revision, cell, .. } in restored {
+                    errln!("restored revision {revision} into the tenant {}, in the cell {}", tenant.name, cell.name);
+                }
+                Ok(())
             }
-            return Ok((raised(newest), state.tenant));
+            (None, None) => Ok(restore.into_directory(&self.member.member())?),
         }
-        let checksum = if self.skips_checks() { Checksum::Ignored } else { Checksum::Required };
-        let (file, _) = input::open(Path::new(&self.from), scratch.path(), checksum)?;
-        let tenants = file.tenants()?;
-        let id = match self.reach.tenant() {
-            Some(name) => {
-                let tenant = tenants.iter().find(|tenant| tenant.name == name);
-                let id = tenant.with_context(|| format!("the snapshot has no tenant {name:?}"))?.id;
-                import.copy(&file, &BTreeSet::from([id])).map(|()| id)?
-            }
-            None => {
-                ensure!(tenants.is_empty(), "{CHOOSE_ONE}");
-                import.import(1, &file, None, Numbering::Keep).map(|()| 1)?
-            }
-        };
-        import.export(id, write)?;
-        Ok((Numbering::RaiseBy(REVISION_GAP), tenants.into_iter().find(|tenant| tenant.id == id)))
     }
 }

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use daymark_backup::snapshot::open_database;
 use daymark_core::version::ETCD_VERSION;
 use daymark_member::bootstrap::identity::refuse_unusable;
 use daymark_storage::codec::{crc32c, crc32c_append};
@@ -17,9 +18,9 @@ use hashbrown::{HashMap, HashSet};
 
 use super::output;
 use crate::etcd_snapshot::cli::{Form, SnapshotCommand};
+use crate::etcd_snapshot::input;
 use crate::etcd_snapshot::reader::Checksum;
 use crate::etcd_snapshot::status::bordered_table;
-use crate::etcd_snapshot::{import, input};
 
 #[derive(Args)]
 pub struct EtcdutlArgs {
@@ -149,7 +150,7 @@ fn defragment(data_dir: &Path) -> anyhow::Result<()> {
     ensure!(snapshot::exists(&disk, &member)?, "{} is no data directory of Daymark", data_dir.display());
     refuse_unusable(&disk, data_dir)?;
     let _lock = disk.lock(data_dir)?;
-    let (keyspace, _writer) = Keyspace::open(import::open(&snapshot::recover(&disk, &member)?.dir)?)?;
+    let (keyspace, _writer) = Keyspace::open(open_database(&snapshot::recover(&disk, &member)?.dir)?)?;
     keyspace.reclaim()?;
     Ok(keyspace.flush()?)
 }

@@ -27,7 +27,6 @@ pub enum SnapshotCommand {
     /// Create the data directory of one member from a file. For a cluster, repeat it for each member.
     Restore(RestoreArgs),
     /// Make a snapshot from a copied or damaged data directory, and report what may be missing.
-    #[cfg(feature = "rocksdb")]
     Salvage(super::salvage::SalvageArgs),
 }
 
@@ -81,7 +80,6 @@ pub fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     match command {
         SnapshotCommand::Save(args) => save::save(&args),
         SnapshotCommand::Restore(args) => restore(&args),
-        #[cfg(feature = "rocksdb")]
         SnapshotCommand::Salvage(args) => args.run(),
         SnapshotCommand::Status(args) => {
             if matches!(args.write_out, Form::Protobuf) {

@@ -12,18 +12,14 @@
 )]
 
 pub mod cli;
-pub(crate) mod import;
 pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod restore;
-#[cfg(feature = "rocksdb")]
 mod salvage;
 pub(crate) mod save;
 pub(crate) mod status;
-pub(crate) mod tenants;
 
-#[doc(hidden)]
-pub use daymark_admin::snapshot as reader;
+pub(crate) use daymark_admin::snapshot as reader;
 pub use daymark_state::snapshot_writer as writer;
 pub use restore::import_database;

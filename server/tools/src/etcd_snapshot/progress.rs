@@ -1,15 +1,45 @@
-//! Shows the progress of a long step of `daymark snapshot` or `daymark backup` on stderr, in bytes. If stderr is a
-//! terminal, the module draws a progress bar. Otherwise it prints a line every five seconds.
+//! Shows the events of `daymark snapshot` and `daymark backup`. A long step gets a progress bar if stderr is a
+//! terminal, and otherwise a line every five seconds.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use daymark_backup::units::size;
+use daymark_backup::{Event, RecorderEvent, Time};
 use indicatif::{ProgressBar, ProgressStyle};
-
-use super::status::size;
+use parking_lot::Mutex;
 
 /// Time between two lines.
 const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Prints results to stdout, and all other events to stderr.
+pub fn display() -> daymark_backup::Progress<Event> {
+    let steps = Mutex::new(BTreeMap::new());
+    daymark_backup::Progress::new(move |event: Event| match &event {
+        Event::Step { id, stage, bytes, total_bytes } => {
+            let mut steps = steps.lock();
+            let step = steps.entry(*id).or_insert_with(|| Progress::begin(stage.label(), *total_bytes));
+            if step.bar.length() != Some(*total_bytes) {
+                step.bar.set_length(*total_bytes);
+            }
+            if *bytes > 0 {
+                step.bar.set_position(*bytes);
+            }
+        }
+        Event::StepEnded { id, .. } => drop(steps.lock().remove(id)),
+        Event::Verified { .. } => outln!("{event}"),
+        Event::Recorder { event: inner, .. } => match inner {
+            RecorderEvent::Saved { .. } => outln!("{event}"),
+            RecorderEvent::Started { .. } => errln!("{event}; stop it with Ctrl-C"),
+            RecorderEvent::SeriesEnded { .. } | RecorderEvent::SeriesBegan { .. } | RecorderEvent::Incomplete(_) => {
+                errln!("{event}");
+            }
+            _ => errln!("{} {event}", Time::now()),
+        },
+        _ => errln!("{event}"),
+    })
+}
 
 /// The progress display of one step. Dropping this value ends the display.
 pub struct Progress {
@@ -43,11 +73,6 @@ impl Progress {
     /// Records that `bytes` more bytes are done.
     pub fn add(&self, bytes: u64) {
         self.bar.inc(bytes);
-    }
-
-    /// Sets the total number of bytes, once it is known.
-    pub fn set_length(&self, bytes: u64) {
-        self.bar.set_length(bytes);
     }
 }
 

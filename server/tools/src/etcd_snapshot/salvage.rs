@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clap::Args;
+use daymark_backup::snapshot::{save_to, write_exported};
 use daymark_member::bootstrap::etcd_files::EtcdFiles;
 use daymark_member::salvage::Salvaged;
 use daymark_storage::disk::{Disk, RealDisk};
 
-use super::output::Output;
-use super::save::save_to;
-use super::tenants::write_exported;
+use super::{output, progress};
 
 const UNCERTAIN: &str = "\
 Later writes may be missing: those made after a copy began, and those that this member had not received. The last
@@ -38,15 +37,15 @@ impl SalvageArgs {
             EtcdFiles::find(&disk, &self.data_dir)? != EtcdFiles::Data,
             "{dir} is a data directory of etcd: `daymark snapshot restore --skip-hash-check` reads its member/snap/db"
         );
-        let output = Output::open(&self.file)?;
+        let output = output::open(&self.file)?;
         let parent = output.dir().map_or_else(std::env::temp_dir, Path::to_owned);
         let scratch = parent.join(format!("daymark-salvage-{:08x}", rand::random::<u32>()));
         disk.create_dir_all(&scratch)?;
         let saved = save_to(output, |write| {
             let salvaged = Salvaged::recover(&self.data_dir, self.wal_dir.as_deref(), &scratch)?;
             salvaged.faults.iter().for_each(|fault| errln!("warning: {fault}"));
-            write_exported(&salvaged.export(&scratch)?, write)?;
-            Ok(salvaged.revision())
+            write_exported(&salvaged.export(&scratch)?, write, &progress::display())?;
+            anyhow::Ok(salvaged.revision())
         });
         let removed = disk.remove_dir(&scratch);
         errln!("salvaged everything up to revision {} into {}\n{UNCERTAIN}", saved?, self.file.display());

@@ -1,25 +1,22 @@
 //! `daymark snapshot save`: downloads a snapshot from a running member with the `Snapshot` call, and verifies the
-//! snapshot's SHA-256 during the download. Continuous backups and migrations download their snapshots with [`receive`]
-//! and [`save_to`], too.
+//! snapshot's SHA-256 during the download.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
 use daymark_admin::fleet::Fleet;
-pub use daymark_admin::snapshot::PieceWriter;
+use daymark_admin::snapshot::PieceWriter;
 use daymark_admin::source;
+use daymark_backup::snapshot::{receive, save_to};
+use daymark_backup::units::plural;
 use daymark_client::Client;
 use daymark_client::tenant::Tenant;
-use daymark_storage::disk::{Disk, RealDisk};
 
 use super::cli::Form;
-use super::output::Output;
-use super::progress::Progress;
 use super::reader::{Checksum, EtcdFile};
-use super::status::{plural, size};
+use super::{output, progress};
 use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
 
@@ -69,7 +66,8 @@ pub async fn save_tenant(
     let client = root.in_tenant(name)?.as_host();
     let endpoint = source::member_with(&client, endpoints, &source::header(&client).await?).await?;
     let runtime = runtime.clone();
-    save_aside(path, move |write| runtime.wait(receive(&client, &endpoint, write)).map(drop)).await
+    save_aside(path, move |write| runtime.wait(receive(&client, &endpoint, write, &progress::display())).map(drop))
+        .await
 }
 
 /// Like [`save_tenant`], for a tenant of a fleet with all its parts, or for one part. Also returns its record.
@@ -89,9 +87,9 @@ pub async fn save_in_fleet(
         // This client is refused if the tenant is split meanwhile.
         save_tenant(runtime, &cell.access.client()?, &cell.endpoints, name, path).await?
     } else {
-        let _progress = super::progress::Progress::begin("joining the parts", 0);
+        let _progress = progress::Progress::begin("joining the parts", 0);
         let joined = fleet.joined_snapshot(name).await?;
-        save_aside(path, move |write| Ok(joined.write(write)?)).await?
+        save_aside(path, move |write| joined.write(write)).await?
     };
     Ok((tenant, is_file))
 }
@@ -99,11 +97,11 @@ pub async fn save_in_fleet(
 /// Lets `fill` write the output at `path` on a thread that may block. Returns whether that is a file.
 async fn save_aside(
     path: &Path,
-    fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<()> + Send + 'static,
+    fill: impl FnOnce(&mut PieceWriter) -> daymark_admin::Result<()> + Send + 'static,
 ) -> anyhow::Result<bool> {
     let path = path.to_owned();
     let save = move || {
-        let output = Output::open(&path)?;
+        let output = output::open(&path)?;
         let is_file = output.dir().is_some();
         save_to(output, fill)?;
         Ok(is_file)
@@ -117,15 +115,16 @@ fn timeout_message(limit: Duration) -> String {
 
 /// Saves the snapshot and prints the result. Removes the incomplete file if the member needs longer than `limit`.
 fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Duration) -> anyhow::Result<()> {
-    let output = Output::open(&args.file)?;
+    let output = output::open(&args.file)?;
     // The snapshot itself may go to standard output.
     let is_file = output.dir().is_some();
     let version = save_to(output, |writer| {
-        let answer = receive(client, args.reach.endpoint()?, writer);
+        let display = progress::display();
+        let answer = receive(client, args.reach.endpoint()?, writer, &display);
         let answer = runtime.wait(async { tokio::time::timeout(limit, answer).await });
-        answer.with_context(|| timeout_message(limit))?.map_err(|error| match error.downcast() {
-            Ok(error) => args.reach.explain(error, NEEDS_ROOT),
-            Err(error) => error,
+        answer.with_context(|| timeout_message(limit))?.map_err(|error| match error.client_error() {
+            Some(cause) => args.reach.explain(cause.clone(), NEEDS_ROOT),
+            None => error.into(),
         })
     })?;
     let tell = |line: String| if is_file { outln!("{line}") } else { errln!("{line}") };
@@ -139,71 +138,4 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
         errln!("it has {tenants}; daymark restores them, but etcdutl and Daymark before 0.3.0 would leave them out");
     }
     Ok(())
-}
-
-/// Calls `fill` with a function that writes to `output`, and returns the result of `fill`. The file is kept only if
-/// `fill` succeeds. A write fails early if the disk has too little space for the rest of the file. The first size that
-/// `fill` announces may be an estimate, so each larger one is checked, too.
-pub fn save_to<T>(output: Output, fill: impl FnOnce(&mut PieceWriter) -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (mut written_bytes, mut checked_bytes) = (0, 0);
-    let filled = fill(&mut |piece, remaining| {
-        let unwritten_bytes = remaining.saturating_add(piece.len() as u64);
-        if unwritten_bytes.saturating_add(written_bytes) > checked_bytes {
-            check_disk_space(&output, unwritten_bytes)?;
-            checked_bytes = unwritten_bytes.saturating_add(written_bytes);
-        }
-        written_bytes += piece.len() as u64;
-        output.writer().write_all(piece)
-    });
-    match filled {
-        Ok(_) => output.keep()?,
-        Err(_) => output.discard(),
-    }
-    filled
-}
-
-/// Downloads a snapshot from the member at `endpoint`. Passes the snapshot to `write` and verifies the checksum.
-/// Returns the version that the member reports, which may be empty.
-///
-/// `write` may block, so `client` must belong to a [`Background`] runtime. That runtime has its own thread, which keeps
-/// the connection alive meanwhile.
-pub async fn receive(client: &Client, endpoint: &str, write: &mut PieceWriter<'_>) -> anyhow::Result<String> {
-    let progress = Progress::begin("saving", 0);
-    let mut received_bytes = 0;
-    let each = |piece: &[u8], remaining: u64| {
-        received_bytes += piece.len() as u64;
-        progress.set_length(remaining.saturating_add(received_bytes));
-        progress.add(piece.len() as u64);
-        write(piece, remaining)
-    };
-    let received = daymark_admin::snapshot::receive(client, endpoint, each).await;
-    received.map_err(|error| error.client_error().cloned().map_or_else(|| error.into(), anyhow::Error::from))
-}
-
-/// Fails early if the disk has too little space.
-fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
-    let Some(dir) = output.dir() else { return Ok(()) };
-    // If the free space is unknown, continue. A full disk then makes a later write fail.
-    let free = RealDisk::new().free_bytes(dir).unwrap_or(u64::MAX);
-    if free >= bytes {
-        return Ok(());
-    }
-    let text = format!("the snapshot has {}, and {} are free in {}", size(bytes), size(free), dir.display());
-    Err(std::io::Error::new(std::io::ErrorKind::StorageFull, text))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_size_after_an_estimate_is_checked_too() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let output = Output::open(&dir.path().join("file")).expect("opened");
-        let saved = save_to(output, |write| {
-            write(b"", 4_134).expect("the estimate fits");
-            Ok(write(b"data", 1 << 62)?)
-        });
-        assert!(saved.expect_err("no disk is so large").to_string().contains("are free in"));
-    }
 }

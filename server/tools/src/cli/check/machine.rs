@@ -123,7 +123,6 @@ impl<'a> Inspection<'a> {
             // A restore by root leaves files that the member's user cannot write.
             check_writable(nearest, if nearest == dir { 3 } else { 0 })?;
         }
-        #[cfg(feature = "rocksdb")]
         if let Some(take_over) = daymark_member::take_over::check(self.config, self.for_restart)? {
             self.is_initialized = true;
             return Ok(Some(take_over));

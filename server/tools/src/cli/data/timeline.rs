@@ -8,14 +8,13 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
+use daymark_backup::{KeyFilter, Recording, Time};
 use daymark_client::history::Verdict;
 use daymark_client::{KeyRange, Refusal};
 
 use super::changes::{self, Changes};
 use super::stores::Store;
 use crate::backup::PastFlags;
-use crate::backup::catalog::Time;
-use crate::backup::past::{KeyFilter, Recording};
 use crate::source;
 use crate::times::{self, Moment, Second};
 
@@ -123,7 +122,7 @@ impl<'a> Timeline<'a> {
         let first = self.known_from(1)?;
         let recorded = self.recordings()?.iter().find(|it| *it.revisions.start() == first).and_then(Recording::times);
         let time = match recorded {
-            Some(times) => Some(times.start().second()),
+            Some(times) => Some(Second::from(*times.start())),
             None => self.times(&[first, first + 1]).await?.into_iter().flatten().next(),
         };
         let time = time.map(|time| format!(" ({time})")).unwrap_or_default();
@@ -239,7 +238,7 @@ impl<'a> Timeline<'a> {
 
     /// The last revision of the recording that ends nearest to `second`, or else of the newest one.
     pub fn recorded_near(&self, second: Option<Second>) -> anyhow::Result<Option<i64>> {
-        let distance = |it: &&Recording| Some(it.times()?.end().second().0.abs_diff(second?.0));
+        let distance = |it: &&Recording| Some(Second::from(*it.times()?.end()).0.abs_diff(second?.0));
         Ok(self.recordings()?.iter().rev().min_by_key(distance).map(|it| *it.revisions.end()))
     }
 
@@ -257,8 +256,8 @@ impl<'a> Timeline<'a> {
         let earlier = self.recordings()?.iter().filter(|it| *it.revisions.start() < revision);
         let Some(recording) = earlier.max_by_key(|it| *it.revisions.end()) else { return Ok(None) };
         Ok(match blocking(|| recording.time_of(revision))? {
-            Some(times) => Some((times.start().second(), Some(times.end().second()))),
-            None => recording.times().map(|times| (times.end().second(), None)),
+            Some(times) => Some((Second::from(*times.start()), Some(Second::from(*times.end())))),
+            None => recording.times().map(|times| (Second::from(*times.end()), None)),
         })
     }
 
@@ -272,11 +271,11 @@ impl<'a> Timeline<'a> {
                 let Some(recording) = recordings.iter().rfind(|it| it.revisions.contains(&(revision - 1))) else {
                     continue;
                 };
-                let bounds = recording.time_of(*revision)?.map(|it| [*it.start(), *it.end()].map(Time::second));
+                let bounds = recording.time_of(*revision)?.map(|it| [*it.start(), *it.end()].map(Second::from));
                 // The earlier bound, so that `--since` with this time includes the revision.
                 *time = bounds.filter(|[from, to]| to.0 - from.0 <= SHOWN_TIME_ERROR_SECS_MAX).map(|[from, _]| from);
             }
-            Ok(times)
+            anyhow::Ok(times)
         })
     }
 
@@ -371,8 +370,11 @@ impl Reader<'_> {
 }
 
 /// Runs `work`, which reads backups, outside the command's runtime: a bucket blocks on a runtime of its own.
-fn blocking<T: Send>(work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
-    std::thread::scope(|scope| scope.spawn(work).join()).ok().context("reading the backup has panicked")?
+fn blocking<T: Send, E: Send + Into<anyhow::Error>>(work: impl FnOnce() -> Result<T, E> + Send) -> anyhow::Result<T> {
+    std::thread::scope(|scope| scope.spawn(work).join())
+        .ok()
+        .context("reading the backup has panicked")?
+        .map_err(Into::into)
 }
 
 fn foreign(place: &str) -> String {

@@ -8,12 +8,12 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, CommandFactory, Parser};
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use daymark_api::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+use daymark_backup::saved_text;
 
 use super::arguments::{lease_id, with_plain_switches};
 use super::go_strings::{unquote, words};
 use super::keys::{DelArgs, GetArgs, PutArgs};
 use super::session::Session;
-use crate::saved_text;
 
 /// How long the command waits for more input after the third part. A program may keep its end of the pipe open until it
 /// has read the result.

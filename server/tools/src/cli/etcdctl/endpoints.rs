@@ -6,6 +6,7 @@ use std::time::Instant;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use daymark_api::etcdserverpb as pb;
+use daymark_backup::units::size;
 use daymark_client::ClientError;
 use daymark_core::error::Error as ServerError;
 use daymark_core::text;
@@ -19,7 +20,6 @@ use crate::cli::data::formats::{Done, Fields, Json, array, string};
 use crate::cli::data::printer::{Format, Printer};
 use crate::cli::data::session::Session;
 use crate::client_flags::server_error;
-use crate::etcd_snapshot::status::size;
 
 const STATUS_HEADS: [&str; 16] = [
     "ENDPOINT",

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use daymark_backup::NewestBackup;
 use daymark_client::KeyRange;
 use daymark_client::history::Verdict;
 use daymark_diagnostics::health::finding::Severity::{Problem, Warning};
@@ -11,7 +12,6 @@ use daymark_diagnostics::health::remedies::RUN_BACKUP;
 use daymark_diagnostics::health::survey::Survey;
 use serde_json::{Value, json};
 
-use crate::backup::NewestBackup;
 use crate::cli::connection::Connection;
 
 /// Returns what is wrong with `newest`, the state that a restore would give.

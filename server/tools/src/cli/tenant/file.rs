@@ -23,7 +23,7 @@ struct Reader<'a> {
 
 /// Reads a file in UTF-8 or UTF-16, as editors save it.
 pub fn parse(bytes: &[u8]) -> anyhow::Result<Described> {
-    let text = crate::saved_text::decode(bytes)?;
+    let text = daymark_backup::saved_text::decode(bytes)?;
     let mut reader = Reader { parser: Parser::new_from_str(&text), line: 1 };
     reader.document().map_err(|error| anyhow!("line {}: {error:#}", reader.line))
 }

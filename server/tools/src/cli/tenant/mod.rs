@@ -14,6 +14,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use daymark_admin::tenants::Profile;
 use daymark_admin::transfer::{self, NewTenant};
+use daymark_backup::Numbering;
 use daymark_client::Client;
 use daymark_client::tenant::{
     CreateTenantRequest, FenceState, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings, TenantUsage,
@@ -27,7 +28,6 @@ use self::settings::SettingsFlags;
 use super::output::Form;
 use crate::blocking::Background;
 use crate::client_flags::{ClientFlags, TargetFlags, new_client, server_error};
-use crate::etcd_snapshot::import::Numbering;
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::{input, save};
 use crate::migrate::{MigrateArgs, SwitchFlags};
