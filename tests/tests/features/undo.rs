@@ -96,6 +96,40 @@ async fn an_undo_fails_if_an_object_is_deleted_again() {
 }
 
 #[tokio::test]
+async fn the_controller_manager_is_checked_whenever_an_object_may_regain_an_owner() {
+    const CHECK: &str = "Checking that kube-controller-manager has stopped";
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    let checks =
+        async |line: &str| Running::start(&mut cluster.command(0, &format!("{line} --apply"))).says(CHECK, 1).await;
+    caller.put("/registry/leases/kube-system/kube-controller-manager", "held").await;
+    create_shop(&caller).await;
+    delete_shop(&cluster, |_| "");
+    // An interrupted run has restored the owner.
+    for key in [NAMESPACE, SECRET] {
+        caller.put(key, &object(key, false)).await;
+    }
+    checks(UNDO).await;
+
+    let undo_last = |key: &str| {
+        format!("undo {key} --revision {}", cluster.ask(0, "get none -w json").json()["header"]["revision"])
+    };
+    for key in ["/registry/minions/b", "/registry/secrets/shop/b", "/registry/example.org/carts/shop/b"] {
+        caller.put(key, "k8s:enc:aescbc:v1:key1:first").await;
+        caller.put(key, "k8s:enc:aescbc:v1:key1:edited").await;
+        let edit = cluster.ask(0, &format!("{} --apply", undo_last(key))).expect(0, &[]);
+        assert!(!edit.says(CHECK), "{edit:?}");
+        ok(&cluster, &format!("del {key}"));
+        checks(&undo_last(key)).await;
+    }
+
+    // A deletion with --cascade=orphan removes only the reference.
+    caller.put(POD, &object(POD, false)).await;
+    caller.put(POD, &object(POD, false).replace("ownerReferences", "other")).await;
+    checks(&undo_last(POD)).await;
+}
+
+#[tokio::test]
 async fn keys_come_back_from_a_nightly_backup_or_a_snapshot() {
     let cluster = members(1).start();
     ok(&cluster, "tenant create blue --open --allow-unprotected");

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use daymark_api::mvccpb::KeyValue;
 use daymark_core::text;
 
-use super::objects::{Phase, Relations};
+use super::objects::{self, Phase, Relations};
 use super::plan::{Fate, Plan, Step};
 use crate::cli::data::changes;
 use crate::cli::data::stores::Store;
@@ -77,34 +77,56 @@ impl Revived {
         }
         Ok(())
     }
+}
 
-    /// Fails if owners come back with their dependents while the controller manager keeps renewing its Lease. One that
-    /// runs without leader election goes unnoticed.
-    pub async fn wait_for_stop(&self, stores: &[Store]) -> anyhow::Result<()> {
-        let uids: BTreeSet<_> = self.0.iter().map(|(_, relations)| &relations.uid).collect();
-        let dependents = self.0.iter().filter(|(_, it)| it.owners.iter().any(|owner| uids.contains(&owner.uid)));
-        for root in dependents.map(|(_, it)| &it.root).collect::<BTreeSet<_>>() {
-            let key = Bytes::from(format!("{root}/leases/kube-system/kube-controller-manager"));
-            let Some(mut lease @ Some(_)) = read(stores, &key).await? else { continue };
-            errln!("Checking that kube-controller-manager has stopped.");
-            let begun = Instant::now();
-            let mut renewed = begun;
-            while renewed.elapsed() < LEASE_SILENCE {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                let now = read(stores, &key).await?.flatten();
-                if now != lease {
-                    ensure!(
-                        begun.elapsed() < STOP_TIMEOUT,
-                        "kube-controller-manager is running, so nothing was written. {STOP}. To take that risk, give \
+/// Fails if the garbage collector may delete what the undo writes, and the controller manager keeps renewing its Lease.
+pub async fn wait_for_stop(stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
+    let steps = || plans.iter().flat_map(|plan| &plan.steps);
+    // A key that is already back may be an owner that an earlier run has restored.
+    let may_restore_owners = steps().any(|step| step.revives() || step.fate == Fate::Same);
+    let at_risk = steps().filter(|step| step.fate == Fate::Due && may_regain_owner(step, may_restore_owners));
+    let roots: BTreeSet<_> = at_risk.flat_map(|step| objects::possible_roots(&step.key)).collect();
+    let mut is_checked = roots.is_empty();
+    for root in roots {
+        let key = Bytes::from([root, b"/leases/kube-system/kube-controller-manager"].concat());
+        let Some(mut lease @ Some(_)) = read(stores, &key).await? else { continue };
+        errln!("Checking that kube-controller-manager has stopped.");
+        let begun = Instant::now();
+        let mut renewed = begun;
+        while renewed.elapsed() < LEASE_SILENCE {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let now = read(stores, &key).await?.flatten();
+            if now != lease {
+                ensure!(
+                    begun.elapsed() < STOP_TIMEOUT,
+                    "kube-controller-manager is running, so nothing was written. {STOP}. To take that risk, give \
                          --ignore-controllers"
-                    );
-                    lease = now;
-                    renewed = Instant::now();
-                }
+                );
+                lease = now;
+                renewed = Instant::now();
             }
         }
-        Ok(())
+        is_checked = true;
     }
+    if !is_checked {
+        errln!("Warning: the Lease of kube-controller-manager is missing or unreadable, so it may still be running.");
+    }
+    Ok(())
+}
+
+/// Whether `step` may write an owner reference that the object does not have now. An owner that exists is not safe
+/// either: an earlier undo may have restored it, after the garbage collector had noted its absence.
+fn may_regain_owner(step: &Step, may_restore_owners: bool) -> bool {
+    let Some(before) = &step.before else { return false };
+    let now = step.now.as_ref().filter(|now| now.create_revision == before.create_revision && !step.is_missing());
+    if Phase::of(&before.value) == Phase::Encrypted {
+        // If it still exists, the deletion of its owner may have orphaned it, or left it terminating.
+        return now.is_none() || may_restore_owners;
+    }
+    let owners = |pair: &KeyValue| -> BTreeSet<_> {
+        Relations::of(&step.key, &pair.value).into_iter().flat_map(|it| it.owners).map(|owner| owner.uid).collect()
+    };
+    !owners(before).is_subset(&now.map(owners).unwrap_or_default())
 }
 
 /// Gives the controllers time to act, and then marks the restored objects that are gone or terminating again.

@@ -107,9 +107,8 @@ impl UndoArgs {
                 room => room?,
             }
         }
-        let revived = Revived::of(plans);
-        revived.warn_of_orphans(stores, plans).await?;
-        if self.apply && !self.ignore_controllers { revived.wait_for_stop(stores).await } else { Ok(()) }
+        Revived::of(plans).warn_of_orphans(stores, plans).await?;
+        if self.apply && !self.ignore_controllers { controllers::wait_for_stop(stores, plans).await } else { Ok(()) }
     }
 
     async fn write(&self, plans: &mut [Plan<'_>]) -> anyhow::Result<()> {

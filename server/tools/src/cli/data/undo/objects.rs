@@ -63,6 +63,11 @@ pub fn is_of_resource(key: &[u8], resource: &str) -> bool {
     key.rsplit(|byte| *byte == b'/').nth(2) == Some(resource.as_bytes())
 }
 
+/// The prefixes that the API server of the object at `key` may have. Two to four parts follow the real one.
+pub fn possible_roots(key: &[u8]) -> impl Iterator<Item = &[u8]> {
+    (0..key.len()).rev().filter(|at| key[*at] == b'/').skip(1).take(3).map(|at| &key[..at])
+}
+
 fn decode(value: &[u8]) -> Option<Object> {
     if let Stored::Object(object) = kubernetes::decode(value)? { Some(object) } else { None }
 }
@@ -138,8 +143,6 @@ impl Container {
 
 /// The other objects that an object cannot stay without.
 pub struct Relations {
-    /// The prefix of its API server.
-    pub root: String,
     pub uid: String,
     pub containers: Vec<Container>,
     pub owners: Vec<Owner>,
@@ -186,7 +189,7 @@ impl Relations {
             Owner { uid: uid.into(), title: format!("{kind} {name}"), keys: keys.map(Bytes::from).collect() }
         };
         let owners = metadata["ownerReferences"].as_array().into_iter().flatten().map(owner).collect();
-        Some(Self { root: root.into(), uid: metadata["uid"].as_str().unwrap_or_default().into(), containers, owners })
+        Some(Self { uid: metadata["uid"].as_str().unwrap_or_default().into(), containers, owners })
     }
 }
 
