@@ -484,3 +484,51 @@ fn every_source_file_is_part_of_its_crate() {
     }
     assert_none("files that no module declares", &dead);
 }
+
+/// Where texts are the protocol, and are therefore decoded. Each entry has a file and a part of the line.
+const DECODERS: &[(&str, &str)] = &[
+    // etcd's API identifies errors, alarms and health by their texts.
+    ("client/src/low_level/refusal.rs", ""),
+    ("client/src/low_level/error.rs", "tenant="),
+    ("server/admin/src/error.rs", "tenant="),
+    ("server/core/src/messages.rs", "DISK_LOW"),
+    ("server/diagnostics/src/health/status_errors.rs", ""),
+    ("server/tools/src/cli/data/session.rs", "\"etcdserver: \""),
+    // These texts are those of RocksDB, prost, serde and the standard library.
+    ("storage/src/backend/rocks/", ""),
+    ("server/net/src/", "recursion limit"),
+    ("server/admin/src/cluster/probe.rs", "(os error"),
+];
+
+/// Whether `line` searches a value that is named like a message, or searches or compares anything with several words.
+fn decides_by_text(line: &str) -> bool {
+    const SEARCHES: &str = "contains starts_with ends_with strip_prefix strip_suffix find split split_once rsplit_once";
+    const MESSAGES: &str = "error message message() reason why cause warning refusal said to_string() text()";
+    let is_prose = |argument: &str| {
+        let literal = argument.trim_start_matches("&format!(").strip_prefix('"').and_then(|it| it.split('"').next());
+        literal.is_some_and(|it| it.split(' ').filter(|word| word.contains(char::is_lowercase)).count() > 1)
+    };
+    let searches = |method| {
+        line.match_indices(&format!(".{method}(")).any(|(at, call)| {
+            let argument = &line[at + call.len()..];
+            MESSAGES.split(' ').any(|name| line[..at].ends_with(name))
+                || is_prose(argument)
+                || argument.starts_with("words")
+        })
+    };
+    SEARCHES.split(' ').any(searches) || ["== ", "!= "].iter().any(|sign| line.split(sign).skip(1).any(is_prose))
+}
+
+#[test]
+fn no_decision_depends_on_the_words_of_a_message() {
+    for line in ["error.contains(known)", "it.starts_with(\"flags are ignored\")", "text == \"no leader\""] {
+        assert!(decides_by_text(line), "{line}");
+    }
+    let mut found = Vec::new();
+    for (path, text) in files(".rs").iter().filter(|(path, _)| !path.starts_with("tests/")) {
+        let is_decoder = |line: &str| DECODERS.iter().any(|(file, part)| path.starts_with(file) && line.contains(part));
+        let lines = production(path, text).lines().filter(|line| decides_by_text(code(line)) && !is_decoder(line));
+        found.extend(lines.map(|line| format!("{path}: {}", line.trim())));
+    }
+    assert_none("decisions by the text of a message, which need a type instead", &found);
+}

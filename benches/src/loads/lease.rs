@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use clap::Args;
 use daymark_api::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use daymark_core::error::Error as ServerError;
 use serde::Serialize;
 
 use crate::{
@@ -91,7 +92,8 @@ impl Load for Keepalives {
         if self.leases == 0 {
             match client.call(&LeaseGrantRequest { ttl: self.ttl, id: own }).await {
                 // The lease is from an earlier run, or from this one before the connection broke.
-                Err(CallError::Status { message, .. }) if message.contains("lease already exists") => {}
+                Err(CallError::Status { message, .. })
+                    if ServerError::of_text(&message) == Some(ServerError::LeaseExists) => {}
                 outcome => drop(outcome?),
             }
         }

@@ -5,7 +5,10 @@
 use tonic::Code;
 
 use super::entry::{Entry, Key};
-use crate::low_level::{error::ClientError, refusal::Refusal};
+use crate::low_level::{
+    error::ClientError,
+    refusal::{Incident, Refusal},
+};
 
 /// Why a call failed. A write that fails has not been executed, unless [`outcome_unknown`](Self::outcome_unknown) says
 /// that it may have been.
@@ -125,7 +128,7 @@ impl From<ClientError> for Error {
             | ClientError::WatchCanceled(text) => text.clone(),
             other => other.to_string(),
         };
-        let has = |texts: &[&str]| texts.iter().any(|part| text.contains(part));
+        let incident = Incident::from_message(&text);
         match error.refusal() {
             Some(Refusal::NoLeader) => return Self::NoLeader,
             Some(Refusal::Compacted) => return Self::Compacted,
@@ -139,9 +142,9 @@ impl From<ClientError> for Error {
         match error {
             ClientError::Config(_) | ClientError::Local(_) => Self::Local(text),
             ClientError::Unreachable(reason) => Self::Unreachable { endpoints: Vec::new(), reason },
-            _ if has(&["database space exceeded"]) => Self::NoSpace,
+            _ if incident == Some(Incident::NoSpace) => Self::NoSpace,
             // The server does not say which branch of a transaction it has executed.
-            _ if has(&["daymark: the request was carried out"]) => Self::OutcomeUnknown(text),
+            _ if incident == Some(Incident::ResponseLost) => Self::OutcomeUnknown(text),
             error if error.outcome_unknown() => Self::OutcomeUnknown(text),
             ClientError::Refused { code: Code::PermissionDenied | Code::Unauthenticated, .. } => Self::Denied(text),
             ClientError::Refused { code, message } => Self::Refused { code, message },

@@ -9,7 +9,6 @@ use std::{
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{TxnResponse, response_op::Response};
 use serde_core::Serialize;
-use tonic::Code;
 
 use super::{
     attempt::Effect,
@@ -24,6 +23,7 @@ use super::{
 use crate::low_level::{
     key_range::KeyRange,
     kv::{DeleteOptions, GetOptions, PutOptions},
+    refusal::Refusal,
     txn::{Compare, Is, Op, Txn},
 };
 
@@ -320,7 +320,7 @@ impl Plan {
         let answer =
             self.namespace.caller.txn(Effect::Write, self.txn().into_wire()).await.map_err(|error| match error {
                 // The answer to a put that keeps the lease of a missing key.
-                Error::Refused { code: Code::InvalidArgument, message } if message.contains("key not found") => {
+                Error::Refused { message, .. } if Refusal::from_message(&message) == Some(Refusal::KeyNotFound) => {
                     Error::Conflict(None)
                 }
                 error => error,

@@ -6,20 +6,7 @@ use std::time::Duration;
 use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
-use super::refusal::{Recovery, Refusal};
-
-/// How the messages of interrupted calls begin. They may have the code `Unknown`, and always do in the Lock and Election
-/// services.
-const INTERRUPTIONS: [&str; 8] = [
-    "etcdserver: request timed out",
-    "etcdserver: leader changed",
-    "etcdserver: server stopped",
-    "context deadline exceeded",
-    "context canceled",
-    "raft proposal dropped",
-    "raft: stopped",
-    "not a primary lessor",
-];
+use super::refusal::{Incident, Recovery, Refusal};
 
 /// Result of a client call.
 ///
@@ -163,7 +150,7 @@ impl ClientError {
             Self::Refused { code: Code::Cancelled | Code::DeadlineExceeded | Code::Internal, .. } => {
                 Recovery::Automatic
             }
-            Self::Refused { message, .. } if INTERRUPTIONS.iter().any(|start| message.starts_with(start)) => {
+            Self::Refused { message, .. } if Incident::from_message(message) == Some(Incident::Interrupted) => {
                 Recovery::Automatic
             }
             _ => Recovery::None,

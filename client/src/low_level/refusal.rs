@@ -108,10 +108,7 @@ impl Refusal {
     /// assert_eq!(Refusal::from_message("etcdserver: no leader"), Some(Refusal::NoLeader));
     /// ```
     pub fn from_message(message: &str) -> Option<Self> {
-        // The reason of a canceled watch is a status as Go prints it.
-        let wrapped = message.strip_prefix("rpc error: ").and_then(|status| status.split_once(" desc = "));
-        let message = wrapped.map_or(message, |(_, message)| message);
-        MESSAGES.iter().find(|(start, _)| message.starts_with(start)).map(|(_, refusal)| *refusal)
+        decode(MESSAGES, message)
     }
 
     pub(crate) fn recovery(self) -> Recovery {
@@ -139,6 +136,41 @@ impl Refusal {
             | Self::Unimplemented => Recovery::None,
         }
     }
+}
+
+/// An error of the server after which the call may have been executed.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Incident {
+    Interrupted,
+    NoSpace,
+    /// The call was executed, but its response is lost.
+    ResponseLost,
+}
+
+const INCIDENTS: &[(&str, Incident)] = &[
+    ("etcdserver: request timed out", Incident::Interrupted),
+    ("etcdserver: leader changed", Incident::Interrupted),
+    ("etcdserver: server stopped", Incident::Interrupted),
+    ("context deadline exceeded", Incident::Interrupted),
+    ("context canceled", Incident::Interrupted),
+    ("raft proposal dropped", Incident::Interrupted),
+    ("raft: stopped", Incident::Interrupted),
+    ("not a primary lessor", Incident::Interrupted),
+    ("etcdserver: mvcc: database space exceeded", Incident::NoSpace),
+    ("daymark: the request was carried out", Incident::ResponseLost),
+];
+
+impl Incident {
+    pub(crate) fn from_message(message: &str) -> Option<Self> {
+        decode(INCIDENTS, message)
+    }
+}
+
+fn decode<T: Copy>(table: &[(&str, T)], message: &str) -> Option<T> {
+    // The reason of a canceled watch is a status as Go prints it.
+    let wrapped = message.strip_prefix("rpc error: ").and_then(|status| status.split_once(" desc = "));
+    let message = wrapped.map_or(message, |(_, message)| message);
+    table.iter().find(|(start, _)| message.starts_with(start)).map(|(_, meaning)| *meaning)
 }
 
 /// How the cause of a failure goes away.

@@ -152,7 +152,7 @@ fn load(files: &Files, options: &PeerTlsOptions) -> Result<Current, TlsError> {
     });
     let of_client = of_client.transpose()?;
 
-    let refused = |error: rustls::Error| TlsError { cause: error.to_string(), remedy: "choose other versions" };
+    let refused = |error: rustls::Error| TlsError::new(error.to_string(), "choose other versions");
     let builder = ClientConfig::builder_with_provider(Arc::new(tls::provider(&options.server)));
     let builder = builder.with_protocol_versions(&tls::versions(options.server.versions)).map_err(refused)?;
     let authorities = options.server.trusted_ca.as_deref().map(files::authorities).transpose()?;

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use daymark_admin::cluster::{TlsMismatch, tls_mismatch};
 pub use daymark_admin::{Caller, new_client, server_error};
 use daymark_client::config::{Config, Tls};
 use daymark_client::dial::{Dialer, tcp};
@@ -356,11 +357,9 @@ impl ClientFlags {
     ///
     /// This may block for a few seconds, because it connects to the member to find out whether the member expects TLS.
     pub fn explain(&self, error: ClientError, who_may: &'static str) -> anyhow::Error {
-        let text = error.to_string();
         let is = |known| server_error(&error) == Some(known);
-        // The client library has only texts for the failures of a connection.
-        let says = |words: &str| text.contains(words);
         let is_broken = matches!(error, ClientError::Unavailable(_) | ClientError::Unreachable(_));
+        let mismatch = if is_broken && server_error(&error).is_none() { self.tls_mismatch() } else { None };
         let is_plain =
             || matches!(self.tls(), Ok(None)) || self.endpoint().is_ok_and(|endpoint| endpoint.starts_with("http://"));
         let remedy = if is(ServerError::UserNameEmpty) {
@@ -379,18 +378,41 @@ impl ClientFlags {
             "a limit of the tenant is reached; root of the cluster raises it with `daymark tenant update`"
         } else if is(ServerError::PermissionDenied) {
             who_may
-        } else if is_broken && !is_plain() && self.cert.is_none() && (says("closed") || says("demands a cert")) {
+        } else if mismatch == Some(TlsMismatch::CertificateRequired) {
             "the member has closed an encrypted connection: it may want to see a certificate, so give --cert and --key"
-        } else if says("no trusted authority has issued it") {
+        } else if mismatch == Some(TlsMismatch::UnknownIssuer) {
             "the authority that has issued the member's certificate is not in --cacert"
-        } else if says("speaks no TLS") {
+        } else if mismatch == Some(TlsMismatch::Plaintext) {
             "the member does not speak TLS: give its address as http://, or leave out --cacert, --cert and --key, and their variables"
         } else if is_broken && is_plain() && self.endpoint().is_ok_and(speaks_tls) {
             "the member speaks TLS: give its address as https://, and --cacert; if it wants to see a certificate also --cert and --key"
         } else {
             return error.into();
         };
-        anyhow::Error::from(error).context(remedy)
+        anyhow::Error::from(error).context(Advice(remedy))
+    }
+
+    /// Asks all members at once whether the TLS flags fit them.
+    fn tls_mismatch(&self) -> Option<TlsMismatch> {
+        let tls = self.tls().ok()??;
+        let probe = |endpoint: &str| {
+            let endpoint = endpoint.to_owned();
+            let tls = tls.clone();
+            async move { tokio::time::timeout(PROBE_TIMEOUT, tls_mismatch(&endpoint, &tls)).await.ok()? }
+        };
+        let probes = futures_util::future::join_all(self.members().ok()?.into_iter().map(probe));
+        let (runtime, _scope) = Background::start_scoped().ok()?;
+        runtime.call(probes).ok()?.into_iter().flatten().next()
+    }
+}
+
+/// The context that [`ClientFlags::explain`] adds to an error.
+#[derive(Debug, PartialEq)]
+pub struct Advice(&'static str);
+
+impl std::fmt::Display for Advice {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.0)
     }
 }
 

@@ -10,7 +10,7 @@ use daymark_client::tenant::Tenant;
 use daymark_client::{Client, ClientError, Refusal};
 use daymark_core::error::Error as ServerError;
 
-use crate::client_flags::{ClientFlags, server_error};
+use crate::client_flags::{Advice, ClientFlags, server_error};
 use crate::etcd_snapshot::progress::Progress;
 
 /// The remedy for "permission denied" from the Tenants service.
@@ -70,7 +70,7 @@ pub(crate) fn explain(flags: &ClientFlags, error: anyhow::Error) -> anyhow::Erro
     let explained = flags.explain(cause.clone(), NEEDS_CLUSTER_ROOT);
     match remedy(cause) {
         Some(remedy) => anyhow!("{error:#}; {remedy}"),
-        None if explained.chain().count() > 1 && !error.chain().any(|it| it.to_string() == explained.to_string()) => {
+        None if explained.downcast_ref::<Advice>().is_some_and(|advice| error.downcast_ref() != Some(advice)) => {
             anyhow!("{error:#}; {explained}")
         }
         None if is_silent => anyhow!("{error:#}; check the endpoints, and see `daymark status`"),

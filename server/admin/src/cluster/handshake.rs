@@ -14,7 +14,7 @@ use daymark_client::dial::{Dialer, Stream};
 use daymark_core::metrics::admission::STATUS_MARK;
 use daymark_tls::{Authorities, Certificate, Identity, Time, Verifier, why_refused};
 use rustls::pki_types::ServerName;
-use rustls::{CertificateError, ClientConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
@@ -24,17 +24,49 @@ use tokio_rustls::TlsConnector;
 pub struct Refused {
     why: String,
     pub is_expired: bool,
+    is_issuer_unknown: bool,
+}
+
+/// Why a client with TLS cannot use a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TlsMismatch {
+    /// The member does not speak TLS.
+    Plaintext,
+    /// The client does not trust the authority of the member's certificate.
+    UnknownIssuer,
+    /// The client has no certificate, and the member ends the connection.
+    CertificateRequired,
+}
+
+/// Connects to `endpoint` to find out whether `tls` is the reason why calls fail.
+pub async fn tls_mismatch(endpoint: &str, tls: &Tls) -> Option<TlsMismatch> {
+    let dialer = Dialer::new(endpoint, Some(tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
+    let wants_certificate = tls.cert.is_none().then_some(TlsMismatch::CertificateRequired);
+    let error = match open(&dialer, Some(tls)).await {
+        Ok((stream, _)) => {
+            return if greet(stream).await.is_ok_and(|bytes| bytes > 0) { None } else { wants_certificate };
+        }
+        Err(error) => error.into_inner()?,
+    };
+    match error.downcast_ref() {
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Some(TlsMismatch::Plaintext),
+        Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => wants_certificate,
+        _ => error.downcast_ref::<Refused>()?.is_issuer_unknown.then_some(TlsMismatch::UnknownIssuer),
+    }
+}
+
+/// Sends the preface of HTTP/2, and returns how many bytes the first read gets.
+async fn greet(mut stream: Stream) -> io::Result<usize> {
+    // The server may have closed the connection already, after its alert.
+    let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.and(stream.flush().await);
+    stream.read(&mut [0; 16]).await
 }
 
 /// Begins HTTP/2 as the client library does, and returns the error if TLS is the reason why that fails. The library's
 /// own errors are only texts. A server that wants a certificate says so only after the handshake.
 pub async fn tls_error(dialer: &Dialer) -> Option<io::Error> {
-    let begin = async {
-        let mut stream = dialer.connect().await?;
-        // The server may have closed the connection already, after its alert.
-        let _ = stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.and(stream.flush().await);
-        stream.read(&mut [0; 16]).await
-    };
+    let begin = async { greet(dialer.connect().await?).await };
     begin.await.err().filter(|error| error.kind() == io::ErrorKind::InvalidData)
 }
 
@@ -91,7 +123,8 @@ fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => {
             let is_expired = matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. });
-            io::Error::other(Refused { why: why_refused(why), is_expired })
+            let is_issuer_unknown = matches!(why, CertificateError::UnknownIssuer);
+            io::Error::other(Refused { why: why_refused(why), is_expired, is_issuer_unknown })
         }
         _ => error,
     }

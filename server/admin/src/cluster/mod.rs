@@ -15,6 +15,7 @@ pub mod restart;
 pub mod survey;
 
 pub use connection::{Connection, Contact};
+pub use handshake::{TlsMismatch, tls_mismatch};
 
 /// Does not compile unless the operations can run in `tokio::spawn`.
 #[expect(dead_code, reason = "the compiler is its only user")]

@@ -83,7 +83,9 @@ async fn call_with(report: &mut Report, client: &Client, names_tenant: bool) -> 
     // A learner of etcd refuses this call.
     let listed = client.cluster().member_list(false).await;
     report.listed = listed.map(|answer| answer.members).unwrap_or_default();
-    let status = client.maintenance().status(&report.endpoint).await?;
+    let status = client.maintenance().status(&report.endpoint).await;
+    report.is_tenant_suspended = status.as_ref().is_err_and(daymark_client::tenant::is_suspended);
+    let status = status?;
     // The size and the alarms of a tenant must not pass for those of the cluster. Only the metrics tell these.
     let ids = report.cluster_id().zip(status.header.map(|header| header.cluster_id));
     if names_tenant || ids.is_some_and(|(of_cluster, of_store)| of_cluster != of_store) {

@@ -136,6 +136,10 @@ impl Reader {
             // As in etcd, an empty text counts as missing here.
             (kind, Node::Text(text)) if text.is_empty() && kind != Kind::Text => return Ok(()),
             (_, Node::Text(text)) => text,
+            // This error must not quote the value.
+            _ if matches!(flag.name, "discovery-user" | "discovery-password") => {
+                return Err(format!("{path}: write the value in quotes"));
+            }
             (_, node) => return must("a text; put it in quotes", &node),
         };
         self.given.set(flag, value.clone()).map_err(|why| format!("{path}: invalid value {value:?}: {why}"))

@@ -14,12 +14,12 @@ pub mod flags;
 pub mod gates;
 pub mod log;
 pub mod requests;
+mod sources;
 pub mod table;
 pub mod tls;
 pub mod traces;
 
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use daymark_core::limits;
@@ -32,6 +32,7 @@ use discovery::Discovery;
 use flags::{RawSettings, Source};
 use gates::FeatureGates;
 pub use log::{LogLevel, LogOptions, LogOutput, LogRotation};
+pub use sources::{Sources, gather};
 use table::Handling;
 use tls::{PeerTlsOptions, TlsOptions};
 use values::{Founders, Url, parse_bool, parse_duration, parse_signed, parse_unsigned, parse_urls};
@@ -182,36 +183,20 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// Adds the `ETCD_*` environment variables in `variables` to the flags in `given`. If a flag or a variable names a
-/// configuration file, only the settings of that file count. Returns the settings, and warnings to log.
-pub fn gather(
-    mut given: RawSettings,
-    variables: impl Iterator<Item = (OsString, OsString)>,
-) -> Result<(RawSettings, Vec<String>), String> {
-    let variables: Vec<_> = variables.collect();
-    let of_environment = variables.iter().find(|(name, _)| name == env::CONFIG_FILE).map(|(_, path)| Path::new(path));
-    let path = match given.text("config-file") {
-        "" => of_environment.unwrap_or(Path::new("")),
-        path => Path::new(path),
-    };
-    if path.as_os_str().is_empty() {
-        let warnings = env::merge(&mut given, variables.into_iter())?;
-        return Ok((given, warnings));
-    }
-    let (read, mut warnings) = file::read(path)?;
-    let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
-    let ignored: Vec<_> = flags.chain(env::replaced_by_file(&variables)).collect();
-    if !ignored.is_empty() {
-        let ignored = ignored.join(", ");
-        warnings.push(format!("flags and environment are ignored beside --config-file: {ignored}"));
-    }
-    Ok((read, warnings))
-}
-
 impl Config {
     /// Parses and checks the settings. Returns the configuration, and warnings that the caller logs once logging is set
     /// up. An error says what is wrong and how to fix it.
     pub fn from_given(given: &RawSettings) -> Result<(Self, Vec<String>), String> {
+        let (config, warnings) = Self::parse(given)?;
+        let without_effect = given.changed().filter_map(|flag| match flag.handling {
+            Handling::Accepted(why) => Some(format!("flag --{} has no effect: {why}", flag.name)),
+            _ => None,
+        });
+        Ok((config, without_effect.chain(warnings).collect()))
+    }
+
+    /// Like [`Config::from_given`], for a caller that itself lists the flags without effect.
+    pub fn parse(given: &RawSettings) -> Result<(Self, Vec<String>), String> {
         let mut warnings = refuse_and_warn(given)?;
         // The order of the checks is that of etcd, so that both report the same one of two mistakes.
         let log = LogOptions::from_given(given, &mut warnings)?;
@@ -342,13 +327,12 @@ impl Config {
     }
 }
 
-/// Fails if an unsupported setting is given. Returns warnings about settings that have no effect or look mistyped.
+/// Fails if an unsupported setting is given. Returns warnings about settings that look mistyped.
 fn refuse_and_warn(given: &RawSettings) -> Result<Vec<String>, String> {
     let mut warnings = Vec::new();
     for flag in given.changed() {
         match flag.handling {
-            Handling::Used | Handling::Gate(_) | Handling::Silent => {}
-            Handling::Accepted(why) => warnings.push(format!("flag --{} has no effect: {why}", flag.name)),
+            Handling::Used | Handling::Gate(_) | Handling::Silent | Handling::Accepted(_) => {}
             Handling::Refused(remedy) => return Err(format!("--{} is not served: {remedy}", flag.name)),
         }
     }

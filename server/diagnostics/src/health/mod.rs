@@ -16,6 +16,7 @@ pub mod remedies;
 pub mod repairs;
 pub mod report;
 pub mod space;
+pub mod status_errors;
 pub mod stopped;
 pub mod survey;
 mod take_over;

@@ -365,7 +365,9 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
             let cause = format!("It has started, and is {lag} log entries behind the leader.");
             Some(Problem.of("member-starts", format!("{name} does not serve clients yet."), cause, catches_up))
         }
-        Some(Failure::Silent | Failure::Down(_) | Failure::Tls(_)) => of_failure(&name, report, ""),
+        Some(Failure::Silent | Failure::Down(_) | Failure::NoPeerConnection(_) | Failure::Tls(_)) => {
+            of_failure(&name, report, "")
+        }
         _ => (lag > LAG_ENTRIES_MAX).then(|| {
             let cause = format!("It is {lag} log entries behind the leader. Reads through it wait.");
             Problem.of("member-lags", format!("{name} lags behind the leader."), cause, catches_up)
@@ -413,10 +415,13 @@ fn of_replica(survey: &Survey, name: &str, report: &Report, why: &str) -> Option
 /// Returns the finding for an endpoint that has not answered. `more` is appended to the cause.
 fn of_failure(name: &str, report: &Report, more: &str) -> Option<Finding> {
     let endpoint = &report.endpoint;
-    // The console asks through a member, so that member's reason is the failure itself.
-    let is_repeated = matches!(&report.failure, Some(Failure::Down(why)) if more.ends_with(&format!(": {why}.")));
-    let more = if is_repeated { "" } else { more };
     Some(match report.failure.as_ref()? {
+        Failure::NoPeerConnection(why) => Problem.of(
+            "member-down",
+            format!("{name} is down."),
+            if more.is_empty() { sentence(why) } else { format!("The connection to {endpoint} fails.{more}") },
+            remedies::MEMBER_DOWN,
+        ),
         Failure::Down(why) => Problem.of(
             "member-down",
             format!("{name} is down."),

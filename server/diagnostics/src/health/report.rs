@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
-use daymark_core::messages::is_disk_error;
 use daymark_tls::Time;
 
 use super::metrics::Metrics;
+use super::status_errors::StatusError;
 
 /// Everything that one endpoint has answered. Any part may be missing.
 #[derive(Default)]
@@ -29,6 +29,8 @@ pub struct Report {
     pub in_tenant: Option<pb::StatusResponse>,
     /// Why neither of the two is there. `None` if one is.
     pub failure: Option<Failure>,
+    /// Whether that failure is because the caller's tenant is suspended.
+    pub is_tenant_suspended: bool,
     /// What has become of a commit and a read through this member, if they were tried.
     pub trial: Option<Trial>,
 }
@@ -50,6 +52,8 @@ const LOG_FREE_BYTES_MIN: u64 = 1 << 20;
 pub enum Failure {
     /// The connection fails: nothing listens at the address, or the network is broken.
     Down(String),
+    /// The member through which the console asks has no connection to this one.
+    NoPeerConnection(String),
     /// A different member answers at this member's client URL, as when all advertise a local address.
     OtherMember,
     /// The endpoint does not answer in time.
@@ -167,7 +171,7 @@ impl Report {
     /// Whether the member refuses writes for lack of disk space.
     pub fn is_disk_full(&self) -> bool {
         self.metrics.value("daymark_disk_writes_refused") == Some(1.0)
-            || self.status.iter().flat_map(|status| &status.errors).any(|error| is_disk_error(error))
+            || self.errors().any(|error| error == StatusError::Disk)
     }
 
     /// Whether the disk has no space for more of the log than its present segment takes.
@@ -230,10 +234,17 @@ impl Report {
         peers.find(|series| series.id("Remote") == Some(id)).map(|series| series.value > 0.0)
     }
 
+    /// The errors in the member's status.
+    pub fn errors(&self) -> impl Iterator<Item = StatusError<'_>> {
+        self.status.iter().flat_map(|status| &status.errors).map(|text| StatusError::decode(text))
+    }
+
     /// Whether the alarm `name`, such as `NOSPACE`, is active in the cluster. An empty name matches any alarm.
     pub fn has_alarm(&self, name: &str) -> bool {
         match &self.status {
-            Some(status) => status.errors.iter().any(|error| error.contains(&format!("alarm:{name}"))),
+            Some(_) => {
+                self.errors().any(|it| matches!(it, StatusError::Alarm { name: own, .. } if ["", own].contains(&name)))
+            }
             None => {
                 let mut alarms = self.metrics.series("etcd_debugging_server_alarms");
                 alarms.any(|series| series.label("alarm_type").starts_with(name) && series.value > 0.0)

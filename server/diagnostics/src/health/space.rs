@@ -2,13 +2,11 @@
 //! near its quota, the alarm CORRUPT, and other errors in a member's status. This module makes no calls itself. It
 //! evaluates a [`Survey`], which holds each member's status and metrics.
 
-use daymark_core::error::Error;
-use daymark_core::messages::is_disk_error;
-
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, size, span};
 use super::remedies;
 use super::report::Report;
+use super::status_errors::StatusError;
 use super::stopped::Stop;
 use super::survey::{Member, Survey};
 
@@ -27,14 +25,9 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     let of_member =
         |(member, report): (&Member, _)| Some(disk(survey, &member.label(), report)?.about(member.listed.id));
     let mut findings: Vec<_> = survey.answers().filter_map(of_member).collect();
-    let is_explained = |error: &&String| {
-        error.contains(" alarm:")
-            || error.starts_with(&*Error::Moved.text())
-            || Error::of_text(error) == Some(Error::NoLeader)
-            || is_disk_error(error)
-    };
     for (member, report) in survey.answers() {
-        for error in report.status.iter().flat_map(|status| &status.errors).filter(|error| !is_explained(error)) {
+        for error in report.errors() {
+            let StatusError::Other(error) = error else { continue };
             let summary = format!("{} reports an error.", member.label());
             findings.push(
                 Problem.of("member-error", summary, error, "See the log of that member.").about(member.listed.id),

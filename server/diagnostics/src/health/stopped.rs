@@ -3,7 +3,6 @@
 //! that takes writes again is a second copy.
 
 use daymark_api::etcdserverpb::AlarmType;
-use daymark_core::error::Error;
 use daymark_core::messages::SWITCH_MEMBER_ID;
 use daymark_core::text;
 
@@ -11,6 +10,7 @@ use super::finding::Finding;
 use super::finding::Severity::{Problem, Warning};
 use super::remedies;
 use super::report::Report;
+use super::status_errors::StatusError;
 use super::tenants::Row;
 
 /// Why a store is stopped.
@@ -27,15 +27,15 @@ pub enum Stop {
 impl Stop {
     /// Why the store that has answered with `report` is stopped, if it is.
     pub fn of_report(report: &Report) -> Option<Self> {
-        let errors = || report.status.iter().flat_map(|status| &status.errors);
-        let place =
-            |error: &String| Some(error.strip_prefix(&*Error::Moved.text())?.trim_start_matches(": ").to_owned());
-        let of_switch = format!("memberID:{SWITCH_MEMBER_ID} ");
+        let place = report
+            .errors()
+            .find_map(|it| if let StatusError::Moved(place) = it { Some(place.to_owned()) } else { None });
         let mut series = report.metrics.series("etcd_debugging_server_alarms").filter(|series| series.value > 0.0);
-        let is_switched = errors().any(|error| error.contains(&of_switch))
-            || series.any(|series| series.label("server_id") == format!("{SWITCH_MEMBER_ID:x}"));
+        let is_switched =
+            report.errors().any(|it| matches!(it, StatusError::Alarm { member_id: SWITCH_MEMBER_ID, .. }))
+                || series.any(|series| series.label("server_id") == format!("{SWITCH_MEMBER_ID:x}"));
         let alarm = if is_switched { Self::Switched } else { Self::Corrupt };
-        errors().find_map(place).map(Self::Moved).or(report.has_alarm("CORRUPT").then_some(alarm))
+        place.map(Self::Moved).or(report.has_alarm("CORRUPT").then_some(alarm))
     }
 
     /// Why the tenant of `row` is stopped, if it is.

@@ -120,7 +120,7 @@ impl Survey {
         };
         match report.failure {
             Some(Failure::OtherMember) if self.runs(member) => "not asked",
-            Some(Failure::Down(_) | Failure::OtherMember) => "down",
+            Some(Failure::Down(_) | Failure::NoPeerConnection(_) | Failure::OtherMember) => "down",
             Some(Failure::Silent) => "no answer",
             Some(Failure::Waiting) => "waiting",
             Some(Failure::ExpiredCertificate) => "certificate expired",

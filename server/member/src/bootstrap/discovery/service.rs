@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use daymark_api::mvccpb::KeyValue;
 use daymark_client::watch::WatchOptions;
-use daymark_client::{Client, ClientError, Config, KeyRange};
+use daymark_client::{Client, ClientError, Config, KeyRange, Refusal};
 use daymark_core::values::{Founders, parse_founders};
 use daymark_raft::MemberInfo;
 
@@ -30,12 +30,6 @@ const REMINDER: Duration = Duration::from_secs(60);
 /// Shortest time between pings, whatever `--discovery-keepalive-time` is. Go's gRPC has the same minimum, because
 /// servers close connections that ping more often.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
-/// Errors that a retry does not solve.
-const LASTING: [&str; 3] = [
-    "etcdserver: authentication failed, invalid user ID or password",
-    "etcdserver: permission denied",
-    "etcdserver: user name is empty",
-];
 
 /// Registers this member, `me`, and waits without a timeout until all founders have registered. Returns the founders.
 /// Fails if `size` other members have registered first, or if another founder has the same name as `me`.
@@ -130,10 +124,12 @@ impl RegistryClient {
         loop {
             let error = match attempt().await {
                 Ok(answer) => return Ok(answer),
-                Err(error) => error.to_string(),
+                Err(error) => error,
             };
             let endpoints = &self.endpoints;
-            if LASTING.iter().any(|refusal| error.contains(refusal)) {
+            if let Some(Refusal::AuthenticationFailed | Refusal::PermissionDenied | Refusal::InvalidToken) =
+                error.refusal()
+            {
                 let cause = format!("the discovery service ({endpoints}) refuses to {what}: {error}");
                 let remedy = "give --discovery-user and --discovery-password of a user who may read and write";
                 return Err(StartError::new(cause, format!("{remedy} what begins with {}/", self.prefix)));
@@ -141,7 +137,7 @@ impl RegistryClient {
             tracing::warn!(
                 endpoints,
                 what,
-                error,
+                error = error.to_string(),
                 pause_secs = pause.as_secs(),
                 "the discovery service did not serve a request; trying again"
             );

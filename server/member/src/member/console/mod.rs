@@ -94,10 +94,7 @@ impl Console {
         }
         let down = || {
             let unreachable = shared.raft.unreachable().into_iter().find(|other| other.member_id == member_id);
-            let why = unreachable?.why;
-            // The finding names the URL.
-            let reason = why.strip_prefix("connecting failed: ").and_then(|rest| rest.split_once(": "));
-            Some(Failure::Down(reason.map_or(&*why, |(_, reason)| reason).to_owned()))
+            Some(Failure::NoPeerConnection(unreachable?.why))
         };
         // A member that joins does not know yet whether the cluster has users.
         if !self.is_ready() {

@@ -25,9 +25,8 @@ pub(super) fn certificate(
     validity_years: u32,
 ) -> Result<(PathBuf, PathBuf), TlsError> {
     let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-    let refused = |error: &dyn std::fmt::Display| TlsError {
-        cause: format!("cannot make a certificate in {}: {error}", directory.display()),
-        remedy: REMEDY,
+    let refused = |error: &dyn std::fmt::Display| {
+        TlsError::new(format!("cannot make a certificate in {}: {error}", directory.display()), REMEDY)
     };
     // Clients may trust exactly this certificate, so an error of the disk must not replace it.
     let exists = |path| match fs::read(path) {

@@ -106,7 +106,7 @@ impl AllowedNames {
         match is_allowed {
             true => Ok(()),
             // etcd's text, which is the same for certificates of members.
-            false => Err(rustls::Error::General("client certificate authentication failed".into())),
+            false => Err(super::errors::NameNotAllowed.into()),
         }
     }
 }

@@ -3,10 +3,29 @@
 //! or [`explain_peer`] before it logs the errors. The same cause always yields the same text, so that repeated errors
 //! can be recognized and logged only once.
 
-use std::io;
+use std::sync::Arc;
+use std::{fmt, io};
 
 use daymark_tls::why_refused;
-use rustls::{AlertDescription, CertificateError, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, InvalidMessage, OtherError};
+
+/// A certificate is valid, but has none of the allowed names. The text is etcd's.
+#[derive(Debug)]
+pub(super) struct NameNotAllowed;
+
+impl fmt::Display for NameNotAllowed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("client certificate authentication failed")
+    }
+}
+
+impl std::error::Error for NameNotAllowed {}
+
+impl From<NameNotAllowed> for rustls::Error {
+    fn from(error: NameNotAllowed) -> Self {
+        Self::Other(OtherError(Arc::new(error)))
+    }
+}
 
 /// Explains why the handshake with a client has failed. Errors without a known explanation are returned unchanged. If
 /// this member's own certificate has expired, `expired` is a text that names the certificate's file and the time of
@@ -56,8 +75,7 @@ pub fn explain_peer(error: io::Error) -> io::Error {
         Some(rustls::Error::NoCertificatesPresented) => {
             "the other member showed no certificate; give it --peer-cert-file and --peer-key-file".into()
         }
-        // The error of `AllowedNames`.
-        Some(rustls::Error::General(what)) if what.contains("authentication failed") => format!(
+        Some(rustls::Error::Other(OtherError(what))) if what.is::<NameNotAllowed>() => format!(
             "{what}: the other member's certificate has none of the names that are allowed here; issue one with such a \
              name, or allow its name by --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
         ),
@@ -143,11 +161,7 @@ mod tests {
             (CertificateError::UnknownIssuer.into(), "invalid peer certificate", "--peer-trusted-ca-file"),
             (CertificateError::Revoked.into(), "invalid peer certificate", "--peer-crl-file"),
             (rustls::Error::NoCertificatesPresented, "no certificate", "--peer-cert-file"),
-            (
-                rustls::Error::General("client certificate authentication failed".into()),
-                "client certificate authentication failed",
-                "--peer-cert-allowed-cn",
-            ),
+            (NameNotAllowed.into(), "client certificate authentication failed", "--peer-cert-allowed-cn"),
             (
                 rustls::Error::AlertReceived(AlertDescription::CertificateExpired),
                 "refuses this member's certificate (CertificateExpired): it has expired",

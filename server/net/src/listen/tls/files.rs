@@ -15,28 +15,29 @@ pub struct TlsError {
     pub cause: String,
     /// Advice for the operator on how to fix the error.
     pub remedy: &'static str,
+    /// For an error in a file: the `cause` with the peer variant of its flag.
+    peer_cause: Option<String>,
 }
 
 impl TlsError {
-    pub(super) fn new(cause: impl Into<String>, remedy: &'static str) -> Self {
-        Self { cause: cause.into(), remedy }
+    pub(crate) fn new(cause: impl Into<String>, remedy: &'static str) -> Self {
+        Self { cause: cause.into(), remedy, peer_cause: None }
     }
 
     /// Adapts the error to TLS between members: replaces the flag at the start of `cause` with its peer variant. For
     /// example, `--cert-file` becomes `--peer-cert-file`.
     pub(crate) fn of_peers(self) -> Self {
-        let cause = match self.cause.strip_prefix("--") {
-            Some(rest) if !rest.starts_with("peer-") => {
-                format!("--peer-{}", rest.strip_prefix("client-").unwrap_or(rest))
-            }
-            _ => self.cause,
-        };
-        Self { cause, ..self }
+        Self::new(self.peer_cause.unwrap_or(self.cause), self.remedy)
     }
 
     /// Creates the error for an unusable file. `flag` is the flag that named the file, without the leading dashes.
     pub(super) fn of(flag: &str, error: &FileError) -> Self {
-        Self::new(format!("--{flag} {error}"), "correct the file or the flag; files are PEM and readable for this user")
+        let shared_name = flag.strip_prefix("peer-").or(flag.strip_prefix("client-")).unwrap_or(flag);
+        Self {
+            cause: format!("--{flag} {error}"),
+            remedy: "correct the file or the flag; files are PEM and readable for this user",
+            peer_cause: Some(format!("--peer-{shared_name} {error}")),
+        }
     }
 }
 

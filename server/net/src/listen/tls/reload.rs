@@ -49,7 +49,7 @@ impl<T: Send + Sync + 'static> Reloaded<T> {
         let watcher = Watcher { what, files, marks, failure: None, read, current: current.clone() };
         let thread = std::thread::Builder::new().name("tls".into()).spawn(move || watcher.run(requests));
         let remedy = "raise the limit of threads of this user";
-        thread.map_err(|error| TlsError { cause: error.to_string(), remedy })?;
+        thread.map_err(|error| TlsError::new(error.to_string(), remedy))?;
         Ok(Self { current, checks })
     }
 

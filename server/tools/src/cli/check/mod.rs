@@ -149,13 +149,11 @@ impl DryRun {
             }
         };
         let flags: Vec<_> = given.names().collect();
-        let (given, mut warnings) = config::gather(given, variables.iter().cloned()).map_err(hide_password_of_file)?;
+        let config::Sources { given, mut warnings, .. } = config::Sources::read(given, variables.iter().cloned())?;
         self.ignored = settings::ignored(&given, &flags, &variables);
-        let (config, more) = Config::from_given(&given)?;
+        let (config, more) = Config::parse(&given)?;
         self.settings = settings::effective(&given, &flags, &config);
         warnings.extend(more);
-        // `self.ignored` already has what these warnings say.
-        warnings.retain(|text| !text.starts_with("flags and environment are ignored") && !text.starts_with("flag --"));
         self.checks.extend(warnings.into_iter().map(|text| Check {
             outcome: Outcome::Warning,
             subject: "settings",
@@ -195,15 +193,6 @@ impl DryRun {
             text += &paragraph(label, &format!("{}: {}", check.subject, check.text));
         }
         text + if self.ok { "\nThe member would start.\n" } else { "\nThe member would not start, or not serve.\n" }
-    }
-}
-
-/// Removes the value from an error about the user name or password in a configuration file. Such errors quote the
-/// value.
-fn hide_password_of_file(error: String) -> String {
-    match error.find("auth: password").or(error.find("auth: username")) {
-        Some(at) => format!("{}: write the value in quotes", &error[..at + "auth: password".len()]),
-        None => error,
     }
 }
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
-use daymark_core::error::Error;
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::finding::{count, size};
-use daymark_diagnostics::health::report::{Failure, Report};
+use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::Survey;
 use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
 use futures_util::future::join_all;
@@ -59,14 +58,13 @@ async fn ask(connection: &Connection, report: &Report) -> Option<Vec<ListedTenan
 /// A problem if the caller's tenant does not serve, and whether that is because it is suspended.
 pub async fn of_selected(connection: &Connection, survey: &Survey) -> Option<(Finding, bool)> {
     let (_, report) = survey.leader().or_else(|| survey.answers().next())?;
-    let suspended = Error::TenantSuspended.text();
     let is_suspended = match connection.tenant() {
         Some(name) => {
             let get = async { connection.outside(&report.endpoint)?.tenants().get(name).await };
             let listed = connection.in_time(get).await.ok().flatten();
             listed.and_then(|it| it.tenant?.settings).is_some_and(|it| it.suspended)
         }
-        None => report.failure == Some(Failure::Login(suspended.to_string())),
+        None => report.is_tenant_suspended,
     };
     let (name, cause) = match is_suspended {
         true => (connection.tenant().unwrap_or("of the certificate"), "the tenant is suspended".to_owned()),
