@@ -5,11 +5,12 @@
 //! nor a flood of calls keeps a tenant from its health checks and its leases.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_core::error::Error;
+use daymark_core::memory::Use;
 use daymark_core::request::Route;
 use daymark_state::published::tenancy::{self, Tenancy};
 use futures_util::future::BoxFuture;
@@ -34,6 +35,36 @@ const EVENTS_OF_WRITE_SECS_MAX: f64 = 0.1;
 const EVENTS_SECS_MAX: f64 = 2.0;
 /// A tenant's refusals are logged at most once in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A larger request keeps its share of [`Use::LargeRequests`] while it waits, in this member and in a proxy.
+const MEDIUM_REQUEST_BYTES_MAX: usize = 60 << 10;
+
+/// The bytes of the large writes that wait for the rate of any tenant.
+static WAITING_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// A large write that waits for its tenant's rate. One tenant's may hold half of the memory for large requests, and those
+/// of all tenants three quarters, so the large writes of others do not wait behind them.
+struct WaitingWrite<'a> {
+    gate: &'a Gate,
+    bytes: usize,
+}
+
+impl<'a> WaitingWrite<'a> {
+    fn admit(gate: &'a Gate, bytes: usize) -> Option<Self> {
+        let quarter = Use::LargeRequests.bytes() / 4;
+        let of_tenant = gate.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let of_all = WAITING_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        let counted = Self { gate, bytes };
+        (of_all == 0 || (of_tenant + bytes <= 2 * quarter && of_all + bytes <= 3 * quarter)).then_some(counted)
+    }
+}
+
+impl Drop for WaitingWrite<'_> {
+    fn drop(&mut self) {
+        self.gate.waiting_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        WAITING_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
 
 /// A kind of work that has the tenant's rate.
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -72,6 +103,8 @@ pub struct Gate {
     requests: AtomicU64,
     refused: AtomicU64,
     waited_micros: AtomicU64,
+    /// The bytes of its [`WaitingWrite`]s.
+    waiting_bytes: AtomicUsize,
     /// The number of requests at two recent times, the earlier one first.
     samples: Mutex<[(Instant, u64); 2]>,
     warned: Mutex<Option<Instant>>,
@@ -124,14 +157,17 @@ impl Seat {
         self.held.lock().is_some_and(|held| held.elapsed() <= time)
     }
 
-    /// Counts a call, and waits until the rate lets it in. Fails if that would take too long.
-    pub async fn pass_call(&self, is_write: bool) -> Result<(), Error> {
+    /// Counts a call, and waits until the rate lets it in. Fails if that would take too long, or hold too much memory.
+    pub async fn pass_call(&self, written_bytes: Option<usize>) -> Result<(), Error> {
         let events = |debts: &mut Debts, rate: f64| {
-            let taken = if is_write { debts.events.min(rate * EVENTS_OF_WRITE_SECS_MAX) } else { 0.0 };
+            let taken = if written_bytes.is_some() { debts.events.min(rate * EVENTS_OF_WRITE_SECS_MAX) } else { 0.0 };
             debts.events -= taken;
             taken
         };
-        self.pass(Lane::Calls, 1.0 + self.with_debts(events).unwrap_or(0.0), WAIT_SECS_MAX).await
+        let large = written_bytes.filter(|bytes| *bytes > MEDIUM_REQUEST_BYTES_MAX);
+        let room = large.map(|bytes| WaitingWrite::admit(&self.gate, bytes));
+        let wait_secs_max = if matches!(room, Some(None)) { 0.0 } else { WAIT_SECS_MAX };
+        self.pass(Lane::Calls, 1.0 + self.with_debts(events).unwrap_or(0.0), wait_secs_max).await
     }
 
     /// As [`Seat::pass_call`], for a message of a stream. Each stream has only one waiting, so none is refused.
@@ -255,6 +291,7 @@ impl Gate {
             requests: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             waited_micros: AtomicU64::new(0),
+            waiting_bytes: AtomicUsize::new(0),
             samples: Mutex::new([(Instant::now(), 0); 2]),
             warned: Mutex::default(),
         }
@@ -353,9 +390,20 @@ mod tests {
     #[tokio::test]
     async fn a_burst_passes_then_calls_wait_then_fail() {
         let seat = gate(2).new_seat(false, true).1;
-        let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(false))).collect();
+        let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(None))).collect();
         let answers: Vec<_> = calls.iter_mut().map(|call| call.now_or_never().map(|it| it.is_ok())).collect();
         assert_eq!([answers[1], answers[8], answers[19]], [Some(true), None, Some(false)]);
+    }
+
+    #[tokio::test]
+    async fn waiting_writes_leave_memory_to_other_tenants() {
+        let [busy, quiet] = [(); 2].map(|()| gate(2).new_seat(false, true).1);
+        let bytes = Some(Use::LargeRequests.bytes() / 4);
+        let mut calls: Vec<_> = (0..8).map(|_| Box::pin(busy.pass_call(bytes))).collect();
+        assert_eq!(calls.iter_mut().map(FutureExt::now_or_never).filter(Option::is_none).count(), 2);
+        assert_eq!(quiet.pass_call(bytes).now_or_never(), Some(Ok(())));
+        drop(calls);
+        assert_eq!(busy.gate.waiting_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
@@ -368,7 +416,7 @@ mod tests {
             bill.charge_bytes(bytes);
         };
         list(&lister, 1100 << 14).await;
-        assert_eq!(lister.pass_call(true).now_or_never(), Some(Ok(())));
+        assert_eq!(lister.pass_call(Some(1)).now_or_never(), Some(Ok(())));
         assert_eq!(list(&other, 0).now_or_never(), Some(()));
         assert_eq!(list(&lister, 0).now_or_never(), None);
     }

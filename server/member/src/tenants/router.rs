@@ -244,7 +244,7 @@ impl Selected {
     pub async fn call(mut self, request: Request) -> Result<Reply, Error> {
         let bill = self.seat.has_rate().then(|| Bill::new(self.seat.clone()));
         let written_bytes = bill.as_ref().and_then(|_| guest::written_bytes(&request));
-        self.seat.pass_call(written_bytes.is_some()).await?;
+        self.seat.pass_call(written_bytes).await?;
         // The caller may have waited for seconds.
         if self.access.has_changed().unwrap_or(true) {
             return Err(Error::TenantChanged);
