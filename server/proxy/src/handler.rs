@@ -42,9 +42,29 @@ impl Proxy {
                 Box::pin(self.ask_parts_for_alarms(context, &request, &mut of_home.alarms)).await?;
                 Ok(Reply::Alarm(of_home))
             }
+            Ok(Reply::LeaseTimeToLive(mut lease)) if matches!(&request, Request::LeaseTimeToLive(it) if it.keys) => {
+                for reply in Box::pin(self.ask_parts(context, &request)).await? {
+                    if let Reply::LeaseTimeToLive(mut of_part) = reply
+                        && lease.ttl >= 0
+                    {
+                        lease.keys.append(&mut of_part.keys);
+                    }
+                }
+                Ok(Reply::LeaseTimeToLive(lease))
+            }
             Err(Error::LeaseNotFound) if Box::pin(self.copy_leases(context, &request)).await? => Box::pin(send()).await,
             answer => answer,
         }
+    }
+
+    /// Sends `request` to each part of the caller's tenant.
+    async fn ask_parts(&self, context: &Context, request: &Request) -> Result<Vec<Reply>, Error> {
+        let entry = self.forwarder.select(context).await?;
+        let mut replies = Vec::new();
+        for part in entry.record.parts.iter().filter(|part| part.stage != Stage::Splitting) {
+            replies.push(self.forwarder.unary(context, request, Reach::Range((part.prefix.as_bytes(), &[]))).await?);
+        }
+        Ok(replies)
     }
 
     /// Each part has a quota and alarms of its own. So it gets a `request` that lists or ends alarms, too.
@@ -57,10 +77,8 @@ impl Proxy {
         if matches!(request, Request::Alarm(it) if it.action() == AlarmAction::Activate) {
             return Ok(());
         }
-        let entry = self.forwarder.select(context).await?;
-        for part in entry.record.parts.iter().filter(|part| part.stage != Stage::Splitting) {
-            let reach = Reach::Range((part.prefix.as_bytes(), &[]));
-            if let Reply::Alarm(mut of_part) = self.forwarder.unary(context, request, reach).await? {
+        for reply in self.ask_parts(context, request).await? {
+            if let Reply::Alarm(mut of_part) = reply {
                 of_part.alarms.retain(|alarm| !alarms.contains(alarm));
                 alarms.append(&mut of_part.alarms);
             }

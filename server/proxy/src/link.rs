@@ -34,7 +34,7 @@ const STREAM_WINDOW_BYTES_MAX: u32 = 16 << 20;
 const STREAM_BYTES_PER_SECOND: f64 = 100e6;
 /// The streams of a link that are kept for the proxy's own probes and heartbeats.
 const OWN_STREAMS: usize = 2;
-/// The largest window/// The largest window that HTTP/2 has, so that unread streams do not stall the others.
+/// The largest window that HTTP/2 has, so that unread streams do not stall the others.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 /// Bytes before each gRPC message: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;

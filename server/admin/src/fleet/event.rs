@@ -29,6 +29,8 @@ pub enum Event {
     CopyKept { name: String, cell: String },
     /// A new client name has led to another tenant before.
     ClientNameReused,
+    /// A restored `tenant` has client names that the directory no longer had.
+    ClientNamesRevived { tenant: String, names: Vec<String> },
     /// The limits of a home have changed, but not those of these parts.
     PartsKeepLimits(Vec<String>),
 }
@@ -55,6 +57,11 @@ impl fmt::Display for Event {
             }
             Self::ClientNameReused => f.write_str(
                 "warning: one of these client names has led to another tenant; restart the clients that have it",
+            ),
+            Self::ClientNamesRevived { tenant, names } => write!(
+                f,
+                "warning: the restored tenant {tenant} admits the client names {names:?}, which the fleet did not; revoke \
+                 each with `daymark tenant update {tenant} --remove-client-name NAME --fleet`"
             ),
             Self::PartsKeepLimits(parts) => {
                 write!(f, "note: each part has its own limits, so update these separately: {}", parts.join(", "))

@@ -252,6 +252,17 @@ fn has_part(home: &tenant::Tenant, name: &str) -> bool {
     departures(home).iter().any(|departure| departure.name == name)
 }
 
+/// Fails if `record` lacks a part of `home`, as after the directory was restored.
+fn check_parts_listed(record: &Tenant, home: &tenant::Tenant) -> Result<()> {
+    require!(
+        departures(home).iter().all(|departure| record.part(&departure.name).is_some()),
+        Conflict,
+        "{} has a part that the directory did not list: try again, or see `daymark fleet status`",
+        home.name
+    );
+    Ok(())
+}
+
 fn not_found(message: String) -> Error {
     Error::new(ErrorKind::NotFound, message)
 }

@@ -254,6 +254,12 @@ impl Survey {
             return found(format!("{name} is missing in {cell}, or has left it"), remedy).filter(|_| !is_elsewhere);
         };
         if let Some(part) = unfenced_part(record, tenant) {
+            if matches!(self.cells.get(&part.place.cell), Some(Ok(there)) if there.get(&part.name).is_none()) {
+                return found(
+                    format!("{name} has the keys of {}, which exists only in the directory", part.name),
+                    format!("`daymark fleet add-cell {cell}` takes it over"),
+                );
+            }
             return found(
                 format!("{name} in {cell} is from before the split of {}", part.name),
                 format!("run `daymark tenant delete {name} --cell {cell}`, and {restore}"),

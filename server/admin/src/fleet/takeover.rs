@@ -10,7 +10,8 @@ use daymark_state::published::tenancy::{is_part, settings};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::cells::WRITES_MAX;
-use super::{Cell, Fleet, describe, has_part, is_resident, now, whole_name};
+use super::tenants::used_keys;
+use super::{Cell, Event, Fleet, describe, has_part, is_resident, now, whole_name};
 use crate::tenants::with_access_of;
 use crate::{Context, Error, ErrorKind, Result};
 
@@ -24,6 +25,7 @@ pub(super) struct Takeover<'a> {
     pub clashes: Vec<Error>,
     /// For each part that neither the directory nor its home is known to have, why it is left out.
     pub strays: Vec<Error>,
+    warnings: Vec<Event>,
     /// The parts whose access differs from that of their home, each with that home.
     other_access: Vec<(&'a tenant::Tenant, tenant::Tenant)>,
 }
@@ -33,17 +35,25 @@ struct Outdated {
     whole: String,
     name: String,
     place: Place,
-    /// The cell that has it; `None` if it was renamed.
-    found_in: Option<String>,
+    fate: Fate,
+}
+
+/// What has become of a home or a part.
+enum Fate {
+    MovedTo(String),
+    RenamedTo(String),
+    /// The part is gone, and its home serves its keys again.
+    Joined,
 }
 
 impl Outdated {
     /// Does nothing if another command has changed the place since.
     fn correct(&self, record: &mut Option<Tenant>) {
         let Some(known) = record.as_mut().filter(|it| *it.place(&self.name) == self.place) else { return };
-        match &self.found_in {
-            Some(cell) => known.place_mut(&self.name).go_to(cell, now()),
-            None => *record = None,
+        match &self.fate {
+            Fate::MovedTo(cell) => known.place_mut(&self.name).go_to(cell, now()),
+            Fate::RenamedTo(_) => *record = None,
+            Fate::Joined => known.parts.retain(|part| part.name != self.name),
         }
     }
 }
@@ -83,6 +93,7 @@ impl Fleet {
             match is_changed(record, &mut holders, cell, tenant) {
                 Ok(is_changed) => {
                     takeover.changed.extend(is_changed.then_some(tenant));
+                    takeover.warnings.extend(record.and_then(|record| revived_names(record, cell, tenant)));
                     let home =
                         home.filter(|home| with_access_of(settings(tenant), settings(home)) != *settings(tenant));
                     takeover.other_access.extend(home.map(|home| (tenant, home)));
@@ -99,12 +110,17 @@ impl Fleet {
             cell.root.tenants().update(&part.name, |own| *own = with_access_of(own, settings(home))).await?;
         }
         for outdated in &takeover.outdated {
+            if let Fate::RenamedTo(present) = &outdated.fate {
+                let usage = cell.find(present).await?.and_then(|listed| listed.usage).unwrap_or_default();
+                self.raise_used(used_keys(Some(&outdated.name), &[]), usage.revision).await?;
+            }
             let correct = |record: &mut Option<Tenant>| {
                 outdated.correct(record);
                 Ok::<_, Error>(())
             };
             self.directory.update(&outdated.whole, correct).await?;
         }
+        takeover.warnings.iter().for_each(|warning| self.progress.report(warning.clone()));
         let registered: Vec<_> = takeover.changed.iter().map(|tenant| self.register(cell, tenant)).collect();
         stream::iter(registered).buffer_unordered(WRITES_MAX).try_collect().await
     }
@@ -120,9 +136,14 @@ impl Fleet {
         let homes = tenants.iter().filter(|tenant| !is_part(tenant));
         let names: BTreeMap<_, _> = homes.map(|tenant| (cell.store_of(tenant), &tenant.name)).collect();
         for (name, record) in records.iter().filter(|(_, it)| it.home.cell == cell.name && it.parts.is_empty()) {
-            if names.get(&record.home.store).is_some_and(|present| *present != name) {
+            if let Some(&present) = names.get(&record.home.store).filter(|present| **present != name) {
                 let place = record.home.clone();
-                found.push(Outdated { whole: name.clone(), name: name.clone(), place, found_in: None });
+                found.push(Outdated {
+                    whole: name.clone(),
+                    name: name.clone(),
+                    place,
+                    fate: Fate::RenamedTo(present.clone()),
+                });
             }
         }
         for tenant in tenants {
@@ -130,6 +151,22 @@ impl Fleet {
             let Some(record) = records.get(whole).filter(|it| whole == name || it.part(name).is_some()) else {
                 continue;
             };
+            let is_home = whole == name && !record.is_changing();
+            for part in Vec::from_iter(record.parts.iter().filter(|part| is_home && !has_part(tenant, &part.name))) {
+                let asked = async {
+                    match part.place.cell == cell.name {
+                        true => cell.find(&part.name).await,
+                        false => self.cell(&part.place.cell).await?.find(&part.name).await,
+                    }
+                };
+                // An old copy of the home in another cell proves nothing.
+                let is_old_copy = record.home.cell != cell.name
+                    && async { self.cell(&record.home.cell).await?.serves(name).await }.await.unwrap_or(true);
+                if !is_old_copy && matches!(asked.await, Ok(None)) {
+                    let place = part.place.clone();
+                    found.push(Outdated { whole: name.clone(), name: part.name.clone(), place, fate: Fate::Joined });
+                }
+            }
             let place = record.place(name);
             if place.cell.is_empty() || place.cell == cell.name || place.store == 0 {
                 continue;
@@ -138,8 +175,8 @@ impl Fleet {
             let Ok(there) = asked.await.map(|listed| listed.and_then(|listed| listed.tenant)) else { continue };
             // What a move has left behind is that move's to clean up.
             if there.is_none_or(|there| !is_resident(&there) && !record.is_changing()) {
-                let (place, found_in) = (place.clone(), Some(cell.name.clone()));
-                found.push(Outdated { whole: whole.to_owned(), name: name.clone(), place, found_in });
+                let fate = Fate::MovedTo(cell.name.clone());
+                found.push(Outdated { whole: whole.to_owned(), name: name.clone(), place: place.clone(), fate });
             }
         }
         found
@@ -160,6 +197,15 @@ async fn home_of(
         Some(other) => fleet.cell(other).await?.find(whole).await?.and_then(|listed| listed.tenant).filter(is_resident),
         None => tenants.iter().find(|home| home.name == whole).cloned(),
     })
+}
+
+/// A warning if `tenant` was restored with client names that its `record` lacks. They are not removed, because the
+/// directory may be the older of the two.
+fn revived_names(record: &Tenant, cell: &Cell, tenant: &tenant::Tenant) -> Option<Event> {
+    let is_restored = !is_part(tenant) && ![0, cell.store_of(tenant)].contains(&record.home.store);
+    let mut names = settings(tenant).client_names.clone();
+    names.retain(|name| is_restored && !record.client_names.contains(name));
+    (!names.is_empty()).then(|| Event::ClientNamesRevived { tenant: tenant.name.clone(), names })
 }
 
 /// Whether `record` lacks something of `tenant`. Fails if one of its names is taken. `holders` has the tenant of each

@@ -15,7 +15,7 @@ use super::cells::{DEFAULT_POOL, WRITES_MAX};
 use super::placement::{Load, Pool};
 use super::survey::pool_of;
 use super::transfer::check_settled;
-use super::{Cell, Event, Fleet, check_not_outside, is_resident, not_found};
+use super::{Cell, Event, Fleet, check_not_outside, check_parts_listed, is_resident, not_found};
 use crate::snapshot::Numbering;
 use crate::tenants::{Destination, Profile, with_access_of};
 use crate::{Context, Error, ErrorKind, Result, server_error};
@@ -177,6 +177,7 @@ impl Fleet {
         check_settled(&whole, &record)?;
         let cell = self.cell(&record.place(name).cell).await?;
         let before = cell.expect(name, record.place(name)).await?;
+        check_parts_listed(&record, &before)?;
         let (old, mut new) = (settings(&before), settings(&before).clone());
         change(&mut new);
         tenant_settings::check(&mut new).map_err(|rule| Error::new(ErrorKind::InvalidArgument, rule))?;
@@ -189,8 +190,9 @@ impl Fleet {
             other.client_names.iter().filter(|client| !one.client_names.contains(client)).cloned().collect()
         };
         let (added, removed) = (missing_in(old, &new), missing_in(&new, old));
-        if !removed.is_empty() {
-            self.mark_used(used_keys(None, &removed), &whole, &record).await?;
+        if !removed.is_empty() && self.mark_used(used_keys(None, &removed), &whole, &record).await.is_err() {
+            // A part that does not respond must not keep a certificate from being revoked.
+            self.raise_used(used_keys(None, &removed), used_by_lost(self, &whole, &record).await?).await?;
         }
         let hold = |record: &mut Tenant| {
             let lacking: Vec<_> =
@@ -208,15 +210,17 @@ impl Fleet {
         require!(is_resident(&current), Conflict, "{name} has just moved: repeat this command");
         self.register(&cell, &current).await?;
         let tenant = updated?;
-        for part in record.parts.iter().filter(|_| name == whole) {
+        let mut all_followed = Ok(());
+        // A lost part gets the home's access when it returns.
+        for part in Vec::from_iter(record.parts.iter().filter(|part| name == whole && !part.place.cell.is_empty())) {
             let follow = |own: &mut TenantSettings| *own = with_access_of(own, settings(&tenant));
             let followed = async {
                 Ok::<_, Error>(self.cell(&part.place.cell).await?.root.tenants().update(&part.name, follow).await?)
             };
-            followed
-                .await
-                .with_context(|| format!("the part {} has its old settings: repeat this command", part.name))?;
+            let unchanged = || format!("the part {} has its old settings: repeat this command", part.name);
+            all_followed = all_followed.and(followed.await.map(drop).with_context(unchanged));
         }
+        all_followed?;
         if self.used(used_keys(None, &added)).await? > 0 {
             self.progress.report(Event::ClientNameReused);
         }
@@ -245,6 +249,7 @@ impl Fleet {
                 Conflict,
                 "{own} has just begun to move"
             );
+            check_parts_listed(&record, &tenant)?;
             let deleted = cell.delete(&tenant).await?;
             home = home.or(deleted.filter(|_| own == name));
         }
@@ -316,6 +321,7 @@ impl Fleet {
             })?;
             cell.delete(&remains).await?;
         }
+        found.iter().try_for_each(|found| check_parts_listed(&record, found))?;
         let used = if found.is_some() { 0 } else { used_by_lost(self, &whole, &record).await? };
         Ok(Restore { cell, destination, exists: found.is_some(), used, whole, is_new: false })
     }

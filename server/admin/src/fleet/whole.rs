@@ -8,12 +8,12 @@ use bytes::Bytes;
 use daymark_client::tenant;
 use daymark_core::parts;
 use daymark_proxy::records::Tenant;
-use daymark_state::published::tenancy::{departures, is_part, settings};
+use daymark_state::published::tenancy::{is_part, settings};
 use futures_util::future::try_join_all;
 
 use super::tenants::{Restore, Wish, used_keys};
 use super::transfer::check_settled;
-use super::{Cell, Fleet, describe, has_part, is_resident, unfenced_part, whole_name};
+use super::{Cell, Fleet, check_parts_listed, describe, has_part, is_resident, unfenced_part, whole_name};
 use crate::snapshot::{self, EtcdFile, Joined, Numbering};
 use crate::tenants::{self, Destination, Event, Profile, Staged, with_access_of};
 use crate::{Context, Error, Progress, Result, source};
@@ -80,11 +80,7 @@ impl Fleet {
         }
         let mut files = try_join_all(downloads).await?;
         let (home, tenant) = files.remove(0);
-        require!(
-            departures(&tenant).iter().all(|departure| record.part(&departure.name).is_some()),
-            Conflict,
-            "{whole} has a part that the directory did not list: try again, or see `daymark fleet status`"
-        );
+        check_parts_listed(&record, &tenant)?;
         let prefixes = record.parts.iter().map(|part| Bytes::from(part.prefix.clone()));
         let parts: Vec<_> = prefixes.zip(files).map(|(prefix, (file, _))| (prefix, file)).collect();
         tokio::task::spawn_blocking(move || Joined::new(&home, &parts, &std::env::temp_dir())).await?
@@ -310,7 +306,11 @@ async fn join(fleet: &Fleet, mut image: Image, options: &RestoreOptions<'_>) -> 
 async fn stage(restore: &Restore, image: Image, options: &RestoreOptions<'_>) -> Result<Staged> {
     require!(options.replace || !restore.exists, DataExists, "the tenant {} exists", image.name);
     let allow_unprotected = options.allow_unprotected || restore.destination.allow_unprotected;
-    let destination = Destination { replace: restore.exists, allow_unprotected, ..restore.destination.clone() };
+    let mut destination = Destination { replace: restore.exists, allow_unprotected, ..restore.destination.clone() };
+    if destination.profile.layout.is_some() {
+        // The users of an older backup were deleted for the split, and nobody could delete them again.
+        destination.profile.users = Some(tenants::no_users());
+    }
     let numbering = restore.numbering(image.numbering);
     tenants::stage(&restore.cell.root, &destination, image.file, numbering, &options.progress).await
 }

@@ -10,6 +10,7 @@ use daymark_client::tenant::{
 };
 use daymark_core::error::Error as ServerError;
 use daymark_core::tenant_settings::{self, with_access_of, with_defaults};
+use daymark_proxy::directory::Contents;
 use daymark_state::published::tenancy;
 
 use super::checks::{check_protection, shared_names};
@@ -151,6 +152,29 @@ pub fn limits_reached(listed: &ListedTenant, new: &TenantSettings) -> impl Itera
 }
 
 impl Plan {
+    /// If the cluster is the `cell` of a fleet: leaves the tenants alone that have come from another cell or gone to one.
+    /// After a restore, only the `directory` knows that.
+    pub fn respect_fleet(&mut self, directory: &Contents, cell: &str) {
+        let home = |name: &String| directory.tenants.get(name).map(|known| &known.record.home);
+        for step in &mut self.steps {
+            *step = match &*step {
+                Step::Delete(Tenant { name, .. })
+                    if home(name).is_some_and(|it| it.cell == cell && !it.stays.is_empty()) =>
+                {
+                    Step::Leave(name.clone(), Reason::MovedByFleet)
+                }
+                Step::Create(name, _)
+                    if home(name).is_some_and(|it| {
+                        !["", cell].contains(&&*it.cell) && it.stays.iter().any(|stay| stay.cell == cell)
+                    }) =>
+                {
+                    Step::Leave(name.clone(), Reason::Moved)
+                }
+                _ => continue,
+            };
+        }
+    }
+
     /// The steps in order. Deletes come last, so that a step that fails costs no tenant its data.
     pub fn steps(&self) -> &[Step] {
         &self.steps

@@ -146,6 +146,11 @@ impl Profile {
     }
 }
 
+/// The authentication of a store without users and roles.
+pub(crate) fn no_users() -> StoredAuth {
+    StoredAuth { is_enabled: false, revision: 0, users: Default::default(), roles: Default::default() }
+}
+
 impl fmt::Display for Aspect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -95,7 +95,15 @@ impl Session {
             // A copy with another name is not Kamaji's.
             Profile { settings, kamaji: kamaji && new.kamaji, layout, shared_names, used_revision, users: None }
         };
-        let differences: Vec<_> = old.with_users(old_users).differences(&new).iter().map(ToString::to_string).collect();
+        let mut differences: Vec<_> =
+            old.with_users(old_users).differences(&new).iter().map(ToString::to_string).collect();
+        // A lease without keys may have expired since, with its bookmarks. It then expires again.
+        if let Some((old_leases, old_bookmarks)) = self.site(Side::Source)?.leases_and_bookmarks().await?
+            && let Some((leases, bookmarks)) = target.leases_and_bookmarks().await?
+        {
+            differences.extend((!leases.is_subset(&old_leases)).then(|| "leases".to_owned()));
+            differences.extend((!bookmarks.is_subset(&old_bookmarks)).then(|| "bookmarks".to_owned()));
+        }
         require!(
             differences.is_empty(),
             TargetChanged,

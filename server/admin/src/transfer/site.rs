@@ -1,6 +1,6 @@
 //! [`Site`], the clients of one side of a transfer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
@@ -227,6 +227,23 @@ impl Site {
         Ok(file.open(Checksum::Ignored)?.0)
     }
 
+    /// The ids of its leases, and the names of its bookmarks. `None` for a whole cluster that has moved, which lists
+    /// nothing.
+    pub async fn leases_and_bookmarks(&self) -> Result<Option<(BTreeSet<i64>, BTreeSet<String>)>> {
+        let listed = async {
+            let leases = self.store.lease().list().await?.leases.iter().map(|lease| lease.id).collect();
+            let bookmarks = match self.store.bookmarks().list().await {
+                Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Vec::new(),
+                listed => listed?,
+            };
+            Ok::<_, ClientError>((leases, bookmarks.into_iter().map(|bookmark| bookmark.name).collect()))
+        };
+        match listed.await {
+            Err(error) if error.refusal() == Some(Refusal::Moved) => Ok(None),
+            listed => Ok(Some(listed?)),
+        }
+    }
+
     /// Reads the users and roles from a snapshot, because no other call shows passwords.
     pub async fn read_auth(&self, progress: &Progress<Event>) -> Result<StoredAuth> {
         let auth = self.store.auth();
@@ -236,12 +253,7 @@ impl Site {
             users => users?.is_empty() && auth.role_list().await?.is_empty(),
         };
         if is_empty {
-            return Ok(StoredAuth {
-                is_enabled: false,
-                revision: 0,
-                users: Default::default(),
-                roles: Default::default(),
-            });
+            return Ok(crate::tenants::no_users());
         }
         self.download(progress).await?.auth()
     }

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::fence_request::Action;
+use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::TenantChange;
 use daymark_core::error::Error;
-use daymark_core::parts;
 use daymark_core::request::{Awareness, Context, Request};
 use daymark_core::rpc::Rpc;
 use daymark_core::tenant_settings::with_access_of;
+use daymark_core::{messages, parts};
 use daymark_state::apply::registry::Registry;
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::tenancy::{Tenancy, fence_state, is_split, is_unfinished, settings};
@@ -64,5 +65,23 @@ pub(super) fn check_request(context: &Context, tenancy: &Tenancy, request: &Requ
     if tenancy.splits() > 0 {
         parts::visit_ranges(request, &mut |range| is_elsewhere |= tenancy.check_range(range).is_err());
     }
+    // A proxy sends a part only its own keys.
+    if context.route.as_ref().is_none_or(|route| route.forwarded_to.is_none()) {
+        is_elsewhere |= puts_outside_part(tenancy, request);
+    }
     if is_elsewhere { context.check_split_off() } else { Ok(()) }
+}
+
+/// Whether `request` would give a part a key that neither a proxy nor a snapshot of the whole tenant looks for there.
+fn puts_outside_part(tenancy: &Tenancy, request: &Request) -> bool {
+    let is_outside = |key: &[u8]| {
+        let record = tenancy.record();
+        let layout = record.layout.as_ref().filter(|layout| !layout.whole.is_empty() && !is_unfinished(&record));
+        layout.is_some_and(|layout| !parts::has_key(&layout.prefix, key))
+    };
+    match request {
+        Request::Put(put) => is_outside(&put.key),
+        Request::Txn(txn) => messages::all_ops(txn).any(|op| matches!(op, Op::RequestPut(put) if is_outside(&put.key))),
+        _ => false,
+    }
 }

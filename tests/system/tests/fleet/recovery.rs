@@ -210,3 +210,60 @@ async fn a_restored_cell_revives_no_joined_part_and_no_access() {
     fleet.run("tenant delete joined.pods --cell c1").await;
     fleet.run("fleet status").await;
 }
+
+#[tokio::test]
+async fn a_restored_directory_follows_joins_and_splits() {
+    let mut fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let files = directory.path().display();
+    fleet.run("tenant create joined split --fleet --cell c0").await;
+    fleet.run("fleet split joined pods --to c1 --force").await;
+    let restore = remember(&mut fleet.directory);
+    fleet.run(&format!("tenant save joined {files}/saved --fleet")).await;
+    fleet.run(&format!("tenant restore joined {files}/saved --fleet --replace")).await;
+    fleet.run("fleet split split pods --to c1 --force").await;
+    restore(&mut fleet.directory);
+    assert!(!fleet.json("fleet status").await.to_string().contains("delete"));
+    for verb in ["delete", "suspend"] {
+        fleet.refuses(&format!("tenant {verb} split --fleet"), "did not list").await;
+    }
+    fleet.run("fleet add-cell c0").await;
+    fleet.run("fleet add-cell c1").await;
+    fleet.run("fleet status").await;
+
+    // Neither cell's unchanged file touches a tenant that was moved and then restored.
+    fleet.run("fleet move joined --to c1").await;
+    fleet.run(&format!("tenant restore joined {files}/saved --fleet --replace")).await;
+    for (cell, tenants) in [("c0", "joined: , split: "), ("c1", "other: ")] {
+        std::fs::write(format!("{files}/file"), format!("tenants: {{{tenants}}}")).expect("written");
+        let said = fleet.run(&format!("tenant apply -f {files}/file --prune --cell {cell}")).await;
+        assert!(said.contains("leave joined"), "{said}");
+    }
+}
+
+#[tokio::test]
+async fn parts_keep_to_their_keys_and_to_the_access_of_their_home() {
+    let mut fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("saved").display().to_string();
+    fleet.run("tenant create big --fleet --cell c0").await;
+    fleet.run(&format!("put {POD} saved --fleet --tenant big")).await;
+    fleet.run("user add alice --no-password --fleet --tenant big").await;
+    fleet.run(&format!("tenant save big {file} --fleet")).await;
+    fleet.run("user delete alice --fleet --tenant big").await;
+    fleet.run("fleet split big secrets --to c1 --force").await;
+    fleet.run("fleet split big pods --to c0").await;
+    fleet.run(&format!("tenant restore big.pods {file} --fleet --replace")).await;
+    assert!(!fleet.run("user list --fleet --tenant big.pods").await.contains("alice"));
+    fleet.refuses("put /registry/nodes/a lost --fleet --tenant big.pods", "is split").await;
+
+    let proxy = fleet.proxy().await;
+    let big = proxy.tenant("big").await;
+    big.ok(pb::LeaseGrantRequest { id: 1, ttl: 600 }).await;
+    big.ok(pb::PutRequest { lease: 1, ..put(POD, "leased") }).await;
+    assert_eq!(big.ok(pb::LeaseTimeToLiveRequest { id: 1, keys: true }).await.keys, [POD.as_bytes()]);
+
+    fleet.cells[1].kill();
+    fleet.refuses("tenant suspend big --fleet", "big.secrets has its old settings").await;
+    assert_eq!(fleet.json("tenant show big.pods --cell c0").await["settings"]["suspended"], true);
+}

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::{file, settings_of, view};
 use crate::cli::output::Form;
+use crate::client_flags::ClientFlags;
 
 #[derive(Args)]
 pub struct ApplyArgs {
@@ -34,7 +35,7 @@ pub struct ApplyArgs {
 }
 
 impl ApplyArgs {
-    pub async fn run(&self, root: &Client, form: Form) -> anyhow::Result<()> {
+    pub async fn run(&self, root: &Client, reach: &ClientFlags, form: Form) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         let read = match self.file.as_os_str() == "-" {
             true => std::io::stdin().read_to_end(&mut bytes),
@@ -51,7 +52,10 @@ impl ApplyArgs {
             Event::Done(index) => counted.store(index + 1, Ordering::Relaxed),
             event => warn(event),
         });
-        let plan = apply::plan(root, &described, options, &progress).await?;
+        let mut plan = apply::plan(root, &described, options, &progress).await?;
+        if let Some(cell) = reach.cell() {
+            plan.respect_fleet(&crate::fleet::connect(reach).await?.directory.read(false).await?, cell);
+        }
         let steps = plan.steps();
         if !self.dry_run {
             plan.execute(root, &progress).await.with_context(|| {

@@ -238,7 +238,7 @@ impl TenantArgs {
                 (format!("created tenant {name}; access: {}", view::access(&settings_of(&tenant))), tenant)
             }
             Command::List { sort, limit } => return self.list(cluster, *sort, limit.unwrap_or(0)).await,
-            Command::Apply(arguments) => return arguments.run(&cluster.root, self.write_out).await,
+            Command::Apply(arguments) => return arguments.run(&cluster.root, &self.reach, self.write_out).await,
             Command::Defaults(flags) => return self.defaults(cluster, flags).await,
             Command::Show { name } => {
                 let listed = cluster.find(name).await?;
