@@ -1,19 +1,25 @@
 #!/usr/bin/env python3
 """Generates take-overs of real etcd clusters, and exits with 1 if one loses a write or differs from etcd.
 
-A round starts one, three or five members of etcd 3.4, 3.5 or 3.7, and kills them under all kinds of calls. A member may be
+A round starts one, three or five members of etcd 3.4 to 3.7, and kills them under all kinds of calls. A member may be
 behind, have joined as a learner, or have been restored by etcdutl. Members then change between etcd and Daymark at random, and
 Daymark is killed at the steps of its take-over. All the while, clients write through every member. The model demands:
 
 - A minority waits, unready, and changes no file. A majority serves, and the other members join it.
 - Each acknowledged write is on every member with its revision, so no two clusters have written.
 - Afterwards etcd exits, also if its old files are copied over the directory, and Daymark starts again.
-- From the files that were set aside, etcd reaches the same keys, history, leases, users, alarms and members."""
+- From copies of its directories, etcd reaches the same keys, history, leases, users, alarms and members. The copies are made
+  before Daymark starts, and equal the files that it sets aside.
+
+Old versions of etcd can lose a write when they are killed. A missing write counts as such a loss only if etcd has acknowledged
+it, and also lacks it when it is started on the copies. These rounds are reported. The files of failed rounds are kept."""
 import argparse
 import collections
 import concurrent.futures
 import contextlib
+import functools
 import glob
+import itertools
 import json
 import os
 import random
@@ -22,7 +28,9 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+import traceback
 from collections.abc import Callable, Sequence
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
@@ -30,20 +38,30 @@ sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../..
 from gateway import Failed, decoded, encoded
 from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
 from take_over_clients import (
+    DEADLINE_SECS,
     EVERYTHING,
     Client,
-    Dump,
     dump,
     eventually,
     random_call,
     repeated,
 )
 
-VERSIONS = ("3.4", "3.5.1", "3.7.1")
+VERSIONS = ("3.4", "3.5.1", "3.6.5", "3.7.1")
+FAILURES_MAX = 10
 WAITS = "waiting for a majority"
 # Daymark is killed just after it has logged one of these.
 STEPS = ("found etcd's", "converting the", "converted etcd's", "locked etcd out", "majority chose", "fetching the state",
          "took over", "opened log")
+# A key, and the revision at which it was put.
+Write = tuple[str, str]
+
+
+def copy(source: str, target: str) -> None:
+    """Replaces the directory `target`. Most of a log is unused space, which is not copied."""
+    shutil.rmtree(target, ignore_errors=True)
+    os.makedirs(target)
+    run(["cp", "-aT", "--sparse=always", source, target])
 
 
 class Member(Server):
@@ -53,6 +71,9 @@ class Member(Server):
         super().__init__("member", "", root, name, flags=flags)
         # Ports are free between two programs, so each of the rounds that run at a time has its own loopback address.
         self.host = f"127.{1 + (os.getpid() >> 16)}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+        self.copies = f"{self.dir}-as-etcd-left-it"
+        # Held during a write, so that it is known which program has acknowledged it.
+        self.same_program = threading.Lock()
         self.has_tls = "TLS" in variants
         self.wal_dir = f"{self.dir}-wal" if "--wal-dir" in variants else f"{self.dir}/member/wal"
         self.place = [f"--wal-dir={self.wal_dir}"] if "--wal-dir" in variants else []
@@ -74,6 +95,9 @@ class Member(Server):
     def last_logged(self, field: str) -> str:
         return next(json.loads(line)[field] for line in reversed(self.said().splitlines()) if f'"{field}":' in line)
 
+    def wait(self) -> None:
+        eventually(lambda: Client(self, "", 30).call("kv/range", key=encoded("none")))
+
     def files(self) -> dict[str, int]:
         paths = glob.glob(f"{self.dir}/**", recursive=True) + glob.glob(f"{self.wal_dir}/*")
         return {path: os.stat(path).st_mtime_ns for path in paths}
@@ -81,46 +105,59 @@ class Member(Server):
     def locks_etcd_out(self) -> bool:
         return os.path.isfile(f"{self.dir}/proxy") or os.path.isfile(f"{self.dir}/member/snap")
 
+    def copy_files_of_etcd(self) -> None:
+        copy(f"{self.dir}/member/snap", f"{self.copies}/snap")
+        copy(self.wal_dir, f"{self.copies}/wal")
+
     def put_originals_back(self) -> None:
-        for kept, name in ((f"{self.dir}/member/etcd-snap", "snap"), (f"{self.wal_dir}/etcd-wal", "wal")):
-            os.rename(kept, f"{self.dir}.{name}")
-        shutil.rmtree(self.wal_dir)
-        shutil.rmtree(f"{self.dir}/member")
-        os.renames(f"{self.dir}.snap", f"{self.dir}/member/snap")
-        os.rename(f"{self.dir}.wal", self.wal_dir)
+        """Daymark's files and the copies remain, as evidence."""
+        run(["diff", "-rq", f"{self.copies}/snap", f"{self.dir}/member/etcd-snap"])
+        for path in glob.glob(f"{self.copies}/wal/*.wal"):
+            run(["cmp", path, f"{self.wal_dir}/etcd-wal/{os.path.basename(path)}"])
+        for path in filter(os.path.exists, (self.dir, self.wal_dir)):
+            os.rename(path, f"{path}-as-daymark-left-it")
+        copy(f"{self.copies}/snap", f"{self.dir}/member/snap")
+        copy(f"{self.copies}/wal", self.wal_dir)
 
 
 class Round:
     def __init__(self, program: str, root: str, seed: int, mishap: str) -> None:
         self.random, self.root = random.Random(seed), root
-        size, version = 3 if mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % 3]
+        size, version = 3 if mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
         self.etcd, self.daymark = f"{TOOLS}/etcd-{version}/etcd", f"{root}/etcd"
         os.symlink(program, self.daymark)
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
-                   "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version == "3.7.1")}
+                   "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version >= "3.6")}
         if mishap:
             chances = {mishap: 1}
         self.variants = [f"etcd {version}", f"size {size}", *(name for name, it in chances.items() if self.random.random() < it)]
         flags = ["--bcrypt-cost=4", "--logger=zap", "--strict-reconfig-check=false"]
         flags += ["--snapshot-count=40"] * ("snapshots" in self.variants)
-        flags += ["--snapshot-catchup-entries=5"] * (version == "3.7.1")
+        flags += ["--snapshot-catchup-entries=5"] * (version >= "3.6")
         flags += ["--backend-batch-interval=1h"] * ("long tail" in self.variants)
+        # A leader without followers has to stay in office until it has got a call.
+        flags += ["--election-timeout=5000"] * ("uncommitted_change" in self.variants)
         self.members = [Member(root, name, flags, self.variants) for name in "abcde"[:size]]
         run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=peer",
              "-addext", f"subjectAltName=IP:127.0.0.1,IP:{self.members[0].host}", "-keyout", f"{root}/peer.key", "-out", f"{root}/peer.crt"])
         self.majority = size // 2 + 1
-        self.acknowledged: dict[str, str] = {}
+        # The program that has acknowledged each write.
+        self.acknowledged: dict[Write, str] = {}
+        self.lost_by_etcd: set[Write] = set()
 
-    def client(self, member: Member, user: str = "root", timeout: float = 10) -> Client:
+    def client(self, member: Member, user: str = "root", timeout: float = 30) -> Client:
         return Client(member, user if "users" in self.variants else "", timeout)
 
     def start(self, member: Member, program: str) -> None:
         member.kill()
         is_locked_out = program == self.etcd and member.locks_etcd_out()
-        member.binary = program
+        if (member.binary, program) == (self.etcd, self.daymark) and os.path.exists(member.dir) and not member.locks_etcd_out():
+            member.copy_files_of_etcd()
+        with member.same_program:
+            member.binary = program
         member.spawn(self.members)
         if is_locked_out:
-            assert member.running().wait(120) != 0, f"etcd has run on the directory of {member.name}"
+            assert member.running().wait(DEADLINE_SECS) != 0, f"etcd has run on the directory of {member.name}"
             self.variants.append("etcd locked out" + " early" * os.path.exists(f"{member.dir}/proxy"))
 
     def wait_serving(self, members: Sequence[Member]) -> None:
@@ -163,12 +200,22 @@ class Round:
     def under_load(self, action: Callable[[], object]) -> None:
         """Does something while etcd serves all kinds of calls. No member may change to Daymark meanwhile."""
         targets = [member for member in self.members if member.process and member.binary == self.etcd]
+        wanted = self.random.randrange(10, 150)
+        counter = itertools.count()
+        has_enough = threading.Event()
+
+        def counted(call: Callable[[], object]) -> None:
+            if next(counter) >= wanted:
+                has_enough.set()
+            call()
+
         with contextlib.ExitStack() as stack:
             for user in ("root", "root", "guest") if targets else ():
-                client = self.client(self.random.choice(targets), user, timeout=1)
+                client = self.client(self.random.choice(targets), user, timeout=2)
                 one_call = random_call(client, random.Random(self.random.random()), "etcd 3.4" in self.variants)
-                stack.enter_context(repeated(one_call, 0.002))
-            time.sleep(self.random.uniform(0.1, 0.6))
+                stack.enter_context(repeated(functools.partial(counted, one_call), 0.002))
+            # A slow machine gets about as many calls as a fast one. But etcd may have no quorum.
+            has_enough.wait(3 if len(targets) >= self.majority else 0.2)
             action()
 
     def writer(self, member: Member) -> Callable[[], None]:
@@ -176,7 +223,8 @@ class Round:
 
         def write() -> None:
             key = f"unique/{member.name}/{time.monotonic_ns()}"
-            self.acknowledged[key] = client.call("kv/put", key=encoded(key))["header"]["revision"]
+            with member.same_program:
+                self.acknowledged[key, client.call("kv/put", key=encoded(key))["header"]["revision"]] = member.binary
 
         return write
 
@@ -187,7 +235,7 @@ class Round:
     def restore(self) -> None:
         file, tools = f"{self.root}/snapshot.db", os.path.dirname(self.etcd)
         self.under_load(lambda: None)
-        run([f"{tools}/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=1m",
+        run([f"{TOOLS}/etcd-3.7.1/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
              *["--user=root:root"] * ("users" in self.variants)])
         hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in ([self.daymark, "etcdutl"], [f"{tools}/etcdutl"])}
         assert len(hashes) == 1, hashes
@@ -206,7 +254,7 @@ class Round:
         for member in minority:
             self.stop(member)
             before = member.files()
-            assert self.start_until(member, WAITS, 120, [member]), f"{member.name} does not wait"
+            assert self.start_until(member, WAITS, DEADLINE_SECS, [member]), f"{member.name} does not wait"
             assert [self.client(member).status_of(path) for path in ("/livez", "/readyz")] == [200, 503]
             assert member.files() == before, f"{member.name} has changed files while it waits"
 
@@ -221,16 +269,18 @@ class Round:
             logs = {it: stack.enter_context(open(f"{it.dir}.log", "rb")) for it in watched}
             for log in logs.values():
                 log.seek(0, os.SEEK_END)
+            texts = dict.fromkeys(watched, "")
             self.start(member, self.daymark)
             while time.monotonic() < deadline:
                 assert member.running().poll() is None, f"{member.name} has exited"
                 for it, log in logs.items():
-                    text = log.read().decode(errors="replace")
+                    # The previous read may have ended within the words.
+                    text = texts[it] = texts[it][-100:] + log.read().decode(errors="replace")
                     if step in text:
                         return it
                     if it == member and (WAITS in text or "ready to serve" in text):
                         return None
-                time.sleep(0.005)
+                time.sleep(0.01)
         return None
 
     def shuffle_programs(self) -> None:
@@ -275,8 +325,8 @@ class Round:
         self.start(member, self.daymark)
         self.wait_serving(self.members)
 
-    def state_of_etcd(self) -> Dump:
-        """Starts etcd on the original files of a majority, so that the member whose data Daymark has chosen is elected."""
+    def return_to_etcd(self) -> Member:
+        """Starts etcd on the copies of a majority, so that the member whose data Daymark has chosen is elected. Returns it."""
         self.kill_all()
         [source] = [member for member in self.members if "chose this member's data" in member.said()]
         others = sorted((it for it in self.members if it != source), key=lambda it: [*map(int, it.last_logged("last-entry").split("-"))])
@@ -287,29 +337,31 @@ class Round:
         self.wait_serving([source])
         if source.last_logged("entries-from-log"):
             self.variants.append("entries from the log")
-        return eventually(lambda: dump(self.client(source)))
+        return source
 
-    def check_writes(self, member: Member) -> None:
-        pairs = eventually(lambda: self.client(member).call("kv/range", **EVERYTHING))["kvs"]
-        lost = self.acknowledged.items() - {(decoded(pair["key"]), pair["mod_revision"]) for pair in pairs}
-        assert not lost, f"{member.name} has lost {sorted(lost)}"
+    def missing_writes(self, member: Member) -> set[Write]:
+        pairs = eventually(lambda: self.client(member).call("kv/range", **EVERYTHING)).get("kvs", [])
+        return self.acknowledged.keys() - {(decoded(pair["key"]), pair["mod_revision"]) for pair in pairs}
 
     def play(self) -> None:
         if "restored" in self.variants:
             self.restore()
         with contextlib.ExitStack() as stack:
             for member in self.members:
-                stack.enter_context(repeated(self.writer(member), 0.1))
+                stack.enter_context(repeated(self.writer(member), 0.05 * len(self.members)))
             self.take_over()
         self.roll_back_by_mistake()
-        for member in self.members:
-            self.check_writes(member)
+        missing = {member.name: self.missing_writes(member) for member in self.members}
         ours = eventually(lambda: dump(self.client(self.random.choice(self.members))))
-        ours.assert_continues(self.state_of_etcd())
+        etcd = self.return_to_etcd()
+        self.lost_by_etcd = {write for write in self.missing_writes(etcd) if self.acknowledged[write] == self.etcd}
+        for name, writes in missing.items():
+            assert writes <= self.lost_by_etcd, f"{name} has lost {sorted(writes - self.lost_by_etcd)}"
+        ours.assert_continues(eventually(lambda: dump(self.client(etcd))))
 
     def assert_refuses(self, member: Member, words: str) -> None:
         self.start(member, self.daymark)
-        assert member.running().wait(120) == 1 and words in member.last_logged("error"), member.last_logged("error")
+        assert member.running().wait(DEADLINE_SECS) == 1 and words in member.last_logged("error"), member.last_logged("error")
 
     def finish(self, *groups: Sequence[Member]) -> None:
         """Takes over one group after the other. Each must then serve the key that etcd has got first."""
@@ -336,7 +388,7 @@ def empty_member_and_old_copy(it: Round) -> None:
     empty, *others = it.members
     it.kill_all()
     empty.remove()
-    assert it.start_until(empty, "serving peer traffic", 120, [empty])
+    assert it.start_until(empty, "serving peer traffic", DEADLINE_SECS, [empty])
     it.finish(others, [empty])
     others[0].kill()
     others[0].put_originals_back()
@@ -350,48 +402,100 @@ def lost_majority(it: Round) -> None:
     survivor.flags.append("--force-new-cluster")
     it.finish([survivor])
     it.start(other, it.daymark)
-    assert other.running().wait(120) == 0 and "removed" in other.last_logged("error")
+    assert other.running().wait(DEADLINE_SECS) == 0 and "removed" in other.last_logged("error")
 
 
-MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority)
+def forgotten_member(it: Round) -> None:
+    """Status explains a member that waits, also over TLS, and a member that is left on etcd."""
+    first, second, last = it.members
+    certificate = f"{it.root}/peer.crt"
+
+    def expect(kind: str, *flags: str) -> None:
+        command = [os.readlink(it.daymark), "status", "-w", "json", *flags]
+        findings = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)["findings"]
+        if [finding["kind"] for finding in findings if finding["severity"] == "problem"] != [kind]:
+            raise Failed(findings)
+
+    first.flags += [f"--listen-client-urls={first.client_url()},https://{first.address()}", f"--cert-file={certificate}",
+                    f"--key-file={it.root}/peer.key"]
+    assert it.start_until(first, WAITS, DEADLINE_SECS, [first])
+    eventually(lambda: expect("taking-over", f"--endpoints=https://{first.address()}", f"--cacert={certificate}"))
+    eventually(lambda: expect("taking-over", f"--endpoints={last.address()}"))
+    it.finish([first, second])
+    eventually(lambda: expect("not-taken-over", f"--endpoints={second.address()}"))
+    eventually(lambda: expect("not-taken-over", f"--endpoints={last.address()}"))
 
 
-def play(program: str, seed: int, mishap: Callable[[Round], None] | None) -> set[str]:
+MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member)
+
+
+def play(program: str, has_mishaps: bool, seed: int, foundings: int = 3) -> set[str] | None:
+    """Returns the variants of the round, or None if it has failed."""
     clean_up_at_sigterm()
+    mishap = MISHAPS[seed % len(MISHAPS)] if has_mishaps else None
     with tempfile.TemporaryDirectory(prefix="take-overs-") as root:
         played = Round(program, root, seed, mishap.__name__ if mishap else "")
         try:
-            played.found()
+            try:
+                played.found()
+            except Failed as error:
+                if foundings == 1:
+                    raise
+                # On a busy machine etcd times out. Daymark has not run yet, so this hides none of its faults.
+                print(f"Seed {seed}: etcd could not be set up, so the round begins again: {error}", flush=True)
+                played.kill_all()
+                return play(program, has_mishaps, seed, foundings - 1)
             (mishap or Round.play)(played)
-        except BaseException:
-            logs = tempfile.mkdtemp(prefix=f"take-over-{seed}-")
-            for log in glob.glob(f"{root}/*.log"):
-                shutil.copy(log, logs)
-            print(f"The round with the seed {seed} has failed: {', '.join(played.variants)}. Its logs are in {logs}.", flush=True)
-            raise
+        except (Exception, SystemExit) as error:
+            # A failed command exits with a message, and SIGTERM with a number.
+            if isinstance(error, SystemExit) and isinstance(error.code, int):
+                raise
+            played.kill_all()
+            kept = tempfile.mkdtemp(prefix=f"take-over-{seed}-")
+            copy(root, kept)
+            with open(f"{kept}/acknowledged.txt", "w") as file:
+                file.writelines(f"{key} {revision} {'etcd' if by == played.etcd else 'Daymark'}\n"
+                                for (key, revision), by in played.acknowledged.items())
+            print(f"{traceback.format_exc()}Seed {seed} has failed ({', '.join(played.variants)}). Its files are in {kept}.", flush=True)
+            return None
         finally:
             played.kill_all()
+        if played.lost_by_etcd:
+            print(f"Seed {seed} ({', '.join(played.variants)}): etcd itself has lost {sorted(played.lost_by_etcd)}.", flush=True)
+            played.variants.append("etcd itself lost a write")
         return set(played.variants)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
-    parser.add_argument("--rounds", type=int, default=9, help="nine pair each size with each version. Default: %(default)s")
+    parser.add_argument("--rounds", type=int, default=12, help="twelve pair each size with each version. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
-    parser.add_argument("--mishaps", action="store_true", help="play three fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play four fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
         del os.environ[name]
     clean_up_at_sigterm()
     counts: collections.Counter[str] = collections.Counter()
     seeds = range(options.seed, options.seed + options.rounds)
-    mishaps = [MISHAPS[seed % len(MISHAPS)] if options.mishaps else None for seed in seeds]
+    passed = 0
+    failed: list[int] = []
     with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
-        for variants in pool.map(play, [options.program] * options.rounds, seeds, mishaps):
-            counts.update(variants)
-    print(f"{options.rounds} take-overs have passed:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
+        for seed, variants in zip(seeds, pool.map(functools.partial(play, options.program, options.mishaps), seeds), strict=True):
+            if variants is None:
+                failed.append(seed)
+                if len(failed) == FAILURES_MAX:
+                    pool.shutdown(cancel_futures=True)
+                    break
+            else:
+                counts.update(variants)
+                passed += 1
+                if passed % 20 == 0:
+                    print(f"{passed} have passed so far.", flush=True)
+    print(f"{passed} of {options.rounds} take-overs have passed:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
+    if failed:
+        sys.exit(f"These seeds have failed: {failed}")
 
 
 if __name__ == "__main__":

@@ -16,6 +16,8 @@ from members import Server
 T = TypeVar("T")
 EVERYTHING = {"key": encoded("\0"), "range_end": encoded("\0")}
 PASSWORDS = ("one", "two")
+# How long any step may take. Only a failing round waits this long.
+DEADLINE_SECS = 300
 
 
 class Client:
@@ -61,11 +63,11 @@ class Client:
 
 
 def eventually(attempt: Callable[[], T]) -> T:
-    deadline = time.monotonic() + 120
+    deadline = time.monotonic() + DEADLINE_SECS
     while time.monotonic() < deadline:
         with contextlib.suppress(Failed):
             return attempt()
-        time.sleep(0.1)
+        time.sleep(0.25)
     return attempt()
 
 
