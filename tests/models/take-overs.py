@@ -426,7 +426,32 @@ def forgotten_member(it: Round) -> None:
     eventually(lambda: expect("not-taken-over", f"--endpoints={last.address()}"))
 
 
-MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member)
+def wrong_directories(it: Round) -> None:
+    """Members that were given empty directories neither found a cluster beside etcd, nor replace another member's data."""
+    right, *wrong = it.members
+    for member in wrong:
+        member.flags += [f"--data-dir={member.dir}-wrong"]
+    # It goes ahead if no peer answers within an election timeout.
+    wrong[0].flags.append("--election-timeout=50000")
+    it.assert_refuses(wrong[0], "already been bootstrapped")
+    wrong[1].kill()
+    assert it.start_until(right, WAITS, DEADLINE_SECS, [right])
+    it.assert_refuses(wrong[0], "already been bootstrapped")
+    wrong[0].flags.pop()
+    right.kill()
+    for member in wrong:
+        it.start(member, it.daymark)
+    # Their log outgrows that of etcd.
+    for _ in range(50):
+        eventually(lambda: it.client(wrong[0]).call("kv/put", key=encoded("new")))
+    it.assert_refuses(right, "without this member's data")
+    it.kill_all()
+    for member in wrong:
+        member.flags.pop()
+    it.finish(it.members)
+
+
+MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories)
 
 
 def play(program: str, has_mishaps: bool, seed: int, foundings: int = 3) -> set[str] | None:
@@ -472,7 +497,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="twelve pair each size with each version. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
-    parser.add_argument("--mishaps", action="store_true", help="play four fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play five fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
         del os.environ[name]

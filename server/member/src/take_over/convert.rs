@@ -16,6 +16,7 @@ use daymark_state::auth::password::Passwords;
 use daymark_state::auth::{authorize, table};
 use daymark_storage::LogId;
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
+use daymark_storage::backend::{Backend, Family};
 use daymark_storage::mvcc::{Keyspace, Writer};
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -25,6 +26,9 @@ use super::etcd_data::{EtcdData, LET_ETCD_SETTLE, MINOR_VERSION_MAX, unusable};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::config::requests::Settings;
+
+/// The key of the row in [`Family::Meta`] that marks a state as converted. It holds the index of etcd's last entry.
+const LAST_OF_ETCD: &[u8] = b"take-over/last-index";
 
 /// A function that creates a state in the directory `into` from etcd's `database`, as a restore does.
 pub type ImportDatabase =
@@ -67,9 +71,18 @@ pub(super) fn convert(
     })?;
     state.apply(&mut writer, None, Command::LeaseCheckpoint(checkpoint))?.map_err(|error| unusable(&error))?;
     state.set_membership(&mut writer, daymark_raft::encode_members(id, &members))?;
+    writer.table_put(Family::Meta, LAST_OF_ETCD, &data.last().index.to_be_bytes());
     writer.commit(id)?;
     keyspace.flush()?;
     Ok(writer.latest_revision())
+}
+
+/// Whether `state` goes back to a conversion that had etcd's entries up to `index`. The cluster id cannot tell, because
+/// members that start on empty directories derive the same one from etcd's flags.
+pub(super) fn has_entries_of_etcd(state: &dyn Backend, index: u64) -> daymark_storage::Result<bool> {
+    let mut last = Vec::new();
+    state.get(Family::Meta, LAST_OF_ETCD, &mut last)?;
+    Ok(last.first_chunk().is_some_and(|last| u64::from_be_bytes(*last) >= index))
 }
 
 /// Applies etcd's requests to Daymark's state machine.

@@ -28,16 +28,19 @@ use std::time::{Duration, Instant};
 use daymark_core::limits;
 use daymark_storage::disk::RealDisk;
 use daymark_storage::snapshot::{self, Replacement};
-use daymark_storage::wal::Identity;
+use daymark_storage::wal::{Identity, Wal};
 use daymark_storage::{LogId, StorageError};
+use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
+use crate::bootstrap::cluster_mismatch::is_serving;
 use crate::bootstrap::etcd_files::EtcdFiles;
 use crate::bootstrap::identity;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::config::Config;
-use crate::member::repair::sources::{Asking, NoSnapshot};
+use crate::member::repair::sources::{self, Asking, NoSnapshot};
 use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
+use crate::peers::tls::PeerTls;
 use agreement::{Status, Step};
 pub use convert::ImportDatabase;
 use directory::{Directory, Outcome, Record};
@@ -55,7 +58,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
     let directory = directory(config);
     if !matches!(EtcdFiles::find(&*directory.disk, &config.data_dir)?, EtcdFiles::Data | EtcdFiles::TakeOver) {
-        return Ok(());
+        return refuse_wrong_directory(config, &directory);
     }
     let _against_daymark = lock(&config.data_dir)?;
     let database = directory.member().join("snap/db");
@@ -106,6 +109,38 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
         }
     }
     Ok(Some(format!("{dir} holds etcd's data, which the member will take over")))
+}
+
+/// Fails if a member of a running etcd cluster is about to found a new cluster, because it was given an empty directory.
+/// With that mistake on a majority, clients would find an empty store. etcd makes the same check.
+fn refuse_wrong_directory(config: &Config, directory: &Directory) -> Result<(), StartError> {
+    let urls = identity::other_peer_urls(config);
+    let has_no_log = || matches!(Wal::identity_on_disk(&*directory.disk, &directory.wal_dir), Ok(None));
+    if !config.takes_over || !config.cluster_is_new || urls.is_empty() || !has_no_log() {
+        return Ok(());
+    }
+    let own: Vec<_> = config.advertise_peer.iter().map(ToString::to_string).collect();
+    let tls = config.peer_tls.as_ref().map(PeerTls::open).transpose()?;
+    let asked =
+        urls.iter().map(|url| survey::knows_member_of_etcd(url, &own, tls.as_deref(), round_trip_timeout(config)));
+    let Some(witness) = runtime()?.block_on(join_all(asked)).iter().position(|knows| *knows) else { return Ok(()) };
+    Err(StartError::new(
+        format!(
+            "this member has already been bootstrapped by etcd, according to {}, but its data is not in {}",
+            urls[witness],
+            config.data_dir.display()
+        ),
+        "check --data-dir and its mount; if the data is lost, take over all other members first; to found an empty \
+         cluster, stop all old members first",
+    ))
+}
+
+fn runtime() -> Result<Runtime, StartError> {
+    current_thread_runtime().map_err(|error| StartError::new(error, "see the limits of this process"))
+}
+
+fn round_trip_timeout(config: &Config) -> Duration {
+    config.election.max(Duration::from_secs(1))
 }
 
 fn directory(config: &Config) -> Directory {
@@ -225,8 +260,7 @@ impl<'a> TakeOver<'a> {
             urls.extend(config.initial_cluster.iter().flat_map(|(_, urls)| urls).map(ToString::to_string));
         }
         let ports = Ports::open(config, members().cloned().collect())?;
-        let runtime =
-            current_thread_runtime().map_err(|error| StartError::new(error, "see the limits of this process"))?;
+        let runtime = runtime()?;
         Ok(Self { config, directory, data, status, is_converted, urls, ports, runtime, logged_at: Instant::now() })
     }
 
@@ -257,7 +291,7 @@ impl<'a> TakeOver<'a> {
         let own = self.data.members.current.get(&self.status.id).map_or(&[][..], |me| &me.peer_urls);
         let urls: Vec<_> = self.urls.iter().filter(|url| !own.contains(url)).collect();
         let tls = self.ports.server.peer_tls.as_deref();
-        let patience = self.config.election.max(Duration::from_secs(1));
+        let patience = round_trip_timeout(self.config);
         let survey = self.runtime.block_on(Survey::take(&self.status, &urls, tls, patience));
         self.urls.extend(survey.others.iter().flat_map(|other| other.voters.values()).flatten().cloned());
         let listed = survey.finished.values().flat_map(|cluster| &cluster.members);
@@ -343,16 +377,25 @@ impl<'a> TakeOver<'a> {
         let dir = self.directory.fetched();
         self.directory.disk.create_dir_all(&dir)?;
         let mut replacement = Replacement::new(self.directory.disk.clone(), &dir, 0);
+        // A member that was started on an empty directory has no state to give while it waits for a cluster.
+        let least_index = if survey.finished.values().all(is_serving) { 1 } else { self.data.committed() + 1 };
         let asking = Asking {
             identity: self.data.log.identity,
-            // A member that was started on an empty directory has the same cluster id, but not these entries.
-            least: LogId { term: 0, index: self.data.committed() + 1 },
+            least: LogId { term: 0, index: least_index },
             tls: self.ports.server.peer_tls.as_deref(),
             election: self.config.election,
             timeout: self.config.election,
         };
         match self.runtime.block_on(asking.fetch(sources, &mut replacement)) {
             Ok((received, _)) => {
+                if !convert::has_entries_of_etcd(&*sources::open(received.dir())?, self.data.committed())? {
+                    return Err(StartError::new(
+                        "the other members run Daymark without this member's data: they were started on empty or \
+                         outdated directories",
+                        "etcd's files here are unchanged: stop the other members, and check their --data-dir and its \
+                         mount; if their data is the right one, move this data directory away",
+                    ));
+                }
                 let applied = received.manifest().applied;
                 replacement.install(received)?;
                 Ok(Some(applied))

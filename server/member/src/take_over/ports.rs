@@ -218,12 +218,17 @@ impl Bulletin {
 }
 
 /// Asks the process at the other end of `stream` for its status. Returns `None` if it is not taking over.
-pub(super) async fn ask_status(mut stream: PeerStream) -> io::Result<Option<Status>> {
-    stream.write_all(format!("GET {STATUS_PATH} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+pub(super) async fn ask_status(stream: PeerStream) -> io::Result<Option<Status>> {
+    Ok(Status::from_json(&ask_json(stream, STATUS_PATH).await?))
+}
+
+/// Gets the page at `path`. Returns null if it is not JSON.
+pub(super) async fn ask_json(mut stream: PeerStream, path: &str) -> io::Result<serde_json::Value> {
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     stream.flush().await?;
     let mut response = String::new();
     stream.take(MESSAGE_BYTES_MAX).read_to_string(&mut response).await?;
-    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| Status::from_json(&serde_json::from_str(body).ok()?)))
+    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::agreement::Status;
-use super::ports::ask_status;
+use super::ports::{ask_json, ask_status};
 use crate::bootstrap::cluster_mismatch::ClusterInfo;
 use crate::peers::connect::dial_urls;
 use crate::peers::tls::PeerTls;
@@ -28,6 +28,7 @@ pub(super) struct Survey {
 enum Answer {
     TakingOver(Status),
     Finished(ClusterInfo),
+    OtherProgram,
 }
 
 impl Survey {
@@ -47,11 +48,32 @@ impl Survey {
                         survey.others.push(other);
                     }
                 }
+                Ok(Answer::OtherProgram) => survey.missing.push(format!("{url}: it does not run Daymark yet")),
                 Ok(_) => survey.missing.push(format!("{url}: it belongs to another cluster")),
                 Err(why) => survey.missing.push(why),
             }
         }
         survey
+    }
+}
+
+/// Whether the process at `url` has etcd's data, and knows an established member with one of the peer URLs `own`.
+pub(super) async fn knows_member_of_etcd(
+    url: &String,
+    own: &[String],
+    tls: Option<&PeerTls>,
+    patience: Duration,
+) -> bool {
+    match ask(url, tls, patience).await {
+        Ok(Answer::TakingOver(status)) => status.voters.values().flatten().any(|url| own.contains(url)),
+        Ok(Answer::OtherProgram) => {
+            let Ok(stream) = dial_urls(std::slice::from_ref(url), tls, patience, 0, None).await else { return false };
+            let Ok(Ok(members)) = timeout(patience, ask_json(stream, "/members")).await else { return false };
+            let started = members.as_array().into_iter().flatten().filter(|member| member["clientURLs"][0].is_string());
+            let mut urls = started.filter_map(|member| member["peerURLs"].as_array()).flatten();
+            urls.any(|url| own.iter().any(|own| url == own))
+        }
+        Ok(Answer::Finished(_)) | Err(_) => false,
     }
 }
 
@@ -63,7 +85,7 @@ async fn ask(url: &String, tls: Option<&PeerTls>, patience: Duration) -> Result<
     }
     match timeout(patience, ask_status(dial().await?)).await {
         Ok(Ok(Some(status))) => Ok(Answer::TakingOver(status)),
-        Ok(Ok(None)) => Err(format!("{url}: it does not run Daymark yet")),
+        Ok(Ok(None)) => Ok(Answer::OtherProgram),
         Ok(Err(error)) => Err(format!("{url}: {error}")),
         Err(_) => Err(format!("{url}: it does not answer")),
     }

@@ -162,6 +162,7 @@ impl DefragArgs {
             let members = connection.members(false).await?.members;
             let targets: Vec<_> = match self.cluster {
                 true => {
+                    output::warn_of_skipped(&members);
                     members.iter().filter_map(|member| Some((member.client_ur_ls.first()?, Some(member)))).collect()
                 }
                 false => connection.endpoints().iter().map(|endpoint| (endpoint, None)).collect(),

@@ -71,3 +71,11 @@ pub fn paragraph(label: &str, text: &str) -> String {
 pub fn exit_code(is_well: bool) -> ExitCode {
     if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
+
+/// Names the members that `--cluster` cannot reach although they are listed as started, such as one that still runs etcd.
+pub fn warn_of_skipped(members: &[daymark_api::etcdserverpb::Member]) {
+    for member in members.iter().filter(|member| !member.name.is_empty() && member.client_ur_ls.is_empty()) {
+        let name = daymark_core::text::name(&member.name);
+        errln!("warning: {name} is left out, because it has not announced a client URL; see `daymark status`");
+    }
+}

@@ -181,7 +181,8 @@ impl Asking<'_> {
     }
 }
 
-fn open(dir: &Path) -> daymark_storage::Result<Arc<dyn Backend>> {
+/// Opens a received state to read a few rows.
+pub(crate) fn open(dir: &Path) -> daymark_storage::Result<Arc<dyn Backend>> {
     let options = RocksOptions { memory_budget_bytes: 8 << 20, ..RocksOptions::new(dir) };
     Ok(RocksBackend::open_as(options, CopyMode::ReadOnly)?)
 }

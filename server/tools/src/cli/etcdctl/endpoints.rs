@@ -53,7 +53,10 @@ impl Selection {
             return Ok(session.endpoints().to_vec());
         }
         match session.in_time(session.client.cluster().member_list(true)).await {
-            Ok(list) => Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect()),
+            Ok(list) => {
+                crate::cli::output::warn_of_skipped(&list.members);
+                Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+            }
             Err(error) if is_login_refused(&error) => Err(error.into()),
             Err(error) => {
                 let reason = session.etcdctl_text(error);
