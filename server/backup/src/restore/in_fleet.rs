@@ -15,7 +15,7 @@ use daymark_admin::snapshot::{Joined, Numbering, PieceWriter};
 use daymark_admin::tenants::Profile;
 use daymark_admin::{ErrorKind, Result, require};
 use daymark_client::tenant::{Departure, FenceState};
-use daymark_proxy::records::Tenant;
+use daymark_proxy::records::{Place, Tenant};
 use daymark_state::published::tenancy::fence_state;
 
 use super::tenants::State;
@@ -58,6 +58,7 @@ impl<'a> FleetRestore<'a> {
         let mut options = RestoreOptions::default();
         options.replace = given.replace;
         options.allow_unprotected = given.allow_unprotected;
+        options.without_client_names = given.without_client_names;
         options.wish.cell = cell;
         options.progress = given.progress.clone();
 
@@ -80,8 +81,6 @@ impl<'a> FleetRestore<'a> {
                 image.name = into.to_owned();
                 if name != into {
                     image.profile = image.profile.for_copy();
-                } else if given.without_client_names {
-                    image.profile.settings.client_names.clear();
                 }
                 runtime.block_on(fleet.restore(image, &options))
             }
@@ -145,10 +144,7 @@ impl<'a> FleetRestore<'a> {
             if let (Numbering::RaiseTo(own), Numbering::RaiseTo(of_part)) = (&mut image.numbering, part.numbering) {
                 *own = of_part.max(*own);
             }
-            // The joined tenant needs the room that all its pieces had.
-            let quotas = [image.profile.settings.quota_bytes, part.profile.settings.quota_bytes];
-            image.profile.settings.quota_bytes =
-                if quotas.contains(&-1) { -1 } else { quotas[0].saturating_add(quotas[1]) };
+            image.profile = image.profile.with_part(&part.profile);
             parts.push((prefix, part.file));
         }
         let joined = Joined::new(&image.file, &parts, &self.request.from.scratch_dir)?;
@@ -167,10 +163,38 @@ impl<'a> FleetRestore<'a> {
 
     fn source(&self, name: &str) -> Result<Restore> {
         match &self.record {
-            Some(record) => source(&self.request, (&self.whole, record), name),
+            Some(record) => self.listed_source(record, name),
             None if self.request.from.has_cells() => self.search(name, 0),
             None => Ok(in_cell(&self.request, "", name)),
         }
+    }
+
+    /// The request that reads the home or the part `name` of `record`.
+    fn listed_source(&self, record: &Tenant, name: &str) -> Result<Restore> {
+        let Restore { from, choice, .. } = &self.request;
+        let part = record.part(name).filter(|part| part.since <= unix_secs(&self.request));
+        let name = part.map_or(&self.whole, |part| &part.name);
+        let since = part.map_or(0, |part| part.since);
+        let place = record.place(name);
+        if from.has_cells() && place.cell.is_empty() && place.stays.is_empty() {
+            return self.search(name, since);
+        }
+        let source = source(&self.request, place, name)?;
+        if part.is_some() && !choice.is_given() && !from.is_snapshot() {
+            // They may have a part of an earlier split, or of an earlier tenant, under this name.
+            require!(
+                reaches(&source, since)?,
+                NotBackedUp,
+                "nothing was restored, because {} has no backup of {name} since it was split off",
+                source.from
+            );
+        }
+        // At that time, an earlier tenant in another cell may have had the name.
+        let may_be_elsewhere = part.is_none() && from.has_cells() && choice.time.is_some();
+        if may_be_elsewhere && State::find_if_present(&source.from.place()?, name, choice)?.is_none() {
+            return self.search(name, 0);
+        }
+        Ok(source)
     }
 
     /// Finds the cell that last had `name`, which the directory has forgotten. Backups that end before `since_unix_secs`
@@ -217,26 +241,29 @@ fn unix_secs(request: &Restore) -> i64 {
     request.choice.time.map_or(i64::MAX, |time| time.0.div_euclid(1000))
 }
 
-/// The request that reads the home or the part `name` from the backups of one cell.
-fn source(request: &Restore, (whole, record): (&str, &Tenant), name: &str) -> Result<Restore> {
-    let time = unix_secs(request);
-    let name = if record.part(name).is_some_and(|part| time < part.since) { whole } else { name };
+/// Whether the backups of the cell that `source` reads go on until `unix_secs`.
+fn reaches(source: &Restore, unix_secs: i64) -> Result<bool> {
+    Ok(Catalog::read(&source.from.place()?)?.spans().last().is_some_and(|span| span.to_time.0 >= unix_secs * 1000))
+}
+
+/// The request that reads the home or the part `name`, which is at `place`, from the backups of one cell.
+fn source(request: &Restore, place: &Place, name: &str) -> Result<Restore> {
     let in_cell = |cell: &str| in_cell(request, cell, name);
-    let place = record.place(name);
-    let mut cell = place.cell_at(time);
+    let mut cell = place.cell_at(unix_secs(request));
+    let mut accepts_moved = false;
     for earlier in place.stays.iter().rev() {
         // One whose cell is lost was last in that cell. Backups that end before it came lack it, or have an older stay.
         if !cell.is_empty() {
             if request.choice.is_given() || !request.from.has_cells() {
                 break;
             }
-            let until = Catalog::read(&in_cell(cell).from.place()?)?.spans().last().map(|span| span.to_time);
-            if until.is_some_and(|until| until.0 >= earlier.until * 1000) {
+            if reaches(&in_cell(cell), earlier.until)? {
                 break;
             }
             request.from.progress.report(Event::CellSkipped { cell: cell.into(), tenant: name.into() });
+            accepts_moved = true;
         }
         cell = &earlier.cell;
     }
-    Ok(in_cell(cell))
+    Ok(Restore { accepts_moved, ..in_cell(cell) })
 }

@@ -17,10 +17,11 @@ mod verify;
 use std::collections::BTreeSet;
 
 use daymark_admin::snapshot::{Checksum, EtcdFile, Numbering, PieceWriter, TemporaryFile};
-use daymark_admin::tenants::{Destination, Profile, fill};
-use daymark_admin::{ErrorKind, Progress, Result, require};
+use daymark_admin::tenants::{Destination, Profile, check_not_moved, fill};
+use daymark_admin::{ErrorKind, Progress, Result, fail, require};
 use daymark_client::Client;
-use daymark_client::tenant::{Departure, Tenant};
+use daymark_client::tenant::{Departure, FenceState, Tenant};
+use daymark_state::published::tenancy::fence_state;
 
 pub use self::choice::Choice;
 use self::choice::Wanted;
@@ -40,6 +41,8 @@ use crate::snapshot::tenants::TenantImport;
 pub struct Restore {
     from: Location,
     target: Target,
+    /// Whether the cluster to which the tenant has moved is known to have no backup of it.
+    accepts_moved: bool,
     /// Only this tenant of the backups. Default: the cluster with all its tenants.
     pub tenant: Option<String>,
     /// The time or the revision. A single snapshot offers no choice.
@@ -96,6 +99,7 @@ impl Restore {
         Self {
             from,
             target: Target::Directory,
+            accepts_moved: false,
             tenant: None,
             choice: Choice::default(),
             numbering: None,
@@ -210,6 +214,19 @@ impl Restore {
         Ok(())
     }
 
+    /// Fails if `state` is what a move has left behind, and thus older than the time that was asked for.
+    fn check_current(&self, state: &State) -> Result<()> {
+        let is_wanted = self.accepts_moved || self.choice.revision.is_some();
+        let remains = state.tenant.as_ref().filter(|saved| !is_wanted && fence_state(saved) == FenceState::Moved);
+        let Some(Err(moved)) = remains.map(check_not_moved) else { return Ok(()) };
+        let Wanted { series, revision, .. } = state.wanted;
+        fail!(
+            TenantMoved,
+            "{moved}, so these backups lack its later changes: use those of that cluster. --series {series:08x} \
+             --revision {revision} restores the last state before the move"
+        )
+    }
+
     fn checks(&self) -> Checks {
         if self.skip_hash_check { Checks::Nothing } else { Checks::Hash }
     }
@@ -233,6 +250,7 @@ impl Restore {
                 Some(name) => State::find(&place, name, &self.choice)?,
                 None => State::of_plain_cluster(place.clone(), &self.choice)?,
             };
+            self.check_current(&state)?;
             state.import(&mut import, 1, Numbering::Keep, self.checks())?;
             progress.report(Event::StateFound { series: state.wanted.series, revision: import.revision(1)? });
             import.export(1, write)?;

@@ -150,6 +150,9 @@ impl RestoreArgs {
                 let restored = restore.into_tenant(name, self.reach.cell(), &self.tenant_options())?;
                 for Restored { tenant, revision, cell, .. } in restored {
                     errln!("restored revision {revision} into the tenant {}, in the cell {}", tenant.name, cell.name);
+                    if !self.replace && tenant.settings.is_some_and(|settings| settings.open) {
+                        errln!("note: {} is open, so every client that names it has access", tenant.name);
+                    }
                 }
                 Ok(())
             }

@@ -252,3 +252,34 @@ async fn a_deleted_tenant_returns_with_the_keys_of_its_parts() {
     fleet.run(&format!("{restore}/{{cell}}")).await;
     assert!(fleet.run(&format!("get {POD} --fleet --tenant big")).await.contains("saved"));
 }
+
+#[tokio::test]
+async fn a_restore_mixes_no_splits_and_ignores_no_flag() {
+    let fleet = Fleet::start(2).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let place = directory.path().display();
+    let back_up = async |cell: &str| fleet.run(&format!("backup run --once --cell {cell} --to {place}/{cell}")).await;
+    let create = async || {
+        fleet.run("tenant create big --fleet --cell c0 --client-name api").await;
+        fleet.run("fleet split big pods --to c1 --force").await;
+    };
+    create().await;
+    back_up("c1").await;
+    fleet.run("tenant delete big --fleet").await;
+    // The directory counts in seconds.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    create().await;
+    back_up("c0").await;
+    let restore = format!("backup restore --fleet --tenant big --into-tenant big --replace --from {place}/{{cell}}");
+    fleet.refuses(&restore, "since it was split off").await;
+
+    back_up("c1").await;
+    let restore = format!("{restore} --without-client-names");
+    fleet.refuses(&restore, "keep its current client names").await;
+    for (cell, name) in fleet.cells.iter().zip(["big", "big.pods"]) {
+        client(cell).aware_of_parts().tenants().delete(name).await.expect("deleted");
+    }
+    fleet.run(&restore).await;
+    assert_eq!(fleet.json("tenant show big --cell c0").await["settings"]["client_names"], serde_json::json!([]));
+    fleet.run("fleet status").await;
+}
