@@ -1,6 +1,7 @@
 //! `undo` and `history` with objects of Kubernetes, with backups that have gaps, and in a split tenant. The tests write
 //! what an API server would. The long suites use a real one.
 
+use std::process::Command;
 use std::time::Duration;
 
 use daymark_tests::{
@@ -171,6 +172,10 @@ async fn one_undo_covers_all_parts_of_a_split_tenant() {
     ok(&directory, "tenant create big --fleet --cell c0");
     let home = connect(&cells[0], 0).await.tenant("big");
     create_shop(&home).await;
+    back_up();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let before_split = Command::new("date").args(["-u", "+%FT%TZ"]).run().stdout;
+    back_up();
     ok(&directory, "fleet split big pods --to c1 --force");
     let part = connect(&cells[1], 0).await.tenant("big.pods");
     back_up();
@@ -183,9 +188,12 @@ async fn one_undo_covers_all_parts_of_a_split_tenant() {
     directory.ask(0, "history /registry/ --prefix --fleet --tenant big").expect(0, &["In big.pods:"]);
 
     back_up();
-    for tenant in ["big", "big.pods"] {
-        ok(&directory, &format!("compact --fleet --tenant {tenant}"));
-    }
+    ok(&directory, "compact --fleet --tenant big");
+    let since = format!("{undo} --from {backups}/{{cell}} --since {}", before_split.trim());
+    directory.ask(0, &since).expect(0, &["3 keys would come back"]);
+    // Without a Namespace, only the time selects the changes of the part.
+    directory.ask(0, &since.replace(" --namespace shop", "")).expect(0, &["3 keys would come back"]);
+    ok(&directory, "compact --fleet --tenant big.pods");
     let plan = directory.ask(0, &format!("{undo} --from {backups}/{{cell}}")).expect(0, &[]);
     let done = run_advice(&plan).expect(0, &["3 keys came back"]);
     assert!(!done.says("leaves out"), "{done:?}");

@@ -128,6 +128,10 @@ impl<'a> Timeline<'a> {
         let time = time.map(|time| format!(" ({time})")).unwrap_or_default();
         Ok(match self.flags.is_given() {
             _ if first == 1 => "the history is complete".to_owned(),
+            true if self.store.part.is_some() => format!(
+                "the history before revision {first}{time} is compacted, and not in the backup of this part either; for \
+                 a time before the split, restore a copy of the tenant with `daymark backup restore --fleet --time`"
+            ),
             true => format!("the history before revision {first}{time} is compacted, and not in the backup either"),
             false => format!("the history before revision {first}{time} is compacted; {FROM_BACKUP}"),
         })

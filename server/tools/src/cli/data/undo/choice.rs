@@ -92,15 +92,38 @@ impl ChoiceFlags {
 
 /// What a store knows about the end of `second`. Before its split, a part had the revisions of its `home`.
 pub async fn moment(timeline: &Timeline<'_>, home: Option<&Timeline<'_>>, second: Second) -> anyhow::Result<Moment> {
-    let is_before_split = timeline.store.part.as_ref().is_some_and(|part| second.0 < part.since);
     let own = timeline.moment(second).await?;
-    if let (Moment::Untimed(first), Some(home)) =
-        (&own, home.filter(|home| is_before_split && home.store.part.is_none()))
+    if let (Moment::Untimed(first), Some(home)) = (&own, before_split(timeline, home, second))
         && let Moment::At(revision) = home.moment(second).await?
     {
         return Ok(Moment::At(revision.min(first - 1)));
     }
     Ok(own)
+}
+
+/// The `home` of the part that `timeline` belongs to, if it still had the part's keys at `second`.
+fn before_split<'a, 'b>(
+    timeline: &Timeline<'_>,
+    home: Option<&'a Timeline<'b>>,
+    second: Second,
+) -> Option<&'a Timeline<'b>> {
+    home.filter(|home| {
+        home.store.part.is_none() && timeline.store.part.as_ref().is_some_and(|part| second.0 < part.since)
+    })
+}
+
+/// What the backups know about `second`, for which [`moment`] has found no revision. Those of a part begin at its split.
+pub fn recorded_at(
+    timeline: &Timeline<'_>,
+    home: Option<&Timeline<'_>>,
+    second: Second,
+    moment: &Moment,
+) -> anyhow::Result<Option<RangeInclusive<i64>>> {
+    let (Moment::Untimed(first), Some(home)) = (moment, before_split(timeline, home, second)) else {
+        return timeline.recorded_at(second);
+    };
+    let last_shared = first - 1;
+    Ok(home.recorded_at(second)?.map(|it| last_shared.min(*it.start())..=last_shared.min(*it.end())))
 }
 
 /// The revision at the end of `second`, or why that is unknown.
@@ -114,7 +137,7 @@ async fn revision_at(
         return Ok(Ok(revision));
     }
     let time = Second(second.0 + 1);
-    Ok(match (timeline.recorded_at(second)?.map(RangeInclusive::into_inner), moment) {
+    Ok(match (recorded_at(timeline, home, second, &moment)?.map(RangeInclusive::into_inner), moment) {
         (Some((first, last)), _) if first == last => {
             errln!("Warning: a backup knows times only to a few seconds. Check the keys, or give --revision.");
             Ok(first)
@@ -124,9 +147,9 @@ async fn revision_at(
             Some(revision) => format!("{time} is compacted, and a snapshot has no times; {}", offer(revision)),
             None => format!("{time} is too early: {}", timeline.beginning().await?),
         }),
-        (None, moment) => {
-            moment.revision(time, "name revisions, or give --from with a backup").map_err(|why| why.to_string())
-        }
+        (None, moment) => moment
+            .revision(time, "name revisions, or give --from with a backup that covers that time")
+            .map_err(|why| why.to_string()),
     })
 }
 

@@ -288,7 +288,7 @@ async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>
         None => None,
         Some(second) => match choice::moment(part, Some(home), second).await? {
             Moment::At(revision) => Some(revision),
-            _ => match (part.recorded_at(second)?, bounds) {
+            moment => match (choice::recorded_at(part, Some(home), second, &moment)?, bounds) {
                 (Some(revisions), _) => Some(*revisions.start()),
                 // The deletion began between two runs of the home's backup, and so did the backup of the part.
                 (None, Some((earliest, Some(latest)))) if earliest < latest && part.recorded_at(latest)?.is_some() => {
@@ -305,7 +305,8 @@ async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>
         // The clocks of the cells may differ a little.
         Some(Second(secs)) => match choice::moment(part, Some(home), Second(secs + 1)).await? {
             Moment::At(revision) => revision,
-            _ => part.recorded_at(Second(secs + 1))?.map_or(part.now, |revisions| *revisions.end()),
+            moment => choice::recorded_at(part, Some(home), Second(secs + 1), &moment)?
+                .map_or(part.now, |revisions| *revisions.end()),
         },
     };
     let container = deletion.container.clone();
