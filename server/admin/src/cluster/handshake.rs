@@ -44,7 +44,7 @@ pub async fn tls_mismatch(endpoint: &str, tls: &Tls) -> Option<TlsMismatch> {
     let dialer = Dialer::new(endpoint, Some(tls)).ok().filter(|dialer| dialer.scheme() == "https")?;
     let wants_certificate = tls.cert.is_none().then_some(TlsMismatch::CertificateRequired);
     let error = match open(&dialer, Some(tls)).await {
-        Ok((stream, _)) => {
+        Ok(Opened { stream, .. }) => {
             return if greet(stream).await.is_ok_and(|bytes| bytes > 0) { None } else { wants_certificate };
         }
         Err(error) => error.into_inner()?,
