@@ -18,6 +18,8 @@ STOP_API_SERVER, STOP_STORE, RESTORE, START = blocks("kubernetes", "Back up and 
 TAG = ON_DAYMARK["etcd"]["local"]["imageTag"]
 ON_ETCD = {"etcd": {"local": {"imageTag": STOCK_ETCD_TAG}}}
 STOCK_IMAGE = f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}"
+# As the guide says.
+SECONDS_BETWEEN_NODES = 15
 
 
 def start_control_plane(cluster: Cluster, store: Manifest) -> None:
@@ -155,12 +157,16 @@ def migrate(cluster: Cluster) -> None:
     before = on_all(cluster, unchanged)
     cluster.run(CONNECTION + SAVE)
     with under_writes(cluster, "take-over"):
-        on_all(cluster, CHANGE_IMAGE)
+        for node in cluster.nodes[:3]:
+            say(f"the image changes on {node.name}")
+            node.run(CHANGE_IMAGE)
+            time.sleep(SECONDS_BETWEEN_NODES)
         on_all(cluster, WAIT_FOR_DAYMARK)
     configure(cluster, ON_DAYMARK)
     runs_image(cluster, f"{REGISTRY}/etcd:{TAG}")
     works(cluster)
-    assert on_all(cluster, unchanged) == before
+    after = on_all(cluster, unchanged)
+    assert after == before, f"an API server has restarted, or the members have changed: {before}, {after}"
 
 
 def go_back(cluster: Cluster) -> None:
