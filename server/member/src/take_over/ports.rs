@@ -19,7 +19,7 @@ use daymark_net::listen::tls::Tls;
 use daymark_raft::{MemberInfo, PeerStream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -38,6 +38,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const STARTUP_PROBE_GRACE: Duration = Duration::from_secs(120);
 /// How often a gRPC client on the same machine reconnects.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the waiting clients get for their last handshake before the ports close.
+const CLOSING_GRACE: Duration = Duration::from_millis(20);
 /// Two HTTP/2 frames: an empty SETTINGS, and a GOAWAY without an error, which says that no stream was processed.
 const SETTINGS_AND_GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
@@ -65,6 +67,7 @@ pub(super) struct Server {
     pub bulletin: Mutex<Bulletin>,
     pub peer_tls: Option<Arc<PeerTls>>,
     client_tls: Option<Arc<Tls>>,
+    closing: Notify,
 }
 
 impl Ports {
@@ -79,6 +82,7 @@ impl Ports {
             bulletin: Mutex::new(Bulletin { members, activity: "starting".into(), ..Bulletin::default() }),
             peer_tls: config.peer_tls.as_ref().map(PeerTls::open).transpose()?,
             client_tls: config.client_tls.as_ref().filter(|_| config.needs_tls()).map(Tls::open).transpose()?,
+            closing: Notify::new(),
         });
         let failed = |error: io::Error| StartError::new(error, "see the limits of this process");
         let runtime = current_thread_runtime().map_err(failed)?;
@@ -86,7 +90,13 @@ impl Ports {
             runtime.spawn(server.clone().accept_all(listener));
         }
         let (stop, stopped) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("take-over".into()).spawn(move || _ = runtime.block_on(stopped));
+        let shared = server.clone();
+        let serving = async move {
+            _ = stopped.await;
+            shared.closing.notify_waiters();
+            tokio::time::sleep(CLOSING_GRACE).await;
+        };
+        let thread = std::thread::Builder::new().name("take-over".into()).spawn(move || runtime.block_on(serving));
         Ok(Self { server, running: Some((stop, thread.map_err(failed)?)) })
     }
 }
@@ -146,7 +156,7 @@ impl Server {
         while !request.ends_with("\r\n\r\n") {
             let length = reader.read_line(&mut request).await?;
             if is_local_client && request == "PRI * HTTP/2.0\r\n" {
-                return ask_to_reconnect(stream).await;
+                return ask_to_reconnect(stream, &self.closing).await;
             }
             if length == 0 || !request.starts_with("GET ") {
                 return Ok(());
@@ -166,8 +176,8 @@ impl Server {
 /// the client would wait up to two minutes, however soon the member serves. That matters for a client with no other
 /// endpoint, such as the API server on a kubeadm node. Remote clients are refused instead, because some keep to the
 /// first endpoint that completes a handshake.
-async fn ask_to_reconnect(mut stream: PeerStream) -> io::Result<()> {
-    tokio::time::sleep(RECONNECT_INTERVAL).await;
+async fn ask_to_reconnect(mut stream: PeerStream, closing: &Notify) -> io::Result<()> {
+    _ = timeout(RECONNECT_INTERVAL, closing.notified()).await;
     stream.write_all(SETTINGS_AND_GOAWAY).await?;
     stream.flush().await?;
     // Closing a socket with unread bytes resets the connection, and the client could lose the frames.
@@ -238,7 +248,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_local_grpc_client_is_asked_to_reconnect() {
         let bulletin = Mutex::new(Bulletin::default());
-        let server = Server { bulletin, peer_tls: None, client_tls: None };
+        let server = Server { bulletin, peer_tls: None, client_tls: None, closing: Notify::new() };
         for (is_local, expected) in [(true, SETTINGS_AND_GOAWAY), (false, &[][..])] {
             let (mut client, accepted) = tokio::net::UnixStream::pair().unwrap();
             client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
