@@ -20,6 +20,10 @@ use daymark_storage::{Result, StorageError, snapshot};
 use crate::bootstrap::pairing::Pairing;
 use crate::services::tenant_image::TenantImage;
 
+const NO_LOG: &str = "no log was found, so all writes since the last flush of the database are missing; if the member \
+                      had --wal-dir, run this command again with that flag";
+const NO_LOG_IN_WAL_DIR: &str = "it holds no readable log: correct --wal-dir, or omit it to salvage only the database";
+
 /// The state after some entry of the member's log, with the effects of all earlier entries.
 pub struct Salvaged {
     keyspace: Arc<Keyspace>,
@@ -33,9 +37,12 @@ impl Salvaged {
         let disk = RealDisk::new();
         let member = data_dir.join("member");
         let mut log = SalvagedLog::read(&disk, wal_dir.unwrap_or(&member.join("wal")))?;
-        if let Some((wal_dir, identity)) = wal_dir.zip(log.identity) {
-            let paired = Pairing::new(&disk, data_dir, wal_dir).check(identity);
-            paired.map_err(|error| StorageError::Format { path: wal_dir.into(), what: error.cause })?;
+        if let Some(wal_dir) = wal_dir {
+            let refuse = |what: String| StorageError::Format { path: wal_dir.into(), what };
+            let identity = log.identity.ok_or_else(|| refuse(NO_LOG_IN_WAL_DIR.into()))?;
+            Pairing::new(&disk, data_dir, wal_dir).check(identity).map_err(|error| refuse(error.cause))?;
+        } else if log.identity.is_none() {
+            log.faults.push(NO_LOG.into());
         }
         let mut faults = std::mem::take(&mut log.faults);
         // Without a database, a log that is complete from its first entry is enough.

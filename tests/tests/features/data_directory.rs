@@ -129,6 +129,18 @@ fn the_program_answers_to_the_names_of_etcds_tools() {
     assert_eq!(ok(&cluster, "get own"), "own\nkey\n");
 }
 
+#[test]
+fn a_salvage_does_not_overlook_a_missing_log() {
+    let mut cluster = members(1).start();
+    ok(&cluster, "put own key");
+    cluster.terminate(0);
+    let paths = [cluster.data_dir(0), cluster.home().join("salvaged.db")];
+    let mistyped = cluster.home().join("mistyped");
+    daymark(&["snapshot", "salvage", "--wal-dir"]).arg(mistyped).args(&paths).run().expect(1, &["correct --wal-dir"]);
+    fs::remove_dir_all(cluster.data_dir(0).join("member/wal")).expect("removed");
+    daymark(&["snapshot", "salvage"]).args(&paths).run().expect(0, &["no log was found"]);
+}
+
 #[tokio::test]
 async fn a_salvage_recovers_everything_before_the_first_gap() {
     let mut cluster = members(1).start();

@@ -35,7 +35,9 @@ impl SalvageArgs {
         ensure!(self.data_dir.join("member").is_dir(), "{dir} is no data directory: it does not contain `member`");
         ensure!(
             EtcdFiles::find(&disk, &self.data_dir)? != EtcdFiles::Data,
-            "{dir} is a data directory of etcd: `daymark snapshot restore --skip-hash-check` reads its member/snap/db"
+            "{dir} is a data directory of etcd: start a member on a copy of it with --daymark-take-over and \
+             --force-new-cluster; if its log is damaged, `daymark snapshot restore --skip-hash-check` reads \
+             member/snap/db, which may lack the latest writes"
         );
         let output = output::open(&self.file)?;
         let parent = output.dir().map_or_else(std::env::temp_dir, Path::to_owned);
