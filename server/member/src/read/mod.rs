@@ -44,11 +44,7 @@ use shortage::ShortageQueue;
 pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
-/// A read stops waiting for memory if the clients that hold it read nothing for this long.
-const READ_STUCK_AFTER: Duration = Duration::from_secs(2);
-/// The same for the reply to a write, which its client cannot ask for again.
-const WRITE_STUCK_AFTER: Duration = Duration::from_secs(10);
-/// The longest wait of such a reply. It keeps compacted history on the disk.
+/// How long the reply to a write waits for memory at most. It keeps compacted history on the disk.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
@@ -86,8 +82,8 @@ impl Reader {
             raft,
             settings,
             answers,
-            shortage: ShortageQueue::new(READ_STUCK_AFTER),
-            write_shortage: ShortageQueue::new(WRITE_STUCK_AFTER),
+            shortage: ShortageQueue::default(),
+            write_shortage: ShortageQueue::default(),
             pool,
             thread,
             waiting: Rc::default(),
@@ -102,8 +98,8 @@ impl Reader {
             raft,
             settings,
             answers,
-            shortage: ShortageQueue::new(READ_STUCK_AFTER),
-            write_shortage: ShortageQueue::new(WRITE_STUCK_AFTER),
+            shortage: ShortageQueue::default(),
+            write_shortage: ShortageQueue::default(),
             pool,
             thread: self.thread,
             waiting,
@@ -367,7 +363,7 @@ impl Reader {
         let is_small = bytes <= limits::ANSWER_PROGRESS_BYTES;
         let mut share = budget.write_share(bytes);
         if share.is_err() {
-            let wait_max = if is_small { READ_STUCK_AFTER } else { WRITE_WAIT_MAX };
+            let wait_max = if is_small { shortage::STUCK_AFTER_MIN } else { WRITE_WAIT_MAX };
             let deadline = Instant::now() + time_left().map_or(wait_max, |left| wait_max.min(left / 2));
             share = self.write_shortage.repeat(budget, deadline, async || budget.write_share(bytes)).await;
         }

@@ -11,20 +11,19 @@ use tokio::time::{Instant, sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// If the holders of the memory neither read nor release any for a quarter of a call's wait, within these bounds, then
+/// waiting gains nothing.
+pub(super) const STUCK_AFTER_MIN: Duration = Duration::from_secs(2);
+const STUCK_AFTER_MAX: Duration = Duration::from_secs(20);
 
 /// The reads of one store and net thread that have found too little memory.
+#[derive(Default)]
 pub(super) struct ShortageQueue {
-    /// If the holders of the memory neither read nor release any for this long, waiting gains nothing.
-    stuck_after: Duration,
     /// The bytes in use when a read last waited in vain. Those behind it do not repeat that wait.
     stuck_at: Mutex<Option<usize>>,
 }
 
 impl ShortageQueue {
-    pub fn new(stuck_after: Duration) -> Self {
-        Self { stuck_after, stuck_at: Mutex::default() }
-    }
-
     /// Repeats `read` whenever memory of `budget` was released, until it has enough or `deadline` has passed.
     pub async fn repeat<T>(
         &self,
@@ -32,6 +31,7 @@ impl ShortageQueue {
         deadline: Instant,
         read: impl AsyncFn() -> Result<T, Error>,
     ) -> Result<T, Error> {
+        let stuck_after = ((deadline - Instant::now()) / 4).clamp(STUCK_AFTER_MIN, STUCK_AFTER_MAX);
         let Ok(mut stuck_at) = tokio::time::timeout_at(deadline, self.stuck_at.lock()).await else {
             return Err(Error::AnswersTooLarge(budget.bytes_max()));
         };
@@ -54,7 +54,7 @@ impl ShortageQueue {
                 if is_held_by_others && begun.elapsed() >= RETRY_INTERVAL {
                     break;
                 }
-                if begun.elapsed() >= self.stuck_after {
+                if begun.elapsed() >= stuck_after {
                     *stuck_at = (budget.sent() == sent).then_some(used);
                     break;
                 }
