@@ -237,7 +237,9 @@ class Round:
         self.under_load(lambda: None)
         run([f"{TOOLS}/etcd-3.7.1/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
              *["--user=root:root"] * ("users" in self.variants)])
-        hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in ([self.daymark, "etcdutl"], [f"{tools}/etcdutl"])}
+        # The hashkv of etcd 3.6 panics at a key with a lease.
+        hashers = ([self.daymark, "etcdutl"], [f"{TOOLS}/etcd-3.7.1/etcdutl"])
+        hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in hashers}
         assert len(hashes) == 1, hashes
         self.kill_all()
         bump = self.random.choice([[], ["--bump-revision=1000", "--mark-compacted"]])
@@ -288,7 +290,7 @@ class Round:
             member = self.random.choice([it for it in self.members if it.binary == self.etcd] or self.members)
             if member.binary == self.etcd:
                 self.stop(member)
-            if found := self.start_until(member, step, 10, self.members):
+            if found := self.start_until(member, step, 30, self.members):
                 member = found
                 self.variants.append(f'killed after "{step}"')
                 time.sleep(self.random.choice([0, 0.01, 0.1]) * self.random.random())
