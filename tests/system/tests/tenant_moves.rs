@@ -89,6 +89,26 @@ fn root_takes_a_move_back_and_moves_a_tenant_home() {
     });
 }
 
+#[test]
+fn a_take_back_yields_to_a_move_in_the_opposite_direction() {
+    runtime().block_on(async {
+        let (old, new) = hosts().await;
+        old.run(&moving(&new, "--switch")).await;
+        // The first step of that move.
+        let claim = daymark_client::tenant::CreateTenantRequest {
+            name: "blue".into(),
+            fill: true,
+            replace: true,
+            ..Default::default()
+        };
+        old.root_caller.ok(claim).await;
+        old.refuses(&moving(&new, "--take-back"), "has begun to replace").await;
+        new.run(&moving(&old, "--switch")).await;
+        assert!(takes_writes(&old).await && !takes_writes(&new).await);
+        assert_eq!(old.json("tenant list").await["tenants"].as_array().map(Vec::len), Some(1));
+    });
+}
+
 /// Each copy brings the whole history, but a watcher of the deleted tenant must not resume in it.
 #[test]
 fn a_repeated_move_shows_no_revision_of_an_earlier_tenant() {
@@ -265,6 +285,11 @@ fn a_take_back_reverts_no_change_of_access_or_settings() {
             old.refuses(&line("--take-back"), aspect).await;
             new.run(&format!("tenant update blue {revert}")).await;
         }
+        new.root_caller.tenant("blue").ok(pb::LeaseGrantRequest { id: 9, ttl: 600 }).await;
+        new.run("bookmark create reader k --tenant blue").await;
+        old.refuses(&line("--take-back"), "other leases, bookmarks").await;
+        new.run("lease revoke 9 --tenant blue").await;
+        new.run("bookmark delete reader --tenant blue").await;
         // The command of --then would fail.
         old.run(&line("--take-back --then false")).await;
 
