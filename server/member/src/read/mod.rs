@@ -344,7 +344,12 @@ impl Reader {
                 Ok((read(&mut bounds)?, bounds.share))
             });
             // The share ends on this thread, right before the transport takes its own.
-            reading.await.map(|(response, _share)| response)
+            let (response, share) = reading.await?;
+            // That one is half as large. Replies to writes may have overdrawn the budget since the read.
+            let all = budget.whole();
+            let bytes = share.bytes() / 2;
+            let is_overdrawn = bytes > limits::ANSWER_PROGRESS_BYTES && all.used() - bytes > all.bytes_max();
+            if is_overdrawn { Err(Error::AnswersTooLarge(all.bytes_max())) } else { Ok(response) }
         };
         let result = Box::pin(attempt()).await;
         if !matches!(result, Err(Error::AnswersTooLarge(_))) {
