@@ -3,6 +3,7 @@ to follow. Each member has a loopback address of its own. tests/nodes runs the c
 import json
 import re
 import shutil
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -199,6 +200,22 @@ def a_recovery_acts_once_and_on_the_only_copy() -> None:
             assert member.ids() == recovered and len(recovered) == 3 and "hello" in member.ask("get greeting")
 
 
+def a_recovery_must_list_all_voters() -> None:
+    with cluster(2) as (first, second):
+        first.ask("member add m3 --replica --peer-urls=http://127.0.0.3:2380")
+        first.voters = 1
+        # After a kill the membership is in the log, and after a clean stop in the database.
+        for number, stop in enumerate([signal.SIGKILL, signal.SIGTERM]):
+            assert first.process
+            first.process.send_signal(stop)
+            first.process.wait()
+            first.ensure(f"--recover=m1/{number}")
+            first.says("its id is")
+            assert f"omits voters that may have data: {second.peer_url}. " in first.log.read_text(), first.log.read_text()
+            ready(first, second)
+            assert len(first.ids()) == 2
+
+
 def scaling_down_keeps_the_quorum() -> None:
     with cluster(5) as (first, second, third, _, _):
         def prune(count: int) -> CompletedProcess[str]:
@@ -224,4 +241,5 @@ one_member_grows_and_gets_users()
 a_replica_has_the_last_copy()
 a_quorum_is_not_enough()
 a_recovery_acts_once_and_on_the_only_copy()
+a_recovery_must_list_all_voters()
 scaling_down_keeps_the_quorum()

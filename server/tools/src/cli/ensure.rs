@@ -160,10 +160,27 @@ impl EnsureArgs {
         Ok(is_new.then_some(id))
     }
 
-    /// Grants the request only once all other initial members are known to be empty. None of them can then form a second
+    /// Grants the request only once all other voters are known to be empty. None of them can then form a second
     /// cluster, neither as a part of the old quorum nor by a recovery of its own.
     async fn recover(&self, connection: &Connection, owner: Identity, id: u64) -> anyhow::Result<Start> {
         let port = self.listen_metrics.context("--recover needs --listen-metrics")?.port();
+        let disk = RealDisk::new();
+        let _lock = disk.lock(&self.member.data_dir)?;
+        let requests = RecoveryRequests::new(&disk, &self.member.data_dir);
+        let mut unlisted = requests.voters(&self.member.wal_dir())?;
+        unlisted.retain(|voter| {
+            voter.id != owner.member_id && !self.initial_urls().any(|url| voter.peer_urls.contains(&url))
+        });
+        if !unlisted.is_empty() {
+            let urls = unlisted.into_iter().flat_map(|voter| voter.peer_urls).collect::<Vec<_>>().join(", ");
+            errln!(
+                "Recovery {id} is declined, because --initial-cluster (replicas in the Helm chart) omits voters that may \
+                 have data: {}. Another attempt needs all voters and a new id.",
+                text::line(&urls)
+            );
+            requests.handle(id, false)?;
+            return Ok(Start::Restart(owner));
+        }
         let others = Founding::new(port, &self.initial_cluster, &self.member.peer_urls);
         let decide = async || match others.obstacle(connection, &[]).await {
             None => Ok(Start::Recover(owner)),
@@ -176,8 +193,7 @@ impl EnsureArgs {
             }
         };
         let start = self.retry("The recovery waits", decide).await?;
-        RecoveryRequests::new(&RealDisk::new(), &self.member.data_dir)
-            .handle(id, matches!(start, Start::Recover(_)))?;
+        requests.handle(id, matches!(start, Start::Recover(_)))?;
         Ok(start)
     }
 

@@ -12,7 +12,7 @@
 
 #[cfg(feature = "rocksdb")]
 mod fetch;
-mod notes;
+pub(crate) mod notes;
 mod scrub;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod sources;

@@ -20,13 +20,17 @@ const REPAIRS_FILE: &str = "repairs";
 pub(super) type Peer = (u64, String);
 
 /// The notes of one member.
-pub(super) struct Notes {
+pub(crate) struct Notes {
     dir: PathBuf,
 }
 
 impl Notes {
     pub(super) fn of(config: &Config) -> Self {
-        Self { dir: config.data_dir.join("member") }
+        Self::in_dir(config.data_dir.join("member"))
+    }
+
+    pub(crate) fn in_dir(dir: PathBuf) -> Self {
+        Self { dir }
     }
 
     /// The directory of the notes and of the state.
@@ -36,7 +40,7 @@ impl Notes {
 
     /// The other members, as the last run knew them, the best source for a snapshot first. `None` if the file is
     /// missing or cannot be read.
-    pub(super) fn peers(&self) -> Option<Vec<Peer>> {
+    pub(crate) fn peers(&self) -> Option<Vec<Peer>> {
         let peer = |line: &str| {
             let (id, url) = line.split_once(' ')?;
             Some((u64::from_str_radix(id, 16).ok()?, url.to_owned()))
