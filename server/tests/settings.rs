@@ -77,3 +77,21 @@ fn every_setting_with_an_effect_is_logged() {
         names.filter(|name| !NOT_LOGGED.contains(name) && !logs.contains(&format!("\"{name}\":"))).collect();
     assert!(missing.is_empty(), "the start does not log {missing:?}");
 }
+
+#[test]
+fn check_does_not_call_the_database_of_a_running_etcd_lost() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [database, _] = ["snap/db", "wal/0000000000000000-0000000000000000.wal"].map(|name| {
+        let path = dir.path().join("member").join(name);
+        std::fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+        std::fs::File::create(path).expect("created")
+    });
+    database.lock().expect("locked, as by etcd");
+    let mut check = daymark_tests::process::Program::daymark().command();
+    check.args(["check", "-w", "json", "--daymark-take-over", "--data-dir=."]).current_dir(dir.path());
+    check.args(["--listen-peer-urls=http://127.0.0.1:0", "--listen-client-urls=unix://client:0"]);
+    let output = check.arg("--advertise-client-urls=unix://client:0").output().expect("it runs");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(said.contains("stop etcd; with --for-restart") && !said.contains("replace the member"), "{said}");
+}

@@ -101,6 +101,10 @@ impl<'a> Inspection<'a> {
         self.checks.extend(lines.into_iter().map(|(outcome, text)| Check { outcome, subject, text }));
     }
 
+    fn has_failed(&self, subject: &str) -> bool {
+        self.checks.iter().any(|check| check.subject == subject && check.outcome == Outcome::Failed)
+    }
+
     fn client_certificate(&mut self) -> Result<Option<String>, StartError> {
         let Some(options) = self.config.client_tls.as_ref().filter(|_| self.config.needs_tls()) else {
             return Ok(None);
@@ -232,7 +236,8 @@ impl<'a> Inspection<'a> {
     /// cluster.
     fn cluster(&mut self) -> Result<Option<String>, StartError> {
         let config = self.config;
-        if self.is_initialized {
+        // A start ends at an unusable data directory. The code below would mistake it for one that has lost its data.
+        if self.is_initialized || self.has_failed("data directory") {
             return Ok(None);
         }
         if config.discovery.is_some() {
@@ -241,12 +246,11 @@ impl<'a> Inspection<'a> {
         let mut names = HostNames::of_system();
         let mut resolve = |urls: &[String]| names.resolve(urls);
         // The peers cannot be asked with an unusable certificate. Making a self-signed one would write files.
-        let lacks_certificate =
-            self.checks.iter().any(|check| check.subject == "certificates" && check.outcome == Outcome::Failed)
-                || config
-                    .peer_tls
-                    .as_ref()
-                    .is_some_and(|tls| matches!(tls.server.certificate, CertificateSource::SelfMade { .. }));
+        let lacks_certificate = self.has_failed("certificates")
+            || config
+                .peer_tls
+                .as_ref()
+                .is_some_and(|tls| matches!(tls.server.certificate, CertificateSource::SelfMade { .. }));
         if lacks_certificate {
             identity::identity_by_flags(config, &mut resolve)?;
             return Ok(Some(
