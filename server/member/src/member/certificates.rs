@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_core::metrics::exposition::Exposition;
+use daymark_diagnostics::health::certificates::NOTICE_SECS;
 use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
 use daymark_net::listen::tls::{ProxyCertificate, Tls};
 
@@ -13,6 +14,8 @@ use crate::peers::tls::PeerTls;
 /// How often the certificate files are checked for changes. Handshakes check them, too, but may be rare, because
 /// connections live for months.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval while a renewal is due, so that `daymark status` and the alerts confirm it promptly.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS configurations that hold this member's certificates.
 #[derive(Clone, Default)]
@@ -70,10 +73,33 @@ impl OwnCertificates {
             let left = left.map_or(DAY, |left| Duration::from_secs(left.unsigned_abs())).min(DAY);
             let started = Instant::now();
             while started.elapsed() < left {
-                tokio::time::sleep(RELOAD_INTERVAL.min(left.saturating_sub(started.elapsed()))).await;
+                let interval = reload_interval(self.list().iter().map(OwnCertificate::left));
+                tokio::time::sleep(interval.min(left.saturating_sub(started.elapsed()))).await;
                 self.reload().await;
             }
             self.list().iter().for_each(OwnCertificate::report_expiry);
+        }
+    }
+}
+
+fn reload_interval(seconds_left: impl IntoIterator<Item = i64>) -> Duration {
+    if seconds_left.into_iter().any(|left| left <= NOTICE_SECS) { RENEWAL_INTERVAL } else { RELOAD_INTERVAL }
+}
+
+#[cfg(test)]
+mod tests {
+    use daymark_diagnostics::health::certificates::judge;
+
+    use super::*;
+
+    #[test]
+    fn files_are_checked_every_second_while_status_asks_for_a_renewal() {
+        let year = 365 * 24 * 3600;
+        assert_eq!(reload_interval([year]), RELOAD_INTERVAL);
+        let is_reported = |left: &i64| judge("", daymark_tls::Time(year + left), year, "", "").is_some();
+        let earliest = (0..year).step_by(3600).filter(is_reported).max().expect("a warning");
+        for left in [earliest, 1, -1] {
+            assert_eq!(reload_interval([year, left]), RENEWAL_INTERVAL, "{left}");
         }
     }
 }
