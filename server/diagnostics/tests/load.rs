@@ -147,3 +147,9 @@ fn keys_without_slashes_have_prefixes_too() {
     let load = [("session:eu:#", "", 400), ("user#", "", 300), ("job-#", "", 200), ("leader", "", 100)];
     assert_eq!(prefixes("", 9, &load), ["session:eu:", "user", "job-", "leader"]);
 }
+
+#[test]
+fn prefixes_name_their_tenant() {
+    let load = [("tenant/blue:#", "", 400), ("tenant/red:job-#", "", 300), ("tenant/green:/pods/#", "", 200)];
+    assert_eq!(prefixes("", 9, &load), ["tenant/blue:", "tenant/red:job-", "tenant/green:/pods/"]);
+}

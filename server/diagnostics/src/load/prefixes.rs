@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use daymark_core::subject::TENANT_PREFIX;
+
 use super::Amounts;
 
 /// The part of a load that counts as most of it.
@@ -122,6 +124,10 @@ impl<'a> Tree<'a, '_> {
 /// The length of the shortest directory of `path` that is longer than `from`. In a path without a slash, other
 /// separators end a directory, and so does a number after the first word, as in `user123`.
 fn end_of_directory(path: &[u8], from: usize) -> Option<usize> {
+    if let Some(start) = end_of_tenant(path) {
+        let Some(from) = from.checked_sub(start) else { return Some(start) };
+        return end_of_directory(&path[start..], from).map(|end| start + end);
+    }
     let mut ends = from + 1..=path.len();
     if path.contains(&b'/') {
         return ends.find(|end| path[end - 1] == b'/');
@@ -130,4 +136,11 @@ fn end_of_directory(path: &[u8], from: usize) -> Option<usize> {
     ends.find(|end| {
         SEPARATORS.contains(&path[end - 1]) || *end == word && path.get(word).is_some_and(u8::is_ascii_digit)
     })
+}
+
+/// The length of the `tenant/NAME:` before a tenant's key. It counts as one directory, so that a row names its tenant.
+fn end_of_tenant(path: &[u8]) -> Option<usize> {
+    let rest = path.strip_prefix(TENANT_PREFIX.as_bytes())?;
+    let name_len = rest.iter().take_while(|byte| **byte != b'/').position(|byte| *byte == b':')?;
+    Some(TENANT_PREFIX.len() + name_len + 1)
 }

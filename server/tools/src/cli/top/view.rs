@@ -3,6 +3,7 @@
 use daymark_api::daymark::v1::top_member::State;
 use daymark_api::daymark::v1::trouble::Outcome;
 use daymark_api::daymark::v1::{Origin, SlowRequest, SlowWatcher, TopMember, TopResponse, TopRow, Trouble, Usage};
+use daymark_core::subject::TENANT_PREFIX;
 use daymark_core::text;
 use daymark_storage::mvcc::KeyRange;
 use indicatif::BinaryBytes;
@@ -61,6 +62,9 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
     if !top.tenant.is_empty() {
         page += &format!("This shows only the tenant {}.\n", text::name(&top.tenant));
     }
+    if top.users.iter().any(|user| user.name.starts_with(TENANT_PREFIX.as_bytes())) {
+        page += "The user tenant/NAME stands for everyone who accesses that tenant, including root.\n";
+    }
     if top.restricted {
         page += "This shows only the keys that you may read, and no other user. Root sees everything.\n";
     }
@@ -89,9 +93,14 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
         let call = format!("{} {range}", text::name(&trouble.method));
         [trouble.calls.to_string(), outcome(trouble), member, client, call.trim().into(), text::name(&trouble.reason)]
     };
-    let failed = top.troubles.iter().filter(|trouble| trouble.outcome() != Outcome::Slow && trouble.calls > 0);
-    page +=
-        &table(["IN 5 S", "RESULT", "MEMBER", "CLIENT", "FAILED REQUEST", "ERROR"], failed.take(rows_max).map(trouble));
+    // A tenant's limit may only have delayed a request.
+    for (outcomes, title, detail) in [
+        (&[Outcome::Failed, Outcome::Refused][..], "FAILED REQUEST", "ERROR"),
+        (&[Outcome::Limited][..], "LIMITED REQUEST", "REASON"),
+    ] {
+        let listed = top.troubles.iter().filter(|trouble| outcomes.contains(&trouble.outcome()) && trouble.calls > 0);
+        page += &table(["IN 5 S", "RESULT", "MEMBER", "CLIENT", title, detail], listed.take(rows_max).map(trouble));
+    }
     let slow_request = |slow: &SlowRequest| {
         let [member, client, range] = origin_cells(slow.origin.as_ref(), top);
         let (took, age) = (duration(slow.took_micros as f64 / 1e6), format!("{} s", slow.age_millis / 1000));
@@ -200,4 +209,21 @@ pub fn json(top: &TopResponse) -> Value {
         "slow_requests": top.slow_requests.iter().map(slow_request).collect::<Vec<_>>(),
         "slow_watchers": top.slow_watchers.iter().map(slow_watcher).collect::<Vec<_>>(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_of_a_limited_tenant_are_not_called_failed() {
+        let page = |outcome: Outcome, user: &'static str| {
+            let troubles = vec![Trouble { outcome: outcome.into(), calls: 1, ..Default::default() }];
+            let users = vec![TopRow { name: user.into(), ..Default::default() }];
+            let page = text(&TopResponse { troubles, users, ..Default::default() }, 9);
+            ["FAILED REQUEST", "LIMITED REQUEST", "including root"].map(|words| page.contains(words))
+        };
+        assert_eq!(page(Outcome::Limited, "tenant/blue"), [false, true, true]);
+        assert_eq!(page(Outcome::Refused, "alice"), [true, false, false]);
+    }
 }
