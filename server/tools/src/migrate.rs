@@ -40,7 +40,7 @@ pub struct SwitchFlags {
     /// Switch as soon as the new cluster has caught up. Default: when the line "switch" is typed.
     #[arg(long = "switch")]
     at_once: bool,
-    /// A shell command that leads the clients to the new cluster. It runs right after the switch, but not after --take-back.
+    /// A shell command that points clients at the new cluster. It runs right after the switch, but not after --take-back.
     #[arg(long, value_name = "COMMAND")]
     then: Option<String>,
     /// Undo the switch: stop the new side, if no client has written to it, and let the old one serve again.
@@ -79,9 +79,9 @@ impl MigrateArgs {
             let taken = runtime.wait(self.source.within_timeout(migration.take_back(self.switch.new_is_lost)));
             let revision = taken.context("not taken back; run this command again")?.map_err(explain)?;
             if self.switch.then.is_some() {
-                errln!("note: the command of --then was not run, because it leads the clients to the new cluster");
+                errln!("note: the command of --then was not run, because it points clients at the new cluster");
             }
-            outln!("taken back: the old store serves again, at revision {revision}; lead the clients to it");
+            outln!("taken back: the old store serves again, at revision {revision}; point clients at it");
             return Ok(());
         }
         let ended = runtime.wait(self.source.within_timeout(migration.run())).context(
@@ -92,7 +92,7 @@ impl MigrateArgs {
         let completion = ended.map_err(explain)?;
         let Completion { outcome, revision, .. } = &completion;
         let end = if self.source.tenant().is_some() { "delete the old tenant" } else { "stop the old one" };
-        let next = format!("lead the clients to the new cluster, and {end}");
+        let next = format!("point clients at the new cluster, and {end}");
         match outcome {
             Outcome::Switched(pause) => {
                 outln!("switched at revision {revision} after {:.2} s: {next}", pause.as_secs_f64());

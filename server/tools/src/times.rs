@@ -37,8 +37,7 @@ impl Second {
         let (civil, zone) = split_zone(text);
         let secs = if let Some(ago) = seconds_of(text) {
             now.as_second().saturating_sub_unsigned(ago)
-        } else if civil.contains(':') && civil.bytes().all(|byte| byte.is_ascii_digit() || byte == b':') {
-            let clock = civil.parse::<civil::Time>().map_err(|_| FORMS)?;
+        } else if let Some(clock) = clock_time(&civil) {
             let zone = zone.map_or_else(local_zone, Ok)?;
             let now = zone.to_datetime(now);
             let day = now.date().saturating_sub(i64::from(clock > now.time()).days());
@@ -71,9 +70,31 @@ impl fmt::Display for Second {
     }
 }
 
-/// Reads `2026-03-01T14:05:00Z`, or `2026-03-01 14:05` in the time zone of this machine.
-pub fn parse_date_and_time(text: &str) -> Result<Timestamp, String> {
-    date_and_time(text, local_zone).ok_or("a time is expected, as in \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z")?
+/// Reads the time of a restore: a date with a time, or `14:05` for earlier today.
+///
+/// This is stricter than [`Second::parse`]. Members are restored one by one, so `10m` would give each a different state.
+/// And a restore has no preview, so a time that is slightly ahead of the clock must not select yesterday's state.
+pub fn parse_restore_time(text: &str) -> Result<Timestamp, String> {
+    restore_time_at(text, Timestamp::now(), local_zone)
+}
+
+fn restore_time_at(text: &str, now: Timestamp, local_zone: LocalZone) -> Result<Timestamp, String> {
+    const FORMS: &str = "a time is expected, as in 14:05 (today), \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z";
+    let (civil, zone) = split_zone(text);
+    let Some(clock) = clock_time(&civil) else { return date_and_time(text, local_zone).ok_or(FORMS)? };
+    let zone = zone.map_or_else(local_zone, Ok)?;
+    let now = zone.to_datetime(now);
+    if clock > now.time() {
+        let yesterday = now.date().saturating_sub(1.days());
+        return Err(format!("it is only {:.0} now; for yesterday, write \"{yesterday} {text}\"", now.time()));
+    }
+    in_zone(now.date().to_datetime(clock), &zone)
+}
+
+/// Reads `14:05` or `14:05:30`.
+fn clock_time(text: &str) -> Option<civil::Time> {
+    let is_clock = text.contains(':') && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b':');
+    text.parse::<civil::Time>().ok().filter(|_| is_clock)
 }
 
 /// `None` if `text` has another form.
@@ -207,6 +228,19 @@ impl Moment {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restore_takes_a_clock_time_only_of_today() {
+        let now = "2026-03-01T12:10:00Z".parse::<Timestamp>().unwrap();
+        let read = |text| restore_time_at(text, now, || Ok(TimeZone::fixed(jiff::tz::offset(2))));
+        for text in ["14:05", "12:05Z", "9:05:00-03", "2026-03-01 14:05"] {
+            assert_eq!(read(text).unwrap().as_second(), now.as_second() - 300, "{text}");
+        }
+        assert_eq!(read("14:11").unwrap_err(), "it is only 14:10:00 now; for yesterday, write \"2026-02-28 14:11\"");
+        for text in ["10m", "1405", "25:00"] {
+            assert!(read(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn times_are_read_as_people_write_them() {

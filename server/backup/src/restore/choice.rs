@@ -100,7 +100,13 @@ fn at_time(place: &Place, catalog: &Catalog, spans: &[Span], time: Time) -> Resu
     let before =
         before.or_fail_with(ErrorKind::NotBackedUp, || format!("the backups begin after {time}; {SEE_LIST}"))?;
     let (end, flags) = (before.to_time, catalog.flags_for(before.series, before.to_revision));
-    require!(time <= end, NotBackedUp, "the backups do not have {time}; the last one before it is of {end}: {flags}");
+    let may_arrive = spans.iter().all(|span| span.to_time < time);
+    let advice = if may_arrive { "; if a backup is still running, wait for its next save and try again" } else { "" };
+    require!(
+        time <= end,
+        NotBackedUp,
+        "the backups do not have {time}; the last one before it is of {end}: {flags}{advice}"
+    );
     // Ranges overlap if a clock was wrong, or if two backups have written to the place.
     let (mut known, mut refusals) = (Vec::new(), Vec::new());
     for span in spans.iter().filter(|span| (span.from_time..=span.to_time).contains(&time)) {

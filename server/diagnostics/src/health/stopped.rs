@@ -70,7 +70,7 @@ impl Stop {
                 format!("The switch of a migration has stopped the writes of {store}."),
                 "No data is damaged. The migration uses the alarm CORRUPT for that.",
                 format!(
-                    "If the migration has not reported its switch, run it again. Then lead the clients to the new \
+                    "If the migration has not reported its switch, run it again. Then point clients at the new \
                      cluster, and {end}. Do not end the alarm: both would take writes."
                 ),
             ),
@@ -78,7 +78,7 @@ impl Stop {
                 "moved",
                 format!("A move has handed {store} over to {}.", text::name(place)),
                 "What is left here serves no client. No data is damaged.",
-                format!("If the move has not reported its switch, run it again. Then lead the clients there, and {end}."),
+                format!("If the move has not reported its switch, run it again. Then point clients there, and {end}."),
             ),
         }
     }

@@ -9,7 +9,7 @@ use daymark_backup::{Choice, Identities, Location, NewestBackup, Recipients, Tim
 
 use crate::blocking::Background;
 use crate::etcd_snapshot::{input, progress};
-use crate::times::parse_date_and_time;
+use crate::times::parse_restore_time;
 
 /// How an object store is reached. The key is in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Args, Clone, Debug)]
@@ -128,7 +128,8 @@ fn variable(name: &str) -> anyhow::Result<Option<String>> {
 /// The flags that choose a state.
 #[derive(Args, Copy, Clone, Debug)]
 pub struct ChoiceFlags {
-    /// Restore the state at this time, as in "2026-03-01 14:05" (local) or 2026-03-01T14:05Z. Default: the newest.
+    /// Restore the state at this time, as in 14:05 (today), "2026-03-01 14:05" (both local) or 2026-03-01T14:05Z.
+    /// Default: the newest.
     #[arg(long, value_parser = time)]
     time: Option<Time>,
     /// Restore the state at this revision.
@@ -150,7 +151,7 @@ impl From<ChoiceFlags> for Choice {
 }
 
 fn time(text: &str) -> Result<Time, String> {
-    parse_date_and_time(text).map(|time| Time(time.as_millisecond()))
+    parse_restore_time(text).map(|time| Time(time.as_millisecond()))
 }
 
 pub fn series_id(text: &str) -> Result<u32, &'static str> {
@@ -161,7 +162,7 @@ pub fn series_id(text: &str) -> Result<u32, &'static str> {
 /// The flags of a command that may look at backups.
 #[derive(Args, Clone, Debug)]
 pub struct BackupsFlags {
-    /// Also check that this cluster can be restored from these backups: a directory, or s3://BUCKET/PREFIX.
+    /// Also check that this cluster can be restored from these backups: a directory, or an s3://, gs:// or az:// URL.
     #[arg(long, value_name = "PLACE")]
     pub backups: Option<String>,
     #[command(flatten)]

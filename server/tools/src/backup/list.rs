@@ -13,7 +13,7 @@ use crate::blocking::Background;
 /// The flags of `daymark backup list`.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// A directory, or s3://BUCKET/PREFIX.
+    /// A directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     #[arg(long, value_name = "PLACE")]
     from: String,
     /// Of the tenants, show only those with this name.

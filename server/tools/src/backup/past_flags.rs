@@ -12,7 +12,8 @@ use crate::blocking::Background;
 /// The flags of a command that may read the past from a backup.
 #[derive(Args, Clone, Debug)]
 pub struct PastFlags {
-    /// Read compacted history from a snapshot file, or from the backups in a directory or s3://BUCKET/PREFIX. With
+    /// Read compacted history from a snapshot file, or from the backups in a directory or at
+    /// an s3://, gs:// or az:// URL. With
     /// --fleet, {cell} stands for each cell that the tenant has been in.
     #[arg(long, value_name = "PLACE")]
     from: Option<String>,

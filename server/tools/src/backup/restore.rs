@@ -19,9 +19,11 @@ use crate::tenant_fill;
 
 /// The flags of `daymark backup restore`.
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("command_timeout", |flag| flag.help("Not accepted: a restore has no time limit")))]
 pub struct RestoreArgs {
-    /// A directory or s3://BUCKET/PREFIX with backups; or one snapshot as a file, a pipe, or - for standard input.
-    /// With --fleet, {cell} in it stands for the cell in which --tenant was at that time.
+    /// Backups in a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; or one snapshot as a
+    /// file, a pipe, or - for standard input. With --fleet, {cell} in it stands for the cell in which --tenant was at
+    /// that time.
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]

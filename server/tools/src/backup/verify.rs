@@ -11,7 +11,7 @@ use crate::blocking::Background;
 /// The flags of `daymark backup verify`.
 #[derive(Args, Clone, Debug)]
 pub struct VerifyArgs {
-    /// A directory, or s3://BUCKET/PREFIX.
+    /// A directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]

@@ -99,7 +99,7 @@ backup list --from /var/backups/daymark
 backup restore --from /var/backups/daymark --time '2026-03-01 14:05' --data-dir restored
 backup run --to s3://backups/cluster-a --once
 backup verify --from /var/backups/daymark
-migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379
+migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --snapshot etcd.db
 mirror config/ --endpoints 10.0.0.1:2379 --to cloud.example.org:2379 --to-namespace east/
 bench put --clients 100 --total 100000
 bench range jobs/1 --total 100000

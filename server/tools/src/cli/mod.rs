@@ -353,6 +353,18 @@ mod tests {
     }
 
     #[test]
+    fn help_shows_what_restore_and_migrate_accept() {
+        let help =
+            |name| tree().try_get_matches_from(words(&format!("daymark {name} --help"))).unwrap_err().to_string();
+        let restore = help("backup restore");
+        assert!(
+            restore.contains("gs://") && restore.contains("az://") && restore.contains("Not accepted"),
+            "{restore}"
+        );
+        assert!(help("migrate").contains("--snapshot etcd.db"));
+    }
+
+    #[test]
     fn the_tree_is_consistent() {
         tree().debug_assert();
     }

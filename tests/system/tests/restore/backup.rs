@@ -176,6 +176,8 @@ async fn any_moment_is_restored(backups: &Backups, program: &Program) {
     assert_eq!((lease.granted_ttl, lease.keys.len()), (5_004, 5));
     let refused = backups.restore(&["--time", "2001-01-01 10:00"]).await.err().expect("too early");
     assert!(refused.contains("the backups begin after 2001-01-01"), "{refused}");
+    let refused = backups.restore(&["--time", "2201-01-01 10:00"]).await.err().expect("not saved yet");
+    assert!(refused.contains("wait for its next save"), "{refused}");
     let refused = backups.restore(&["--revision", &(last + 1).to_string()]).await.err().expect("too late");
     assert!(refused.contains("do not have revision"), "{refused}");
 }
