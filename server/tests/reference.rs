@@ -13,7 +13,7 @@ const PAGE: &str = "../docs/reference/settings.md";
 /// The line after which the page is generated.
 const MARKER: &str =
     "<!-- The rest is generated: DAYMARK_GENERATED=write ./test.sh -p daymark-server reference:: -->\n";
-const COLUMNS: [&str; 5] = ["flag", "variable", "key in a file", "default", "meaning"];
+const COLUMNS: [&str; 4] = ["flag", "key in a file", "default", "meaning"];
 
 /// Escapes what Markdown would take for markup. An underscore within a word is none, and stays easy to search for.
 fn prose(text: &str) -> String {
@@ -70,8 +70,10 @@ fn row(flag: &Flag) -> String {
         Handling::Accepted(why) => format!("{}. No effect: {why}", flag.meaning),
         Handling::Refused(why) => format!("{}. Refused: {why}", flag.meaning),
     };
-    let (name, variable) = (code(&name.unwrap_or_default()), code(&variable(flag).unwrap_or_default()));
-    line(&[name, variable, code(flag.key) + form, code(flag.default), prose(&meaning)])
+    let by_rule = format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_"));
+    let has_variable = name.is_some() && flag.name != "version";
+    assert_eq!(variable(flag), has_variable.then_some(by_rule), "{PAGE} states this rule for variables");
+    line(&[code(&name.unwrap_or_default()), code(flag.key) + form, code(flag.default), prose(&meaning)])
 }
 
 fn reference() -> String {
@@ -97,7 +99,7 @@ fn reference() -> String {
     text += &section("Accepted without effect", intro, &COLUMNS, rows(|it| matches!(it, Handling::Accepted(_))));
     let intro = "With another value than the default, the member does not start.";
     text += &section("Refused", intro, &COLUMNS, rows(|it| matches!(it, Handling::Refused(_))));
-    let keys = file::WITHOUT_EFFECT.iter().map(|key| line(&["", "", &code(key), "", "has no effect here"]));
+    let keys = file::WITHOUT_EFFECT.iter().map(|key| line(&["", &code(key), "", "has no effect here"]));
     text + &section("Ignored", "They cause no warning.", &COLUMNS, rows(|it| it == Handling::Silent).chain(keys))
 }
 
