@@ -232,18 +232,21 @@ class Round:
         for member in self.members:
             member.kill()
 
-    def restore(self) -> None:
-        file, tools = f"{self.root}/snapshot.db", os.path.dirname(self.etcd)
-        self.under_load(lambda: None)
+    def save_snapshot(self) -> None:
+        file = f"{self.root}/snapshot.db"
         run([f"{TOOLS}/etcd-3.7.1/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
              *["--user=root:root"] * ("users" in self.variants)])
         # The hashkv of etcd 3.6 panics at a key with a lease.
         hashers = ([self.daymark, "etcdutl"], [f"{TOOLS}/etcd-3.7.1/etcdutl"])
         hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in hashers}
         assert len(hashes) == 1, hashes
+
+    def restore(self, members: Sequence[Member]) -> None:
+        file = f"{self.root}/snapshot.db"
+        tools = f"{TOOLS}/etcd-3.6.5" if "etcd 3.6.5" in self.variants else f"{TOOLS}/etcd-3.7.1"
         self.kill_all()
         bump = self.random.choice([[], ["--bump-revision=1000", "--mark-compacted"]])
-        for member in self.members:
+        for member in members:
             shutil.rmtree(member.wal_dir)
             shutil.rmtree(f"{member.dir}/member")
             # etcdutl's hashkv has changed the file.
@@ -347,7 +350,9 @@ class Round:
 
     def play(self) -> None:
         if "restored" in self.variants:
-            self.restore()
+            self.under_load(lambda: None)
+            self.save_snapshot()
+            self.restore(self.members)
         with contextlib.ExitStack() as stack:
             for member in self.members:
                 stack.enter_context(repeated(self.writer(member), 0.05 * len(self.members)))
@@ -359,7 +364,11 @@ class Round:
         self.lost_by_etcd = {write for write in self.missing_writes(etcd) if self.acknowledged[write] == self.etcd}
         for name, writes in missing.items():
             assert writes <= self.lost_by_etcd, f"{name} has lost {sorted(writes - self.lost_by_etcd)}"
-        ours.assert_continues(eventually(lambda: dump(self.client(etcd))))
+        theirs = eventually(lambda: dump(self.client(etcd)))
+        # Only a log that etcdutl has just written ends in term 1.
+        if etcd.last_logged("last-entry").startswith("1-"):
+            assert ours.tables.pop("cluster") != theirs.tables.pop("cluster"), "old members could join the restored cluster"
+        ours.assert_continues(theirs)
 
     def assert_refuses(self, member: Member, words: str) -> None:
         self.start(member, self.daymark)
@@ -453,7 +462,25 @@ def wrong_directories(it: Round) -> None:
     it.finish(it.members)
 
 
-MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories)
+def old_member_after_restore(it: Round) -> None:
+    """A member that has missed a restore by etcdutl has the longest log, but must stay outside."""
+    old, *restored = it.members
+    it.save_snapshot()
+    it.finish(it.members)
+    it.restore(restored)
+    it.finish(restored)
+    eventually(lambda: it.client(restored[0]).call("kv/put", key=encoded("new")))
+    it.start(old, it.daymark)
+
+    def expect_refusal() -> None:
+        if "cluster ID mismatch" not in old.said():
+            raise Failed("the old member was not refused")
+
+    eventually(expect_refusal)
+    assert eventually(lambda: it.client(restored[1]).call("kv/range", key=encoded("new"))).get("kvs")
+
+
+MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories, old_member_after_restore)
 
 
 def play(program: str, has_mishaps: bool, seed: int, foundings: int = 3) -> set[str] | None:
@@ -499,7 +526,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="twelve pair each size with each version. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
-    parser.add_argument("--mishaps", action="store_true", help="play five fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play six fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
         del os.environ[name]

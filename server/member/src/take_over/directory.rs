@@ -44,6 +44,8 @@ pub(super) struct Outcome {
     /// Whether it is the converted state, and not the fetched one.
     pub is_source: bool,
     pub applied: LogId,
+    /// It differs from etcd's only after a restore.
+    pub cluster_id: u64,
 }
 
 /// The data directory of a member that takes over.
@@ -153,7 +155,8 @@ impl Record {
     /// A line of JSON, and a line with its checksum.
     fn encode(&self) -> String {
         let mut json = self.status.to_json();
-        if let Some(Outcome { is_source, applied }) = self.outcome {
+        if let Some(Outcome { is_source, applied, cluster_id }) = self.outcome {
+            json["new_cluster"] = cluster_id.into();
             json["is_source"] = is_source.into();
             json["applied"] = json!([applied.term, applied.index]);
         }
@@ -163,7 +166,9 @@ impl Record {
 
     fn decode(line: &str) -> Option<Self> {
         let json: Value = serde_json::from_str(line).ok()?;
-        let outcome = log_id(&json["applied"]).map(|applied| Outcome { is_source: json["is_source"] == true, applied });
+        let outcome = log_id(&json["applied"]).zip(json["new_cluster"].as_u64());
+        let outcome =
+            outcome.map(|(applied, cluster_id)| Outcome { is_source: json["is_source"] == true, applied, cluster_id });
         Some(Self { status: Status::from_json(&json)?, outcome })
     }
 }
@@ -177,7 +182,7 @@ mod tests {
     use super::*;
 
     const OWNER: Identity = Identity { cluster_id: 1, member_id: 2 };
-    const OUTCOME: Outcome = Outcome { is_source: true, applied: LogId { term: 3, index: 9 } };
+    const OUTCOME: Outcome = Outcome { is_source: true, applied: LogId { term: 3, index: 9 }, cluster_id: 1 };
     /// Each file before and after the installation.
     const MOVES: [[&str; 2]; 3] = [
         ["/d/member/snap/db", "/d/member/etcd-snap/db"],

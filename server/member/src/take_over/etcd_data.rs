@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_storage::bbolt::BboltReader;
+use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, DiskFile, OpenMode};
 use daymark_storage::{LogId, StorageError};
 use prost::Message;
@@ -14,6 +15,7 @@ use prost::Message;
 use super::etcd_log::EtcdLog;
 use super::etcd_members::EtcdMembers;
 use crate::bootstrap::etcd_files::log_files;
+use crate::bootstrap::ids::restored_identity;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::member::wal_dir;
@@ -129,6 +131,12 @@ impl EtcdData {
     /// Whether `etcdutl snapshot restore` has made the directory, and etcd has not served from it.
     pub fn is_restored(&self) -> bool {
         is_restored(&self.log)
+    }
+
+    /// The id of a cluster that begins with a restore of this database. etcdutl derives the old cluster's id again, but
+    /// restarts the log. With that id, a returning member of the old cluster would win elections and undo the restore.
+    pub fn restored_cluster_id(&self) -> u64 {
+        restored_identity(self.log.identity, crc32c(&self.database.revision.to_le_bytes())).cluster_id
     }
 
     /// Fails if the voters are not known for certain, so that no majority of them can be counted. Also fails if etcd has

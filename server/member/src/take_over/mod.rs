@@ -75,7 +75,7 @@ pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
     if outcome.is_source {
         tracing::info!("a majority chose this member's data");
     }
-    directory.install(Identity { cluster_id: status.cluster_id, member_id: status.id }, outcome)?;
+    directory.install(Identity { cluster_id: outcome.cluster_id, member_id: status.id }, outcome)?;
     tracing::info!(originals = ?directory.originals(), "took over etcd's data directory");
     Ok(())
 }
@@ -91,7 +91,7 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
             return Ok(Some(format!("the member will continue its take-over of {dir}")));
         }
         EtcdFiles::Data => {}
-        _ => return Ok(None),
+        _ => return refuse_wrong_directory(config, &directory).map(|()| None),
     }
     let database = directory.member().join("snap/db");
     match lock(&database) {
@@ -267,8 +267,8 @@ impl<'a> TakeOver<'a> {
     fn agree(&mut self, import: ImportDatabase) -> Result<Outcome, StartError> {
         loop {
             let survey = self.survey();
-            if let Some(applied) = self.fetch(&survey)? {
-                return Ok(Outcome { is_source: false, applied });
+            if let Some(outcome) = self.fetch(&survey)? {
+                return Ok(outcome);
             }
             if !self.config.force_new_cluster {
                 self.data.check_may_vote()?;
@@ -282,7 +282,11 @@ impl<'a> TakeOver<'a> {
                 Step::Pledge(_) => {}
                 Step::Wait => self.wait(&survey),
                 Step::Convert => self.convert(import)?,
-                Step::Found => return Ok(Outcome { is_source: true, applied: self.data.first_own_entry() }),
+                Step::Found => {
+                    let cluster_id =
+                        if self.data.is_restored() { self.data.restored_cluster_id() } else { self.status.cluster_id };
+                    return Ok(Outcome { is_source: true, applied: self.data.first_own_entry(), cluster_id });
+                }
             }
         }
     }
@@ -292,7 +296,8 @@ impl<'a> TakeOver<'a> {
         let urls: Vec<_> = self.urls.iter().filter(|url| !own.contains(url)).collect();
         let tls = self.ports.server.peer_tls.as_deref();
         let patience = round_trip_timeout(self.config);
-        let survey = self.runtime.block_on(Survey::take(&self.status, &urls, tls, patience));
+        let survey =
+            self.runtime.block_on(Survey::take(&self.status, self.data.restored_cluster_id(), &urls, tls, patience));
         self.urls.extend(survey.others.iter().flat_map(|other| other.voters.values()).flatten().cloned());
         let listed = survey.finished.values().flat_map(|cluster| &cluster.members);
         self.urls.extend(listed.flat_map(|member| member.peer_ur_ls.clone()));
@@ -350,8 +355,11 @@ impl<'a> TakeOver<'a> {
         Ok(())
     }
 
-    /// Gets the state from a member that has finished, if there is one. Returns the last entry of that state.
-    fn fetch(&mut self, survey: &Survey) -> Result<Option<LogId>, StartError> {
+    /// Gets the state from a member that has finished, if there is one.
+    fn fetch(&mut self, survey: &Survey) -> Result<Option<Outcome>, StartError> {
+        let Some(cluster_id) = survey.finished.values().next().map(|cluster| cluster.cluster_id) else {
+            return Ok(None);
+        };
         let id = self.status.id;
         let mut sources = Vec::new();
         for (url, cluster) in &survey.finished {
@@ -380,7 +388,7 @@ impl<'a> TakeOver<'a> {
         // A member that was started on an empty directory has no state to give while it waits for a cluster.
         let least_index = if survey.finished.values().all(is_serving) { 1 } else { self.data.committed() + 1 };
         let asking = Asking {
-            identity: self.data.log.identity,
+            identity: Identity { cluster_id, member_id: id },
             least: LogId { term: 0, index: least_index },
             tls: self.ports.server.peer_tls.as_deref(),
             election: self.config.election,
@@ -398,7 +406,7 @@ impl<'a> TakeOver<'a> {
                 }
                 let applied = received.manifest().applied;
                 replacement.install(received)?;
-                Ok(Some(applied))
+                Ok(Some(Outcome { is_source: false, applied, cluster_id }))
             }
             Err(NoSnapshot::Removed) => Err(identity::removed(id)),
             Err(NoSnapshot::Disk(error)) => Err(error.into()),

@@ -32,13 +32,20 @@ enum Answer {
 }
 
 impl Survey {
-    /// Asks all `urls` at once. `patience` limits each round trip.
-    pub async fn take(me: &Status, urls: &[&String], tls: Option<&PeerTls>, patience: Duration) -> Self {
+    /// Asks all `urls` at once. `patience` limits each round trip. Members that have finished have the cluster id
+    /// of `me`, or `restored_id` if their source was just restored. All in `finished` have the same one.
+    pub async fn take(
+        me: &Status,
+        restored_id: u64,
+        urls: &[&String],
+        tls: Option<&PeerTls>,
+        patience: Duration,
+    ) -> Self {
         let answers = join_all(urls.iter().map(|url| ask(url, tls, patience))).await;
         let mut survey = Self::default();
         for (&url, answer) in urls.iter().zip(answers) {
             match answer {
-                Ok(Answer::Finished(cluster)) if cluster.cluster_id == me.cluster_id => {
+                Ok(Answer::Finished(cluster)) if [me.cluster_id, restored_id].contains(&cluster.cluster_id) => {
                     survey.finished.insert(url.clone(), cluster);
                 }
                 Ok(Answer::TakingOver(other)) if other.cluster_id == me.cluster_id => {
@@ -52,6 +59,9 @@ impl Survey {
                 Ok(_) => survey.missing.push(format!("{url}: it belongs to another cluster")),
                 Err(why) => survey.missing.push(why),
             }
+        }
+        if survey.finished.values().any(|cluster| cluster.cluster_id == restored_id) {
+            survey.finished.retain(|_, cluster| cluster.cluster_id == restored_id);
         }
         survey
     }
