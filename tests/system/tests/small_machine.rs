@@ -31,7 +31,8 @@ fn start(test: &str) -> Option<(Server, TempDir)> {
         fs::write(groups.path().join(name), LIMIT_BYTES.to_string()).expect("written");
     }
     let program = Program::daymark().with_mount_or_skip(test, groups.path(), "/sys/fs/cgroup")?;
-    Some((Server::start(&program, &[]), groups))
+    // The request timeout follows from this one.
+    Some((Server::start(&program, &["--election-timeout=30000"]), groups))
 }
 
 #[tokio::test]

@@ -25,12 +25,13 @@ use daymark_core::backlog::Caller;
 use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::memory;
 use daymark_core::request::Reply;
 use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
-use daymark_state::apply::reply_memory::HeldReply;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
+use daymark_state::published::reply_memory::HeldReply;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
@@ -372,11 +373,13 @@ impl Reader {
             let deadline = Instant::now() + time_left().map_or(wait_max, |left| wait_max.min(left / 2));
             share = self.write_shortage.repeat(budget, deadline, async || budget.write_share(bytes)).await;
         }
-        if share.is_err() && !is_small && daymark_core::memory::is_exhausted(budget.used(), budget.bytes_max(), bytes) {
+        if share.is_err() && !is_small && memory::is_exhausted(budget.used(), budget.bytes_max(), bytes) {
             return Err(Error::AnswerLost);
         }
         let Some(incomplete) = held.incomplete.take() else { return result };
         let _share = share.or_else(|_| budget.waiting_share(if is_small { 0 } else { bytes }, false))?;
+        // No measurement shows the values until they are read.
+        let _announcement = memory::Announcement::new(2 * bytes);
         // Most other errors would invite the client to repeat the write.
         let completed = self.pool.run_cold(move || incomplete.complete()).await;
         completed.map_err(|error| if let Error::Internal(_) = error { error } else { Error::AnswerLost })

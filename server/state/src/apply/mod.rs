@@ -11,7 +11,6 @@ mod counts;
 mod log_lines;
 mod quick;
 pub mod registry;
-pub mod reply_memory;
 mod space;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
 pub mod state;
@@ -40,8 +39,8 @@ use daymark_storage::snapshot::Received;
 use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
 
-use crate::published::Published;
 use crate::published::mailbox::{Answer, BatchReplies, Mailbox, ReplyTo};
+use crate::published::{Published, reply_memory};
 
 use log_lines::AuthLine;
 use registry::Registry;

@@ -17,8 +17,8 @@ use daymark_raft::{Observer, ProposeError, Stage, Waiter};
 use daymark_storage::mvcc::{Event, KeyRange, KeyValue, Pin};
 use tokio::sync::Notify;
 
+use super::reply_memory::HeldReply;
 use super::watched::WatchedKeys;
-use crate::apply::reply_memory::HeldReply;
 
 /// A net thread is woken for events that none of its watchers wants, once they have this many revisions or fill a
 /// quarter of its queue. Until then they wait for its next tick. It must be able to take them all at once, before it

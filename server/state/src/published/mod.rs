@@ -19,6 +19,7 @@ pub mod journals;
 pub mod leases;
 pub mod mailbox;
 pub mod members;
+pub mod reply_memory;
 pub mod tenancy;
 pub mod watched;
 

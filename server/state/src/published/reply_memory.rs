@@ -20,7 +20,7 @@ use daymark_storage::mvcc::{Keyspace, Pin};
 use crate::published::mailbox::Answer;
 
 /// A reply whose key-value pairs take at most this many bytes is not charged to the budget. Its call takes as much.
-pub(super) const UNCOUNTED_REPLY_BYTES: usize = 2 << 10;
+pub(crate) const UNCOUNTED_REPLY_BYTES: usize = 2 << 10;
 
 /// The memory of a large reply on its way to the transport.
 pub struct HeldReply {
@@ -66,7 +66,7 @@ const DROPPED: Bytes = Bytes::from_static(b"?");
 
 /// Charges a reply with `bytes` of pairs to `budget`. Complete replies may take a quarter of it. The reply is lost only
 /// if not even its keys fit. `keyspace` is that of the write, whose batch must not be published yet.
-pub(super) fn hold(mut reply: Reply, bytes: usize, budget: &Arc<Budget>, keyspace: &Keyspace) -> Answer {
+pub(crate) fn hold(mut reply: Reply, bytes: usize, budget: &Arc<Budget>, keyspace: &Keyspace) -> Answer {
     let mut share = budget.share();
     let used = budget.used();
     if used == 0 || (used + bytes <= budget.bytes_max() / 4 && memory::draw(bytes) == Pressure::Low) {
@@ -101,7 +101,7 @@ pub(super) fn hold(mut reply: Reply, bytes: usize, budget: &Arc<Budget>, keyspac
 }
 
 /// The memory of the key-value pairs in a reply.
-pub(super) fn pairs_bytes(reply: &mut Reply) -> usize {
+pub(crate) fn pairs_bytes(reply: &mut Reply) -> usize {
     let mut bytes = 0;
     for_each_pair(reply, &mut |pair| bytes += pair.key.len() + pair.value.len() + limits::PAIR_OVERHEAD_BYTES);
     bytes
