@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use daymark_admin::snapshot::{Change, Checksum, EtcdFile, TemporaryFile};
+use daymark_admin::snapshot::{Change, Checksum, EtcdFile, Integrity, TemporaryFile};
 use daymark_admin::source::owned;
 use daymark_admin::{Error, ErrorKind, Result, require};
 use daymark_api::mvccpb::{self, KeyValue, event::EventType};
@@ -136,7 +136,13 @@ impl Recording {
     /// The snapshot `input`. If that is one of a cluster with tenants, `tenant` selects one of them.
     fn of_snapshot(input: &Input, tenant: Option<&str>, location: &Location) -> Result<Self> {
         let Location { scratch_dir, progress, .. } = location;
-        let (mut file, _) = input.open(scratch_dir, Checksum::Required, progress)?;
+        let (mut file, integrity) = input.open(scratch_dir, Checksum::IfPresent, progress)?;
+        require!(
+            integrity != Integrity::Unknown,
+            Corrupt,
+            "{location} has no checksum, so it is truncated or comes from a data directory; `daymark backup restore \
+             --from FILE --skip-hash-check --to-snapshot NEW` makes a snapshot of such a copy"
+        );
         let tenants = file.tenants()?;
         if let Some(name) = tenant.filter(|_| !tenants.is_empty()) {
             let found = tenants.iter().find(|tenant| tenant.name == name);

@@ -81,6 +81,19 @@ async fn a_namespace_returns_to_before_its_deletion() {
     let restored: Vec<_> = caller.all(0).await.into_iter().map(|pair| (pair.value, pair.mod_revision)).collect();
     assert_eq!(restored, [(NAMESPACE, 10), (POD, 12), (SECRET, 11)].map(|(key, at)| (object(key, false).into(), at)));
     cluster.ask(0, &format!("{undo} --check")).expect(0, &["3 keys checked"]);
+
+    let check = format!("{undo} --check");
+    caller.put(SECRET, &object(SECRET, false).replacen('{', r#"{"data":{},"#, 1)).await;
+    cluster.ask(0, &check).expect(0, &["0 missing"]);
+    ok(&cluster, &format!("del {SECRET}"));
+    caller.put(SECRET, &object(SECRET, false).replace(SECRET, "another-uid")).await;
+    cluster.ask(0, &check).expect(1, &["1 missing", SECRET, "that key alone with --revision 5-9 --force"]);
+    delete_shop(&cluster, |_| "");
+    cluster.ask(0, &undo).expect(0, &["also deleted earlier. --revision 9"]);
+    cluster.ask(0, &format!("{undo} --since-revision 13")).expect(0, &["are kept in 1 object"]);
+    caller.put("plain", "good").await;
+    caller.put("plain", "bad").await;
+    cluster.ask(0, "undo plain --since-revision 22 --check").expect(1, &["1 missing"]);
 }
 
 #[tokio::test]
@@ -174,8 +187,9 @@ async fn one_undo_covers_all_parts_of_a_split_tenant() {
     create_shop(&home).await;
     back_up();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let before_split = Command::new("date").args(["-u", "+%FT%TZ"]).run().stdout;
-    back_up();
+    let listed = daymark(&["backup", "list", "--from", &format!("{backups}/c0"), "-w", "json"]).run().json();
+    let saved_at = listed["tenants"][0]["spans"][0]["from"]["time"].as_str().expect("a time");
+    let before_split = Command::new("date").args(["-ud", &format!("{saved_at} 1 second"), "+%FT%TZ"]).run().stdout;
     ok(&directory, "fleet split big pods --to c1 --force");
     let part = connect(&cells[1], 0).await.tenant("big.pods");
     back_up();
@@ -185,14 +199,13 @@ async fn one_undo_covers_all_parts_of_a_split_tenant() {
     delete_shop(&directory, |key| if key == POD { " --fleet --tenant big.pods" } else { " --fleet --tenant big" });
     let undo = format!("{UNDO} --fleet --tenant big");
     directory.ask(0, &undo).expect(0, &["3 keys would come back"]);
+    let by_time = format!("undo /registry/ --prefix --fleet --tenant big --since {}", before_split.trim());
+    directory.ask(0, &by_time).expect(0, &["3 keys would come back"]);
     directory.ask(0, "history /registry/ --prefix --fleet --tenant big").expect(0, &["In big.pods:"]);
 
     back_up();
     ok(&directory, "compact --fleet --tenant big");
-    let since = format!("{undo} --from {backups}/{{cell}} --since {}", before_split.trim());
-    directory.ask(0, &since).expect(0, &["3 keys would come back"]);
-    // Without a Namespace, only the time selects the changes of the part.
-    directory.ask(0, &since.replace(" --namespace shop", "")).expect(0, &["3 keys would come back"]);
+    directory.ask(0, &format!("{by_time} --from {backups}/{{cell}}")).expect(0, &["3 keys would come back"]);
     ok(&directory, "compact --fleet --tenant big.pods");
     let plan = directory.ask(0, &format!("{undo} --from {backups}/{{cell}}")).expect(0, &[]);
     let done = run_advice(&plan).expect(0, &["3 keys came back"]);

@@ -76,6 +76,11 @@ impl Store {
         self.session.tenant().unwrap_or_default()
     }
 
+    /// Whether parts have been split off it.
+    pub fn is_home(&self) -> bool {
+        !self.departed.is_empty()
+    }
+
     /// Whether any key of the range can be here.
     pub fn meets_range(&self) -> bool {
         let overlap = |prefix: &String| parts::overlap(prefix.as_bytes(), (&self.range.0, &self.range.1));

@@ -221,10 +221,32 @@ impl<'a> Timeline<'a> {
     pub async fn moment(&self, second: Second) -> anyhow::Result<Moment> {
         let session = &self.store.session;
         let has_arrived = self.store.arrival.is_some_and(|arrival| arrival <= second);
-        Ok(match session.in_time(Moment::find(&session.client, second)).await? {
+        let moment = match session.in_time(Moment::find(&session.client, second)).await? {
+            Moment::Untimed(first) if self.store.is_home() => self.moment_before_purge(second, first).await?,
+            moment => moment,
+        };
+        Ok(match moment {
             Moment::Untimed(first) if has_arrived => Moment::At(first - 1),
             moment => moment,
         })
+    }
+
+    /// The revisions in which a split has deleted the keys of a part have no time, and the server's search ends there.
+    /// They change no key of the home, so this continues below `first_later`.
+    async fn moment_before_purge(&self, second: Second, mut first_later: i64) -> anyhow::Result<Moment> {
+        let session = &self.store.session;
+        let mut earlier = (self.oldest()..first_later).rev().peekable();
+        while earlier.peek().is_some() {
+            let page = Vec::from_iter(earlier.by_ref().take(times::REVISIONS_MAX));
+            for (revision, time) in page.iter().zip(session.in_time(times::of(&session.client, &page)).await?) {
+                match time {
+                    Some(time) if time <= second => return Ok(Moment::At(*revision)),
+                    Some(_) => first_later = *revision,
+                    None => {}
+                }
+            }
+        }
+        Ok(if first_later <= self.oldest() { Moment::Compacted(self.oldest()) } else { Moment::Untimed(first_later) })
     }
 
     /// The revisions that may have been current at the end of `second`, by the backups. `None` if these begin later.

@@ -36,6 +36,11 @@ fn named_revisions(text: &str) -> Result<(Option<String>, Revisions), &'static s
 }
 
 impl ChoiceFlags {
+    /// Whether the flags select the same changes whenever the command is repeated.
+    pub fn has_end(&self) -> bool {
+        !self.revision.is_empty() || self.until.is_some()
+    }
+
     /// Fails if it is unclear to which of `stores` a revision belongs. `tenant` is the one that the user has named.
     pub fn check(&self, stores: &[&Store], tenant: &str) -> anyhow::Result<()> {
         for name in self.revision.iter().filter_map(|(name, _)| name.as_deref()) {

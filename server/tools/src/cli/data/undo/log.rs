@@ -155,6 +155,13 @@ impl Log {
         found
     }
 
+    /// Whether `chosen` has an update of the key of `trace` that stays, because it precedes the deletion of its container.
+    pub fn keeps_update(&self, trace: &Trace, chosen: &Revisions) -> bool {
+        self.changes(&trace.key)
+            .iter()
+            .any(|it| it.revision < trace.first && !it.is_creation && chosen.has(it.revision))
+    }
+
     /// A trace for each key that `chosen` or one of the `deletions` has changed, in the order of the keys.
     pub fn traces(&self, chosen: &Revisions, deletions: &[Deletion]) -> Vec<Trace> {
         self.keys.iter().filter_map(|(key, changes)| trace(key, changes, chosen, deletions)).collect()

@@ -49,7 +49,8 @@ pub struct UndoArgs {
     /// Only show what would be done. This is the default.
     #[arg(long, conflicts_with = "apply")]
     dry_run: bool,
-    /// After an undo: write nothing, and fail if any key that it should have brought back is missing or being deleted.
+    /// After an undo: write nothing, and fail if any key that it should have brought back is missing, replaced or
+    /// being deleted.
     #[arg(long, conflicts_with = "apply")]
     check: bool,
     /// Restore owners and their dependents even while kube-controller-manager runs. It may delete them again.

@@ -8,10 +8,11 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use daymark_api::mvccpb::KeyValue;
 use daymark_core::text;
+use daymark_diagnostics::health::finding::count;
 
 use super::choice::{self, ChoiceFlags, Revisions};
 use super::log::{Beginning, Deletion, Log, Trace};
-use super::objects::{self, Container, Phase};
+use super::objects::{self, Container, Phase, Relations};
 use crate::cli::data::changes;
 use crate::cli::data::timeline::Timeline;
 use crate::source::granted_ttls;
@@ -74,6 +75,18 @@ impl Step {
     /// Whether the key existed before, and is now gone or being deleted.
     pub fn is_missing(&self) -> bool {
         self.before.is_some() && self.now.as_ref().is_none_or(is_terminating)
+    }
+
+    /// Whether another object has taken the name of the earlier one. `None` if encryption hides that.
+    pub fn is_replaced(&self) -> Option<bool> {
+        let (Some(before), Some(now)) = (&self.before, &self.now) else { return Some(false) };
+        match [before, now].map(|pair| Relations::of(&self.key, &pair.value)) {
+            [Some(before), Some(now)] => Some(before.uid != now.uid),
+            _ if before.create_revision == now.create_revision => Some(false),
+            // An undo would have created it with the earlier value.
+            _ if now.version == 1 => Some(before.value != now.value),
+            _ => (!self.is_object()).then_some(false),
+        }
     }
 
     /// Whether the step brings a deleted object of Kubernetes back.
@@ -176,6 +189,15 @@ impl Request<'_> {
                  created and deleted in them goes unnoticed."
             );
         }
+        let kept = Vec::from_iter(findings.traces.iter().filter(|trace| log.keeps_update(trace, &chosen)));
+        if let Some(example) = kept.first() {
+            errln!(
+                "Warning: selected changes from before the deletion are kept in {}, such as {}. To take them back too, \
+                 undo their revisions afterwards, with --force.",
+                count(kept.len() as u64, "object"),
+                text::name(&example.key)
+            );
+        }
         let steps = self.steps(timeline, findings.traces, findings.before).await?;
         Ok(Plan { timeline, chosen, deletions: findings.deletions, steps })
     }
@@ -237,7 +259,15 @@ impl Request<'_> {
                 Beginning::Unknown => chosen.meets(0..=*it.revisions.end()),
                 _ => chosen.meets(it.revisions.clone()),
             }),
-            None => all = Vec::from_iter(all.pop()),
+            None => {
+                if let [.., earlier, _] = &all[..] {
+                    let revision = earlier.revisions.end();
+                    errln!(
+                        "Note: the Namespace was also deleted earlier. --revision {revision} selects that deletion."
+                    );
+                }
+                all = Vec::from_iter(all.pop());
+            }
         }
         Ok(all)
     }

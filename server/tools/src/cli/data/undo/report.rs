@@ -60,7 +60,7 @@ impl Report<'_> {
     /// After `--apply`: fails unless the whole job is done.
     pub fn outcome(&self) -> anyhow::Result<()> {
         let lost = self.steps().filter(|step| step.fate == Fate::DeletedAgain).count();
-        ensure!(lost == 0, "{lost} of the objects were deleted again. Repeat the undo with --force. {STOP}");
+        ensure!(lost == 0, "{lost} of the objects were deleted again. {}. {STOP}", self.force_advice());
         let is_left = |step: &&Step| match step.fate {
             // A kubelet that repeats an Event creates it again, under the same name.
             Fate::ChangedLater(_) | Fate::LeaseEnded if step.is_of("events") => false,
@@ -74,12 +74,20 @@ impl Report<'_> {
         Ok(())
     }
 
-    /// For `--check`: prints the keys that are missing, and fails if there are any.
+    /// For `--check`: prints the keys that are missing, replaced or not undone, and fails if there are any.
     pub fn check(&self) -> anyhow::Result<()> {
         let is_expected = |step: &&Step| !matches!(step.fate, Fate::LeaseEnded | Fate::Terminating | Fate::Transient);
         let expected = self.steps().filter(is_expected).count();
         ensure!(expected > 0, "there is nothing to check. {}", self.nothing_found());
-        let missing: Vec<_> = self.steps().filter(is_expected).filter(|step| step.is_missing()).collect();
+        let is_lost = |step: &&Step| {
+            // A selection without an end also has what controllers have written since the undo.
+            let is_not_undone = step.fate == Fate::Due && (!step.is_object() || self.flags.choice.has_end());
+            step.is_missing() || is_not_undone || (step.is_replaced() == Some(true) && !step.is_of("events"))
+        };
+        let missing: Vec<_> = self.steps().filter(is_expected).filter(is_lost).collect();
+        for step in self.steps().filter(is_expected).filter(|step| step.is_replaced().is_none()) {
+            errln!("Warning: {} is encrypted and has changed, so it may be a new object.", text::name(&step.key));
+        }
         let printed = if self.session.printer.format == Format::Json {
             self.session.printer.print_json(json!({ "checked": expected, "missing": encoded(missing.iter().copied()) }))
         } else {
@@ -87,8 +95,16 @@ impl Report<'_> {
             page.extend(missing.iter().map(|step| format!("  {}\n", text::name(&step.key))));
             printer::write(page.as_bytes())
         };
-        ensure!(missing.is_empty(), "not all keys are back; --apply --force restores them");
+        ensure!(missing.is_empty(), "not all keys are back. {}", self.force_advice());
         printed
+    }
+
+    fn force_advice(&self) -> String {
+        format!(
+            "To restore one, undo that key alone with --revision {} --force. On a range, --force also discards the \
+             later changes of all other keys, so review it without --apply first",
+            self.chosen().join(" --revision ")
+        )
     }
 
     /// The place of `step` in [`KINDS`].
