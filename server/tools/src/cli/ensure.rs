@@ -16,6 +16,7 @@ use daymark_core::text;
 use daymark_core::values::{Founders, parse_founders};
 use daymark_member::bootstrap::identity::refuse_unusable;
 use daymark_member::bootstrap::recovery_request::RecoveryRequests;
+use daymark_member::bootstrap::stored_voters;
 use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::snapshot;
@@ -165,9 +166,8 @@ impl EnsureArgs {
     async fn recover(&self, connection: &Connection, owner: Identity, id: u64) -> anyhow::Result<Start> {
         let port = self.listen_metrics.context("--recover needs --listen-metrics")?.port();
         let disk = RealDisk::new();
-        let _lock = disk.lock(&self.member.data_dir)?;
         let requests = RecoveryRequests::new(&disk, &self.member.data_dir);
-        let mut unlisted = requests.voters(&self.member.wal_dir())?;
+        let mut unlisted = stored_voters::read(&self.member.data_dir, &self.member.wal_dir(), owner)?;
         unlisted.retain(|voter| {
             voter.id != owner.member_id && !self.initial_urls().any(|url| voter.peer_urls.contains(&url))
         });
