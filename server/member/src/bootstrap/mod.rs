@@ -18,5 +18,3 @@ pub mod ids;
 pub mod pairing;
 pub mod recovery_request;
 pub mod start_error;
-#[cfg(feature = "rocksdb")]
-pub mod stored_voters;

@@ -25,6 +25,8 @@ mod sampling;
 mod settings;
 mod start_log;
 mod storage;
+#[cfg(feature = "rocksdb")]
+pub mod stored_voters;
 mod tenant_metrics;
 pub mod traffic;
 
