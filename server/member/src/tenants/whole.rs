@@ -66,8 +66,8 @@ pub(super) fn check_request(context: &Context, tenancy: &Tenancy, request: &Requ
         parts::visit_ranges(request, &mut |range| is_elsewhere |= tenancy.check_range(range).is_err());
     }
     // A proxy sends a part only its own keys.
-    if context.route.as_ref().is_none_or(|route| route.forwarded_to.is_none()) {
-        is_elsewhere |= puts_outside_part(tenancy, request);
+    if context.route.as_ref().is_none_or(|route| route.forwarded_to.is_none()) && puts_outside_part(tenancy, request) {
+        return context.check_split_off().or(Err(Error::TenantSplit));
     }
     if is_elsewhere { context.check_split_off() } else { Ok(()) }
 }
