@@ -177,6 +177,22 @@ impl Share {
         })
     }
 
+    /// As [`Share::grow`], for a read that can wait and begin again. Unless it is alone, it leaves an eighth of the budget to
+    /// complete replies, which cannot wait for their [`Budget::waiting_share`].
+    pub fn grow_for_read(&mut self, bytes: usize) -> Result<(), Error> {
+        let is_crowded = |level: &&Budget| {
+            let used = level.used();
+            used > self.bytes && used.saturating_add(bytes) > level.bytes_max - level.bytes_max / 8
+        };
+        let crowded = self.budget.levels().find(is_crowded).map(Budget::bytes_max);
+        match crowded {
+            Some(bytes_max) if self.bytes.saturating_add(bytes) <= self.budget.each_bytes_max => {
+                Err(Error::AnswersTooLarge(bytes_max))
+            }
+            _ => self.grow(bytes),
+        }
+    }
+
     /// Beyond the guaranteed part of the budget, `has_memory` decides. It is told whether the other shares are small.
     fn grow_if(&mut self, bytes: usize, has_memory: impl Fn(bool) -> bool) -> Result<(), Error> {
         let budget = &self.budget;
@@ -232,6 +248,18 @@ mod tests {
         assert!(budget.write_share(2000).is_err() && budget.waiting_share(2000, true).is_err());
         let _admitted = budget.waiting_share(10_000, false).expect("another eighth");
         assert_eq!(budget.waiting_share(2000, false).err(), Some(Error::AnswerLost));
+    }
+
+    #[test]
+    fn running_reads_leave_memory_for_a_complete_one() {
+        let budget = Budget::new(80_000, 40_000);
+        let start = || {
+            let mut share = budget.share();
+            share.grow_for_read(4000).ok().map(|()| share)
+        };
+        let running: Vec<_> = std::iter::from_fn(start).collect();
+        assert!(running.len() > 10 && budget.waiting_share(10_000, true).is_ok());
+        assert_eq!(budget.share().grow_for_read(40_001), Err(Error::AnswerTooLarge(40_000)));
     }
 
     #[test]

@@ -245,12 +245,7 @@ impl Reader {
                     Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
                 }
             };
-            // A short read returns its last value however large it is. Only on the pool can it wait for memory.
-            let has_to_wait = |response: &pb::RangeResponse| {
-                let bytes = response.kvs.last().map_or(0, |kv| kv.value.len());
-                bytes > limits::ANSWER_PROGRESS_BYTES && self.answers.is_tight(bytes)
-            };
-            if short.as_ref().is_ok_and(has_to_wait) {
+            if short.as_ref().is_ok_and(|response| self.has_to_wait(response)) {
                 short = Err(Error::ReadTooLong);
             }
             let response = match short {
@@ -263,6 +258,12 @@ impl Reader {
             Ok(pb::RangeResponse { header: header(current), ..response })
         })
         .await
+    }
+
+    /// A short read returns its last value however large it is. Only on the pool can it wait for memory.
+    fn has_to_wait(&self, short: &pb::RangeResponse) -> bool {
+        let bytes = short.kvs.last().map_or(0, |kv| kv.value.len());
+        bytes > limits::ANSWER_PROGRESS_BYTES && self.answers.is_tight(bytes)
     }
 
     /// Answers a read-only transaction. As for [`Reader::range`], the caller is responsible for the read barrier.
@@ -280,8 +281,14 @@ impl Reader {
                         Box::pin(self.pool.run_cold(read)).await
                     }
                 };
-                if !matches!(short, Err(Error::ReadTooLong)) {
-                    return short;
+                let has_to_wait = |op: &pb::ResponseOp| match &op.response {
+                    Some(pb::response_op::Response::ResponseRange(range)) => self.has_to_wait(range),
+                    _ => false,
+                };
+                match short {
+                    Err(Error::ReadTooLong) => {}
+                    Ok(response) if response.responses.iter().any(has_to_wait) => {}
+                    short => return short,
                 }
             }
             let (keyspace, request) = (self.published.keyspace.clone(), request.clone());

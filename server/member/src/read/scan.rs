@@ -92,7 +92,7 @@ impl Meter for Long<'_> {
         if self.bytes > self.bytes_max {
             return Err(Error::ResponseTooLarge(self.bytes, self.bytes_max));
         }
-        self.share.grow(query::memory(bytes))
+        self.share.grow_for_read(query::memory(bytes))
     }
 
     fn give_back(&mut self, bytes: usize) {
