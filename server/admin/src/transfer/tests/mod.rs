@@ -83,12 +83,8 @@ impl Network {
             group @ 0..8 if may_write => self.world.write(group % 2),
             8 | 9 => self.change(World::expire_freezes),
             10 | 11 => _ = self.change(World::carry_receipt),
-            12..24 if self.repeats_freezes => {
-                if self.is_about_to_write {
-                    self.deliver_delayed();
-                }
-            }
-            12 | 13 if !self.delayed.is_empty() => {
+            12..24 if self.repeats_freezes && self.is_about_to_write => self.deliver_delayed(),
+            12 | 13 if !self.repeats_freezes && !self.delayed.is_empty() => {
                 let index = self.below(self.delayed.len());
                 let request = self.delayed.swap_remove(index);
                 self.change(request);
