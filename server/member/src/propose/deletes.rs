@@ -32,6 +32,7 @@ use daymark_state::published::Published;
 use daymark_state::published::journals::{JournalRanges, Overlap};
 use daymark_state::query;
 use daymark_storage::backend::at_once;
+use daymark_storage::mvcc::layout::LARGE_VALUE_BYTES_MIN;
 use daymark_storage::mvcc::{KeyRange, Keyspace, ReadError, ReadTxn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -335,8 +336,9 @@ impl Deletes {
         let keyspace = &self.published.keyspace;
         let largest = keyspace.largest_record_bytes().max(self.settings.max_request_bytes as u64);
         let (usage, of_keys) = (keyspace.usage(), keys.saturating_mul(largest));
-        // History gets no copy of a separate value, but a journal does.
-        let in_history = of_keys.min(usage.live_bytes - usage.separate_bytes);
+        // History gets no copy of a large separate value, but a journal does.
+        let not_large = usage.separate_bytes.min(keys.saturating_mul(LARGE_VALUE_BYTES_MIN as u64));
+        let in_history = of_keys.min(usage.live_bytes - usage.separate_bytes + not_large);
         let bytes = in_history.saturating_add(of_keys.min(usage.live_bytes).saturating_mul(copies));
         DeleteSize { keys, journal_rows: keys.saturating_mul(rows), bytes }
     }
@@ -527,7 +529,9 @@ impl<'a> SizeMeter<'a> {
         let mut verdict = Ok(());
         for range in ranges {
             now.for_each_head(range, &mut |key, kv| {
-                let counted_len = if self.counts_large_values { kv.value_len } else { kv.value.len() };
+                // Other members may have a smaller value inline, and those of 0.4.0 read it for their watchers.
+                let counts = self.counts_large_values || kv.value_len < LARGE_VALUE_BYTES_MIN;
+                let counted_len = if counts { kv.value_len } else { kv.value.len() };
                 verdict = self.add(key, counted_len, kv.value_len);
                 if verdict.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
