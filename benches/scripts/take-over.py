@@ -44,8 +44,9 @@ def main() -> int:
         cleanup.callback(restored.kill)
         server.start()
         endpoints, snapshot = f"--endpoints={server.address()}", f"{root}/snapshot.db"
-        run([options.daymark, "bench", "put", endpoints, "--clients=100", f"--val-size={options.value_bytes}",
-             f"--total={int(options.gigabytes * 1e9 / options.value_bytes)}"])
+        puts = max(1, min(50, 1_000_000 // options.value_bytes))
+        run([options.daymark, "bench", "txn-put", endpoints, "--clients=8", f"--val-size={options.value_bytes}", f"--txn-ops={puts}",
+             f"--total={int(options.gigabytes * 1e9 / options.value_bytes / puts)}"])
         expected = summary(server)
         if not options.uncompacted:
             call(server, "kv/compaction", {"revision": expected[1], "physical": True}, timeout=600)
