@@ -58,7 +58,7 @@ pub const COMMAND_BATCH_AGE_SHARE: u32 = 3;
 /// The memory of a waiting call, in addition to its command.
 const CALL_BYTES: usize = 1536;
 /// So many full batches keep the log busy. Further ones would only use up their request timeout.
-const FULL_BATCHES_WANTED: usize = 16;
+const FULL_BATCHES_WANTED: usize = 4;
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The callback that passes a finished batch to Raft.
