@@ -36,14 +36,19 @@ fn a_control_plane_is_played_twice_on_one_store() {
     cluster.ask(0, &load).expect(1, &["the store has other keys"]);
 }
 
-/// Watchers get these values with the events, and other members may have them inline.
+/// A member that does not answer may have these values inline, or read them in apply.
 #[test]
-fn the_values_of_pods_count_towards_the_limit_of_a_delete() {
-    let cluster = lettered(1).start();
+fn the_values_of_pods_count_towards_the_limit_of_a_delete_unless_all_members_confirm_it() {
+    let mut cluster = lettered(3).start();
     cluster.ask(0, "tenant create blue --open --allow-unprotected").expect(0, &[]);
     cluster.ask(0, "bench put --tenant=blue --total=4000 --val-size=12000 --clients=20").expect(0, &[]);
-    let deleted = daymark(&[cluster.arguments(0, "del --tenant=blue --prefix"), vec![""]].concat()).run();
-    deleted.expect(1, &["narrower"]);
+    let endpoint = cluster.endpoint(0);
+    let delete =
+        || daymark(&["del", "--tenant=blue", "--prefix", "", "--command-timeout=30s", "--endpoints", &endpoint]).run();
+    cluster.terminate(2);
+    delete().expect(1, &["narrower"]);
+    cluster.start(2);
+    eventually("the delete is admitted", || delete().stdout.contains("4000"));
 }
 
 /// One after the other, the reads of either part would take twice the time that is allowed.

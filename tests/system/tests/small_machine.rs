@@ -98,6 +98,12 @@ async fn large_lists_at_once_stay_within_a_small_container() {
     assert!(peak < LIMIT_BYTES, "{} MiB", peak >> 20);
     assert_eq!(writer.get(KeyRange::prefix("pods/")).await.expect("one list alone is served").kvs.len(), 4000);
 
+    let put = |number| writer.put(format!("pods/large/{number}"), vec![7; 16_000]);
+    join_all((0..1000).map(put)).await.into_iter().for_each(|put| drop(put.expect("a put")));
+    daymark(&["del", "pods/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()])
+        .run()
+        .expect(0, &["5000"]);
+
     for number in 0..40 {
         writer.put(format!("large/{number}"), vec![7; 1_000_000]).await.expect("a put");
     }

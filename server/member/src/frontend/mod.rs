@@ -251,6 +251,7 @@ impl Frontend {
             published: published.clone(),
             settings: settings.clone(),
             pool: pool.clone(),
+            raft: raft.clone(),
             proposer: proposer.clone(),
             reserved: shared.work.reserved.clone(),
             expired: shared.work.expired_leases.clone(),

@@ -43,6 +43,10 @@ impl Frontend {
                 let has = |()| PeerReply::HasMember(self.shared.published.members.load().get(id).is_some());
                 self.reader.read_barrier().await.map(has)
             }
+            PeerRequest::CheckDelete(deleted) => {
+                self.reader.read_barrier().await?;
+                self.deletes.check(deleted).await.map(|()| PeerReply::DeleteFits)
+            }
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),

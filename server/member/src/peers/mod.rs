@@ -29,6 +29,7 @@ use daymark_core::limits;
 pub use daymark_net::peer_tls as tls;
 use daymark_raft::{CallError, Handle};
 use daymark_state::published::members::Role;
+use daymark_storage::mvcc::KeyRange;
 use tokio::time::Instant;
 
 /// A request to another member of the cluster.
@@ -68,7 +69,10 @@ pub enum PeerRequest {
     /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark
     /// 0.4.0 do not answer.
     HasMember { id: u64 },
-    /// A question about the leases or the hash of the tenant with this id.
+    /// Asks whether the member has the memory and the disk space to delete these keys. Members older than Daymark 0.5.0
+    /// do not answer.
+    CheckDelete(Deleted),
+    /// A question about the leases, the hash or a delete of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),
 }
 
@@ -77,6 +81,15 @@ impl PeerRequest {
     pub fn about(self, tenant: u64) -> Self {
         if tenant == 0 { self } else { Self::InTenant(tenant, Box::new(self)) }
     }
+}
+
+/// The keys that a command deletes.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Deleted {
+    /// The keys in these ranges.
+    Ranges(Vec<KeyRange>),
+    /// The keys that are attached to the lease with this id.
+    Lease(i64),
 }
 
 /// A membership change that an operator has requested.
@@ -137,6 +150,8 @@ pub enum PeerReply {
     Applied,
     /// Answers [`PeerRequest::HasMember`].
     HasMember(bool),
+    /// Answers [`PeerRequest::CheckDelete`].
+    DeleteFits,
 }
 
 /// The result of a [`Change`].

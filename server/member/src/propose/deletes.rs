@@ -13,6 +13,10 @@
 //!
 //! A reservation is either estimated, from a cheap upper bound, or measured, by reading the keys. An estimate never
 //! causes a refusal: if the estimate exceeds the available disk space or memory, the keys are measured.
+//!
+//! The values of typical Kubernetes objects cost this member nothing if it stores them separately. But another member
+//! may hold them inline, or run 0.4.0, which reads them in apply. So they count, unless every member confirms that the
+//! delete fits.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,6 +31,7 @@ use daymark_core::limits;
 use daymark_core::memory::{self, Announcement, Pressure, Use};
 use daymark_core::messages::all_ops;
 use daymark_core::request::Request;
+use daymark_raft::Handle;
 use daymark_state::apply::state::{bookmarks, lease};
 use daymark_state::published::Published;
 use daymark_state::published::journals::{JournalRanges, Overlap};
@@ -34,12 +39,14 @@ use daymark_state::query;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::layout::LARGE_VALUE_BYTES_MIN;
 use daymark_storage::mvcc::{KeyRange, Keyspace, ReadError, ReadTxn};
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::COMMAND_BATCH_COUNT_MAX;
 use super::Proposer;
 use crate::config::requests::Settings;
+use crate::peers::{Deleted, PeerRequest, ask_member};
 use crate::pool::Payer;
 use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
@@ -169,14 +176,15 @@ impl Drop for Reservation {
     }
 }
 
-/// The keys that a command deletes.
-pub enum Deleted {
-    /// The keys in these ranges.
-    Ranges(Vec<KeyRange>),
-    /// The same, and the response has their values, which therefore count even if they are large.
-    Returned(Vec<KeyRange>),
-    /// The keys that are attached to the lease with this id.
-    Lease(i64),
+/// Which values count towards the size of a delete.
+#[derive(Clone, Copy)]
+enum Counted {
+    /// Those that this member stores inline.
+    Inline,
+    /// Also those that another member may hold in memory when it applies the delete.
+    OnAnyMember,
+    /// All of them, because the response has them.
+    All,
 }
 
 /// The next step in revoking a list of expired leases, as planned by [`Deletes::measure_expired`]. The step covers the
@@ -197,6 +205,7 @@ pub struct Deletes {
     pub published: Arc<Published>,
     pub settings: Arc<Settings>,
     pub pool: Pool,
+    pub raft: Handle,
     /// Gives access to the limit on the number of keys that the commands of one log entry may write. The thread's event
     /// loop regularly sets that limit to [`Deletes::keys_per_batch`].
     pub proposer: Rc<Proposer>,
@@ -223,8 +232,9 @@ impl Deletes {
         // Apply bounds a response by a constant, which is too much for a small machine.
         let is_small = self.settings.delete_memory_bytes_max < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
         if is_small && query::returns_deleted_range(request) {
-            let deleted = Deleted::Returned(query::replaced_ranges(request, has_many));
-            return Box::pin(self.measure(deleted)).await.map(Some);
+            let deleted = Deleted::Ranges(query::replaced_ranges(request, has_many));
+            let size = Box::pin(self.size_of(deleted, Counted::All)).await?;
+            return Box::pin(self.reserve_when_free(size)).await.map(Some);
         }
         let in_ranges = ranges.iter().map(|range| self.published.keyspace.keys_at_most(range)).sum::<Option<i64>>();
         let overlap = self.overlap_of(&ranges, keys);
@@ -347,10 +357,18 @@ impl Deletes {
     /// `NoSpace` if the disk is too full, with `DeleteTooLarge` if the delete exceeds the memory limit, and with
     /// `TooManyRequests` if other deletes keep that memory for the whole request timeout.
     pub async fn measure(&self, deleted: Deleted) -> Result<Reservation, Error> {
-        let (keyspace, capacity) = (self.published.keyspace.clone(), self.capacity());
-        let journals = self.published.journals.load_full();
-        let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, capacity, caller);
-        let size = self.pool.run(work).await?;
+        let size = match self.size_of(deleted.clone(), Counted::OnAnyMember).await {
+            Err(too_large @ Error::DeleteTooLarge(_)) => {
+                let size = self.size_of(deleted.clone(), Counted::Inline).await?;
+                self.ask_others(deleted).await.map_err(|_| too_large)?;
+                size
+            }
+            size => size?,
+        };
+        self.reserve_when_free(size).await
+    }
+
+    async fn reserve_when_free(&self, size: DeleteSize) -> Result<Reservation, Error> {
         let deadline = tokio::time::Instant::now() + self.settings.request_timeout();
         loop {
             // It gets the notifications from here on.
@@ -362,6 +380,33 @@ impl Deletes {
             // Other work releases its memory without a notification.
             let _ = tokio::time::timeout(limits::NET_TICK, released).await;
         }
+    }
+
+    /// Answers [`PeerRequest::CheckDelete`]: fails if this member lacks the memory or the disk space to apply the delete.
+    pub async fn check(&self, deleted: Deleted) -> Result<(), Error> {
+        self.size_of(deleted, Counted::Inline).await.map(drop)
+    }
+
+    async fn size_of(&self, deleted: Deleted, counted: Counted) -> Result<DeleteSize, Error> {
+        let (keyspace, capacity) = (self.published.keyspace.clone(), self.capacity());
+        let journals = self.published.journals.load_full();
+        let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, counted, capacity, caller);
+        self.pool.run(work).await
+    }
+
+    /// Fails unless all other members confirm that they can apply the delete.
+    async fn ask_others(&self, deleted: Deleted) -> Result<(), Error> {
+        let request = &PeerRequest::CheckDelete(deleted).about(self.published.tenant_id());
+        let deadline = tokio::time::Instant::now() + self.settings.request_timeout() / 2;
+        let members = self.published.members.load_full();
+        let others = members.members.iter().filter(|member| member.id != self.published.member_id);
+        let answers = others.map(|member| async move {
+            ask_member(&self.raft, member.id, request, deadline).await.inspect_err(|_| {
+                let member = format!("{:x}", member.id);
+                tracing::warn!(member, "refused a large delete: a member is unreachable, older, or has no room for it");
+            })
+        });
+        try_join_all(answers).await.map(drop)
     }
 
     /// Measures the keys of the expired leases in `due`. Returns the next step in revoking them, and the reservation
@@ -430,17 +475,14 @@ fn measure(
     keyspace: &Keyspace,
     journals: &JournalRanges,
     deleted: &Deleted,
+    counted: Counted,
     capacity: Capacity,
     caller: &CancelCheck,
 ) -> Result<DeleteSize, Error> {
     keyspace.read_current(|now| {
-        let mut scale = SizeMeter::new(journals, capacity, caller);
+        let mut scale = SizeMeter { counted, ..SizeMeter::new(journals, capacity, caller) };
         let verdict = match deleted {
             Deleted::Ranges(ranges) => scale.add_ranges(now, ranges)?,
-            Deleted::Returned(ranges) => {
-                scale.counts_large_values = true;
-                scale.add_ranges(now, ranges)?
-            }
             Deleted::Lease(id) => scale.add_lease(keyspace, now, *id)?,
         };
         Ok(verdict.map(|()| scale.size))
@@ -492,7 +534,7 @@ struct SizeMeter<'a> {
     size: DeleteSize,
     /// The bytes that the current revision copies into each journal, by the journal's id.
     copied_bytes: BTreeMap<i64, u64>,
-    counts_large_values: bool,
+    counted: Counted,
 }
 
 impl<'a> SizeMeter<'a> {
@@ -503,7 +545,7 @@ impl<'a> SizeMeter<'a> {
             caller,
             size: DeleteSize::default(),
             copied_bytes: BTreeMap::new(),
-            counts_large_values: false,
+            counted: Counted::OnAnyMember,
         }
     }
 
@@ -529,9 +571,11 @@ impl<'a> SizeMeter<'a> {
         let mut verdict = Ok(());
         for range in ranges {
             now.for_each_head(range, &mut |key, kv| {
-                // Other members may have a smaller value inline, and those of 0.4.0 read it for their watchers.
-                let counts = self.counts_large_values || kv.value_len < LARGE_VALUE_BYTES_MIN;
-                let counted_len = if counts { kv.value_len } else { kv.value.len() };
+                let counted_len = match self.counted {
+                    Counted::All => kv.value_len,
+                    Counted::OnAnyMember if kv.value_len < LARGE_VALUE_BYTES_MIN => kv.value_len,
+                    Counted::OnAnyMember | Counted::Inline => kv.value.len(),
+                };
                 verdict = self.add(key, counted_len, kv.value_len);
                 if verdict.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;

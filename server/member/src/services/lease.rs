@@ -29,10 +29,10 @@ use crate::access::Access;
 use crate::background::expiry::{self, Proposal, Proposed};
 use crate::background::lessor::{GrantedLease, Lessor, Renewal};
 use crate::config::requests::Settings;
-use crate::peers::{PeerReply, PeerRequest, ask_member, wait_leader};
+use crate::peers::{Deleted, PeerReply, PeerRequest, ask_member, wait_leader};
 use crate::pool::Pool;
 use crate::propose::Proposer;
-use crate::propose::deletes::{Deleted, Deletes};
+use crate::propose::deletes::Deletes;
 use crate::read::Reader;
 
 /// Renewals of one LeaseKeepAlive stream that are in progress at the same time. Further requests of the stream wait.
