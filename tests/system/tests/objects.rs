@@ -46,7 +46,7 @@ fn the_values_of_pods_count_towards_the_limit_of_a_delete_unless_all_members_con
     let delete =
         || daymark(&["del", "--tenant=blue", "--prefix", "", "--command-timeout=30s", "--endpoints", &endpoint]).run();
     cluster.terminate(2);
-    delete().expect(1, &["narrower"]);
+    delete().expect(1, &["unreachable", "narrower"]);
     cluster.start(2);
     eventually("the delete is admitted", || delete().stdout.contains("4000"));
 }

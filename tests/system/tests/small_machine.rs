@@ -18,8 +18,12 @@ const LIMIT_BYTES: u64 = 192 << 20;
 
 /// The memory that the kernel cannot take back from a process.
 fn anonymous_bytes(pid: u32) -> u64 {
+    status_bytes(pid, "RssAnon:")
+}
+
+fn status_bytes(pid: u32, label: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix(label)?.trim().strip_suffix(" kB"));
     kibibytes.expect("Linux has it").parse::<u64>().expect("a number") << 10
 }
 
@@ -110,4 +114,49 @@ async fn large_lists_at_once_stay_within_a_small_container() {
     let delete = ["del", "large/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()];
     daymark(&[&delete[..], &["--prev-kv"]].concat()).run().expect(1, &["memory"]);
     daymark(&delete).run().expect(0, &["40"]);
+}
+
+/// The most memory that a process has ever had, without that of mapped files.
+fn peak_bytes(pid: u32) -> u64 {
+    status_bytes(pid, "VmHWM:") - status_bytes(pid, "RssFile:")
+}
+
+#[tokio::test]
+async fn small_requests_that_would_load_many_large_values_are_refused() {
+    let Some((server, _groups)) = start("small_requests_that_would_load_many_large_values_are_refused") else { return };
+    let endpoint = server.endpoint();
+    let caller = Caller::connect(&endpoint).await;
+    for number in 0..250 {
+        caller.put(&format!("k{number}"), &"v".repeat(1_000_000)).await;
+    }
+    daymark(&["del", "k", "--prefix", "--endpoints", &endpoint]).run().expect(0, &["250"]);
+    let create =
+        ["bookmark", "create", "b", "k", "--prefix", "--prev-kv", "--start-revision=252", "--endpoints", &endpoint];
+    daymark(&create).run().expect(1, &["16 MiB in one revision"]);
+    assert!(peak_bytes(server.pid()) < LIMIT_BYTES);
+
+    for number in 0..50 {
+        caller.put(&format!("k{number}"), &"v".repeat(1_000_000)).await;
+    }
+    let kinds: [fn(&str) -> Op; 4] = [
+        |key| Op::RequestPut(pb::PutRequest { ignore_value: true, ..caller::put(key, "") }),
+        |key| Op::RequestRange(caller::get(key)),
+        |key| Op::RequestPut(pb::PutRequest { prev_kv: true, ..caller::put(key, "") }),
+        |key| {
+            Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: key.to_owned().into(),
+                prev_kv: true,
+                ..Default::default()
+            })
+        },
+    ];
+    let txn = |kind: fn(&str) -> Op, count: usize| {
+        let ops = (0..count).map(|number| kind(&format!("k{number}"))).chain([Op::RequestPut(caller::put("z", ""))]);
+        pb::TxnRequest { success: ops.map(|op| pb::RequestOp { request: Some(op) }).collect(), ..Default::default() }
+    };
+    for kind in kinds {
+        let refusal = caller.refused(txn(kind, 50)).await;
+        assert!(refusal.message.contains("bytes of memory"), "{refusal:?}");
+    }
+    caller.ok(txn(kinds[0], 14)).await;
 }

@@ -24,6 +24,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use daymark_api::etcdserverpb::TxnRequest;
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::LeaseExpire;
 use daymark_core::error::Error;
@@ -183,7 +184,7 @@ enum Counted {
     Inline,
     /// Also those that another member may hold in memory when it applies the delete.
     OnAnyMember,
-    /// All of them, because the response has them.
+    /// All of them, because apply reads them.
     All,
 }
 
@@ -225,12 +226,18 @@ impl Deletes {
     /// applied.
     pub async fn reserve_for(&self, request: &Request, keys: usize) -> Result<Option<Reservation>, Error> {
         let has_many = keys > self.proposer.batcher.keys_max();
+        // Apply bounds a response by a constant, which is too much for a small machine.
+        let is_small = self.settings.delete_memory_bytes_max < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
+        if let Request::Txn(txn) = request
+            && (keys > 1 || is_small)
+            && let Some(held) = self.many_held_values(txn, is_small)
+        {
+            return Box::pin(self.measure_with_held(request, held, has_many)).await.map(Some);
+        }
         let mut ranges = query::replaced_ranges(request, false);
         if ranges.is_empty() && !has_many {
             return Ok(None);
         }
-        // Apply bounds a response by a constant, which is too much for a small machine.
-        let is_small = self.settings.delete_memory_bytes_max < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
         if is_small && query::returns_deleted_range(request) {
             let deleted = Deleted::Ranges(query::replaced_ranges(request, has_many));
             let size = Box::pin(self.size_of(deleted, Counted::All)).await?;
@@ -249,6 +256,43 @@ impl Deletes {
             ranges = query::replaced_ranges(request, true);
         }
         Box::pin(self.measure(Deleted::Ranges(ranges))).await.map(Some)
+    }
+
+    /// The single keys whose stored values apply holds for `txn`, if these may be too large to go without a reservation.
+    /// It holds those that it writes again. Those that it returns count if `with_returned` is set.
+    fn many_held_values(&self, txn: &TxnRequest, with_returned: bool) -> Option<Vec<KeyRange>> {
+        let held = || {
+            all_ops(txn).filter_map(|op| match op {
+                Op::RequestPut(put) => (put.ignore_value || (with_returned && put.prev_kv)).then_some(&put.key),
+                Op::RequestDeleteRange(delete) if with_returned && delete.range_end.is_empty() => {
+                    delete.prev_kv.then_some(&delete.key)
+                }
+                Op::RequestRange(get) if with_returned && get.range_end.is_empty() => {
+                    (!get.keys_only && !get.count_only).then_some(&get.key)
+                }
+                _ => None,
+            })
+        };
+        let count = held().count();
+        let is_much =
+            count > 1 && count * self.published.keyspace.largest_record_bytes() as usize > Use::RaftQueue.bytes();
+        is_much.then(|| held().cloned().map(KeyRange::point).collect())
+    }
+
+    /// Reserves for the values of the keys `held`, and for all else that `request` deletes or replaces.
+    async fn measure_with_held(
+        &self,
+        request: &Request,
+        held: Vec<KeyRange>,
+        has_many: bool,
+    ) -> Result<Reservation, Error> {
+        let mut held = self.size_of(Deleted::Ranges(held), Counted::All).await?;
+        // Such a value is read before it is copied twice.
+        held.bytes += held.bytes / 2;
+        let counted = if query::returns_deleted_range(request) { Counted::All } else { Counted::OnAnyMember };
+        let size = held.plus(self.size_of(Deleted::Ranges(query::replaced_ranges(request, has_many)), counted).await?);
+        self.capacity().check(size)?;
+        self.reserve_when_free(size).await
     }
 
     /// As how many keys a request counts in its batch because it rewrites stored values. Such a request is
@@ -358,9 +402,9 @@ impl Deletes {
     /// `TooManyRequests` if other deletes keep that memory for the whole request timeout.
     pub async fn measure(&self, deleted: Deleted) -> Result<Reservation, Error> {
         let size = match self.size_of(deleted.clone(), Counted::OnAnyMember).await {
-            Err(too_large @ Error::DeleteTooLarge(_)) => {
+            Err(Error::DeleteTooLarge(_)) => {
                 let size = self.size_of(deleted.clone(), Counted::Inline).await?;
-                self.ask_others(deleted).await.map_err(|_| too_large)?;
+                self.ask_others(deleted).await?;
                 size
             }
             size => size?,
@@ -384,7 +428,8 @@ impl Deletes {
 
     /// Answers [`PeerRequest::CheckDelete`]: fails if this member lacks the memory or the disk space to apply the delete.
     pub async fn check(&self, deleted: Deleted) -> Result<(), Error> {
-        self.size_of(deleted, Counted::Inline).await.map(drop)
+        let size = self.size_of(deleted, Counted::Inline).await?;
+        self.reserve_when_free(size).await.map(drop)
     }
 
     async fn size_of(&self, deleted: Deleted, counted: Counted) -> Result<DeleteSize, Error> {
@@ -401,10 +446,7 @@ impl Deletes {
         let members = self.published.members.load_full();
         let others = members.members.iter().filter(|member| member.id != self.published.member_id);
         let answers = others.map(|member| async move {
-            ask_member(&self.raft, member.id, request, deadline).await.inspect_err(|_| {
-                let member = format!("{:x}", member.id);
-                tracing::warn!(member, "refused a large delete: a member is unreachable, older, or has no room for it");
-            })
+            ask_member(&self.raft, member.id, request, deadline).await.map_err(|_| Error::DeleteUnconfirmed(member.id))
         });
         try_join_all(answers).await.map(drop)
     }

@@ -5,6 +5,8 @@
 //! backwards, but history can only be read forwards. So each read covers a *window* of revisions that ends at the
 //! bookmark. A window that is too large for one read is discarded, and a smaller one is read.
 
+use std::ops::{ControlFlow, RangeInclusive};
+
 use daymark_api::daymark::v1::{self as pb, Bookmark};
 use daymark_api::mvccpb;
 use daymark_core::command::Kind;
@@ -12,7 +14,7 @@ use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_state::published::DiskSpace;
 use daymark_state::query;
-use daymark_storage::mvcc::{Event, KeyRange};
+use daymark_storage::mvcc::{Event, KeyRange, Keyspace};
 use prost::Message;
 
 use super::bookmark::Bookmarks;
@@ -38,6 +40,9 @@ impl Bookmarks {
             let (keyspace, prev_kv) = (self.published.keyspace.clone(), bookmark.prev_kv);
             let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
             let read = move |_: &CancelCheck| {
+                if prev_kv {
+                    check_previous_values(&keyspace, after + 1..=last, &range)?;
+                }
                 let chunk = keyspace.history(after + 1, last, Some(&range), prev_kv, STEP_BYTES)?;
                 // Checked afterwards, because events at the compact revision lack their previous pairs.
                 if revision < keyspace.compact_revision() { Err(Error::Compacted) } else { Ok(chunk) }
@@ -77,6 +82,21 @@ impl Bookmarks {
             _ => unreachable!("its reply"),
         }
     }
+}
+
+/// Fails if the previous values of one revision exceed a step. They may not even fit into memory, so none is read.
+fn check_previous_values(keyspace: &Keyspace, revisions: RangeInclusive<i64>, range: &KeyRange) -> Result<(), Error> {
+    let (mut current, mut bytes) = (0, 0);
+    keyspace.pin().previous_lengths(revisions, |revision, key, length| {
+        if std::mem::replace(&mut current, revision) != revision {
+            bytes = 0;
+        }
+        if range.contains(key) {
+            bytes += length;
+        }
+        if bytes > STEP_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    if bytes > STEP_BYTES_MAX { Err(Error::BookmarkTooFarBack) } else { Ok(()) }
 }
 
 /// Takes the newest revisions up to `last` out of `revisions`, and returns their events in order. Later revisions are

@@ -264,6 +264,13 @@ pub fn needs_ticks(engine: &Engine) -> bool {
     super::kept_history::is_kept(engine) || !engine.stalls.is_empty()
 }
 
+/// Whether the next scan has to wait until clients have read the results of earlier ones.
+fn lacks_memory(backlog: &Backlog, large_revisions: &Budget) -> bool {
+    let ceiling = large_revisions.bytes_max();
+    (memory::draw(bounds::EVENT_BYTES_MAX) == Pressure::Critical && backlog.room() == 0)
+        || (large_revisions.used() / 2 > ceiling && memory::draw(ceiling) != Pressure::Low)
+}
+
 impl Engine {
     /// Serves watchers that are behind for one turn. If work remains, wakes the event loop for another turn.
     pub(super) fn catch_up(&mut self) {
@@ -391,10 +398,7 @@ impl Engine {
             let ring = self.ring.span(self.cursor);
             let Some(mut scan) = gathered.or_else(|| self.catch_up.choose_scan(ring).map(Scan::new)) else { return };
             // The next tick tries again, and ends the streams whose unread responses hold the memory.
-            if scan.watchers.is_empty()
-                && memory::draw(bounds::EVENT_BYTES_MAX) == Pressure::Critical
-                && self.backlog.room() == 0
-            {
+            if scan.watchers.is_empty() && lacks_memory(&self.backlog, &self.catch_up.memory) {
                 return;
             }
             let end = self.catch_up.scan_end(scan.start, ring);

@@ -290,7 +290,8 @@ impl Chunk {
             unserved.with_prev = false;
             let Self { events, matches, .. } =
                 Self::scan_unchecked(history, (revision, revision), &unserved, usize::MAX)?;
-            chunk.long = Some((unserved, Arc::new(LongRevision::measure(history.pin.clone(), events, matches)?)));
+            let long = LongRevision::measure(history.pin.clone(), events, matches, history.memory.share())?;
+            chunk.long = Some((unserved, Arc::new(long)));
         }
         Ok(chunk)
     }

@@ -2,13 +2,14 @@
 //!
 //! A revision is one message, and gRPC needs its length first. So the values are read twice: once to measure the events,
 //! and then piece by piece as fast as each client reads. A client that stalls holds the keys and two pieces, and delays
-//! no other one.
+//! other ones only if the keys of such revisions exhaust the member's memory.
 
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::LongMessage;
@@ -30,13 +31,20 @@ pub struct LongRevision {
     /// The encoded length of each event, with its previous value.
     lengths: Vec<usize>,
     matches: Matches,
+    _share: Share,
 }
 
 impl LongRevision {
-    /// `pin` must have the revision before that of `events`.
-    pub(super) fn measure(pin: Arc<Pin>, events: Vec<Event>, matches: Matches) -> Result<Self, ReadError> {
+    /// `pin` must have the revision before that of `events`. Their memory is added to `share`.
+    pub(super) fn measure(
+        pin: Arc<Pin>,
+        events: Vec<Event>,
+        matches: Matches,
+        mut share: Share,
+    ) -> Result<Self, ReadError> {
+        share.grow_unchecked(events.iter().map(|event| size_of::<Event>() + event.byte_len()).sum());
         let lengths = events.iter().map(|event| Ok(encode(&pin, event)?.len())).collect::<Result<_, ReadError>>()?;
-        Ok(Self { pin, events, lengths, matches })
+        Ok(Self { pin, events, lengths, matches, _share: share })
     }
 
     /// The places in `matches` of the events that `group` wants.

@@ -88,7 +88,7 @@ fn a_large_revision_reaches_every_watcher_whoever_holds_its_memory() {
     let plain = watch(&world, pb::WatchCreateRequest { start_revision: 6, ..on_range("a", "c") }, false);
     world.run_with_ticks();
     assert_eq!(plain.read(), ["events 0 @6: del a1 #6, del a2 #6, del b1 #6, del b2 #6"]);
-    assert_eq!(memory.used(), 5 << 19, "the unread response of the first");
+    assert!((1..4096).contains(&(memory.used() - (5 << 19))), "the values of the first, and the keys of the others");
     world.put("b1", "next");
     world.compact_and_keep(7);
     let next = |client: &Client| {
