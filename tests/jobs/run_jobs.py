@@ -4,6 +4,7 @@ With --guides, runs the commands of the README and the other guides instead, eac
 Fails if a page has a job without a check, or a block that its check does not run. Needs root."""
 import argparse
 import contextlib
+import signal
 import subprocess
 import sys
 import tempfile
@@ -64,6 +65,8 @@ def run_site(title: str) -> bool:
 
 
 def main() -> None:
+    # A script's background job ignores SIGINT. The commands would inherit that, and Ctrl-C would not stop them.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     def path(text: str) -> Path:
         return Path(text).resolve()
 
