@@ -68,11 +68,13 @@ pub async fn follow(directory: Directory) -> Arc<Table> {
 }
 
 /// Starts the threads that serve clients by `table`. The caller gives them their listeners. `expose` adds metrics.
+///
+/// This must not be generic: the whole request path would be compiled in the caller's crate, which is not optimised.
 pub fn start(
     table: Arc<Table>,
     options: Options,
     net: NetOptions,
-    expose: impl Fn(&mut Exposition) + Send + Sync + 'static,
+    expose: Box<dyn Fn(&mut Exposition) + Send + Sync>,
 ) -> std::io::Result<NetThreads> {
     let exposed = table.clone();
     let metrics = Metrics::new(

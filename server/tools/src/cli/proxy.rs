@@ -139,7 +139,7 @@ impl ProxyArgs {
             let mut listeners = listen(&config.listen_client, Role::Client)?;
             let addresses: Vec<_> = listeners.iter().map(|listener| listener.address().to_owned()).collect();
             listeners.extend(listen(&config.listen_metrics, Role::Metrics)?);
-            let net = daymark_proxy::start(table, options, net_options, move |out| certificates.expose(out))?;
+            let net = daymark_proxy::start(table, options, net_options, Box::new(move |out| certificates.expose(out)))?;
             net.listen(listeners);
             tracing::info!(?addresses, cells, tenants, "ready to serve client requests");
             runtime.wait(signaled());
