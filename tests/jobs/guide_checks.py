@@ -118,6 +118,8 @@ def backup(guide: Guide, reader: Reader) -> None:
     a.run("daymark tenant create blue --allow-unprotected; daymark put --tenant blue kept before")
     running = Terminal(a, guide.take("backup run"))
     eventually("the first backup", lambda: a.succeeds(f"daymark backup verify --from {BACKUPS} --tenant blue"))
+    # A tenant's first backup may end after the cluster's. Only the cluster's next file then refers to it.
+    eventually("a backup with all tenants", lambda: a.succeeds(f"daymark backup verify --from {BACKUPS}"))
     a.run(guide.take("backup list"))
     assert "the hash that the cluster had" in a.run(guide.take("backup verify"))
     a.run(guide.take("snapshot save"))
