@@ -46,6 +46,8 @@ const READ_BYTES: usize = 32 * 1024;
 const READ_BYTES_MIN: usize = 8 * 1024;
 /// Reads of one connection before others have their turns.
 const READS_PER_TURN: usize = 2;
+/// So many queued responses each add to what a connection may write in one turn.
+const RESPONSES_PER_TURN_MAX: usize = 32;
 /// Events between two checks of the time. Most events take a microsecond, some a millisecond.
 const EVENTS_PER_CHECK: u32 = 16;
 /// When a net thread has more than its limit of received data that no service has read, each
@@ -179,17 +181,22 @@ struct Turn {
     started: Instant,
     events: u32,
     written_bytes: usize,
+    /// Whether queued responses have to wait for the next turn.
+    has_written_enough: bool,
     is_over: bool,
 }
 
 impl Turn {
     fn start() -> Self {
-        Self { started: Instant::now(), events: 0, written_bytes: 0, is_over: false }
+        Self { started: Instant::now(), events: 0, written_bytes: 0, has_written_enough: false, is_over: false }
     }
 
-    /// Whether queued responses have to wait for the next turn.
-    fn has_written_enough(&self) -> bool {
-        self.written_bytes >= limits::TURN_WRITE_BYTES_MAX
+    /// Whether the turn may write more of so many queued `responses`. The allowance grows with their number. Otherwise
+    /// a busy thread would start reads faster than it sends their results, until all of them miss their deadlines.
+    fn may_write(&mut self, responses: usize) -> bool {
+        let allowance = limits::TURN_WRITE_BYTES_MAX * responses.clamp(1, RESPONSES_PER_TURN_MAX);
+        self.has_written_enough |= self.written_bytes >= allowance;
+        !self.has_written_enough
     }
 
     fn count_event(&mut self) {
@@ -282,7 +289,7 @@ impl<S: Service> Connection<S> {
             }
         }
         // After a busy turn, this lets the runtime check all sockets and run Raft before the next turn.
-        if self.turn.has_written_enough() || (has_more && (self.turn.is_over || self.turn.events >= EVENTS_PER_CHECK)) {
+        if self.turn.has_written_enough || (has_more && (self.turn.is_over || self.turn.events >= EVENTS_PER_CHECK)) {
             let _ = pin!(daymark_core::threads::yield_turn()).poll(cx);
         } else if has_more {
             cx.waker().wake_by_ref();
@@ -537,7 +544,7 @@ impl<S: Service> Connection<S> {
                 self.thread.give_back_write_buffer(std::mem::take(&mut self.writing));
                 self.written = 0;
                 let mut streams = self.handle.streams.borrow_mut();
-                if !self.turn.has_written_enough() {
+                if self.turn.may_write(streams.send_order.len()) {
                     streams.send_queued();
                 }
                 if streams.out.len() == 0 {

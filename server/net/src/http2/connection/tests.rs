@@ -526,25 +526,36 @@ fn waiting_streams_do_not_fill_the_window_of_a_proxy() {
 
 #[test]
 fn a_large_response_is_written_in_many_turns() {
+    check_longest_turn(1);
+}
+
+#[test]
+fn a_turn_grows_with_the_backlog_of_responses() {
+    check_longest_turn(4);
+}
+
+fn check_longest_turn(responses: usize) {
     const BYTES: usize = 1_500_000;
     run(async |net| {
-        let (mut client, server) = tokio::io::duplex(2 * BYTES);
+        let (mut client, server) = tokio::io::duplex(2 * responses * BYTES);
         let window = (1_u32 << 30).to_be_bytes();
         let range = pb::RangeRequest { key: "k".into(), limit: BYTES as i64, ..Default::default() };
         let said = [
             frame(frame::SETTINGS, 0, 0, &[&[0, 4][..], &window].concat()),
             frame(frame::WINDOW_UPDATE, 0, 0, &window),
-            call(1, "/etcdserverpb.KV/Range", &range),
+            (0..responses as u32).flat_map(|n| call(2 * n + 1, "/etcdserverpb.KV/Range", &range)).collect(),
         ];
         client.write_all(&said.concat()).await.expect("it fits in");
         let mut serving = pin!(drive(net.thread.clone(), server, Rc::default()));
-        let mut received = Vec::with_capacity(2 * BYTES);
-        while received.len() < BYTES {
+        let mut received = Vec::with_capacity(2 * responses * BYTES);
+        let mut most = 0;
+        while received.len() < responses * BYTES {
             assert!(futures_util::poll!(&mut serving).is_pending());
             let bytes = client.read_buf(&mut received).now_or_never().map_or(0, |read| read.expect("it stands"));
-            assert!(bytes < 2 * limits::TURN_WRITE_BYTES_MAX, "{bytes} bytes in one turn");
+            most = bytes.max(most);
             tokio::task::yield_now().await;
         }
+        assert_eq!(most / limits::TURN_WRITE_BYTES_MAX, responses, "{most} bytes in one turn");
     });
 }
 
