@@ -421,6 +421,7 @@ mod tests {
             Error::AnswerTooLarge(bytes),
             Error::AnswersTooLarge(bytes),
             Error::DeleteTooLarge(7),
+            Error::DeleteUnconfirmed(7),
             Error::Compression(text()),
             Error::File(text()),
             Error::Inner(Box::new(Error::EmptyKey)),
