@@ -121,7 +121,8 @@ impl Repair {
         let body = move || {
             let (handed, waiting) = mpsc::channel::<()>();
             let transfer = move || {
-                wait_for_raft(raft.retire());
+                // Writes that the others have forwarded meanwhile must be refused, so that they go to the successor.
+                thread::sleep(wait_for_raft(raft.retire()));
                 drop(handed);
             };
             // Without a transfer, the others elect a leader.
