@@ -1,5 +1,6 @@
 //! Tenants: their isolation, branches, and moves between clusters.
 
+use daymark_api::etcdserverpb::{self as pb, request_op::Request as Op};
 use daymark_tests::caller::put;
 
 use super::{connect, members, ok, texts};
@@ -48,4 +49,19 @@ fn a_new_cluster_remembers_revisions_with_a_member_down() {
         cluster.ask(0, line).expect(0, &[]);
     }
     cluster.ask(0, "tenant create blue").expect(0, &["continues at 4"]);
+}
+
+/// The values exceed what a tenant may delete at once.
+#[tokio::test]
+async fn a_tenant_rewrites_many_large_values_in_one_transaction() {
+    let cluster = members(1).start();
+    ok(&cluster, "tenant create blue --open --allow-unprotected");
+    let blue = connect(&cluster, 0).await.tenant("blue");
+    let (mut txn, mut revision) = (pb::TxnRequest::default(), 0);
+    for key in (0..100).map(|number| format!("k{number}")) {
+        revision = blue.put(&key, &"v".repeat(if key == "k0" { 1_500_000 } else { 250_000 })).await;
+        let rewrite = Op::RequestPut(pb::PutRequest { ignore_value: true, ..put(&key, "") });
+        txn.success.push(pb::RequestOp { request: Some(rewrite) });
+    }
+    assert_eq!(blue.ok(txn).await.header.expect("a header").revision, revision + 1);
 }

@@ -252,6 +252,7 @@ impl Frontend {
             settings: settings.clone(),
             pool: pool.clone(),
             raft: raft.clone(),
+            member_memory_bytes: zero.map_or(settings, |zero| &zero.shared.settings).delete_memory_bytes_max,
             proposer: proposer.clone(),
             reserved: shared.work.reserved.clone(),
             expired: shared.work.expired_leases.clone(),

@@ -207,6 +207,8 @@ pub struct Deletes {
     pub settings: Arc<Settings>,
     pub pool: Pool,
     pub raft: Handle,
+    /// The member's memory limit for deletes. That in `settings` is lower in a tenant.
+    pub member_memory_bytes: u64,
     /// Gives access to the limit on the number of keys that the commands of one log entry may write. The thread's event
     /// loop regularly sets that limit to [`Deletes::keys_per_batch`].
     pub proposer: Rc<Proposer>,
@@ -227,7 +229,7 @@ impl Deletes {
     pub async fn reserve_for(&self, request: &Request, keys: usize) -> Result<Option<Reservation>, Error> {
         let has_many = keys > self.proposer.batcher.keys_max();
         // Apply bounds a response by a constant, which is too much for a small machine.
-        let is_small = self.settings.delete_memory_bytes_max < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
+        let is_small = self.member_memory_bytes < 2 * limits::TXN_ANSWER_BYTES_MAX as u64;
         if let Request::Txn(txn) = request
             && (keys > 1 || is_small)
             && let Some(held) = self.many_held_values(txn, is_small)
@@ -286,13 +288,15 @@ impl Deletes {
         held: Vec<KeyRange>,
         has_many: bool,
     ) -> Result<Reservation, Error> {
-        let mut held = self.size_of(Deleted::Ranges(held), Counted::All).await?;
+        // A tenant's lower limit applies only to what it deletes.
+        let capacity = Capacity { memory_bytes: self.member_memory_bytes, ..self.capacity() };
+        let mut held = self.size_within(capacity, Deleted::Ranges(held), Counted::All).await?;
         // Such a value is read before it is copied twice.
         held.bytes += held.bytes / 2;
         let counted = if query::returns_deleted_range(request) { Counted::All } else { Counted::OnAnyMember };
         let size = held.plus(self.size_of(Deleted::Ranges(query::replaced_ranges(request, has_many)), counted).await?);
-        self.capacity().check(size)?;
-        self.reserve_when_free(size).await
+        capacity.check(size)?;
+        self.reserve_within(capacity.memory_bytes, size).await
     }
 
     /// As how many keys a request counts in its batch because it rewrites stored values. Such a request is
@@ -413,11 +417,16 @@ impl Deletes {
     }
 
     async fn reserve_when_free(&self, size: DeleteSize) -> Result<Reservation, Error> {
+        self.reserve_within(self.capacity().memory_bytes, size).await
+    }
+
+    /// Waits until `size` and all other reservations fit into `memory_bytes`.
+    async fn reserve_within(&self, memory_bytes: u64, size: DeleteSize) -> Result<Reservation, Error> {
         let deadline = tokio::time::Instant::now() + self.settings.request_timeout();
         loop {
             // It gets the notifications from here on.
             let released = self.reserved.released.notified();
-            match self.reserve(size).await {
+            match self.reserve(memory_bytes, size).await {
                 Err(Error::TooManyRequests) if tokio::time::Instant::now() < deadline => {}
                 result => return result,
             }
@@ -433,7 +442,11 @@ impl Deletes {
     }
 
     async fn size_of(&self, deleted: Deleted, counted: Counted) -> Result<DeleteSize, Error> {
-        let (keyspace, capacity) = (self.published.keyspace.clone(), self.capacity());
+        self.size_within(self.capacity(), deleted, counted).await
+    }
+
+    async fn size_within(&self, capacity: Capacity, deleted: Deleted, counted: Counted) -> Result<DeleteSize, Error> {
+        let keyspace = self.published.keyspace.clone();
         let journals = self.published.journals.load_full();
         let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, counted, capacity, caller);
         self.pool.run(work).await
@@ -466,7 +479,7 @@ impl Deletes {
         let (_waits, caller) = CancelOnDrop::begin();
         // This does not run on the pool, because all expired leases of the cluster would wait there behind long reads.
         let portion = self.expired.run(move || measure_expired(&keyspace, &journals, &due, capacity, &caller)).await?;
-        match self.reserve(portion.size).await {
+        match self.reserve(ceiling as u64, portion.size).await {
             Ok(reservation) => Ok((portion, Some(reservation))),
             Err(Error::TooManyRequests) => Ok((portion, None)),
             Err(error) => Err(error),
@@ -475,16 +488,17 @@ impl Deletes {
 
     /// Reserves a measured size, and waits until it fits beside the estimated reservations. Meanwhile, no new estimate
     /// is granted that does not fit beside this size, because it counts already.
-    async fn reserve(&self, size: DeleteSize) -> Result<Reservation, Error> {
+    async fn reserve(&self, memory_bytes: u64, size: DeleteSize) -> Result<Reservation, Error> {
+        let capacity = || Capacity { disk_bytes: self.published.spare_bytes(), memory_bytes };
         let reservation = {
             let mut totals = self.reserved.totals.lock();
             let measured = totals.measured.plus(size);
-            self.capacity().check(measured).map_err(|error| match error {
+            capacity().check(measured).map_err(|error| match error {
                 // The delete would fit if it were the only one.
                 Error::DeleteTooLarge(_) => Error::TooManyRequests,
                 error => error,
             })?;
-            if self.capacity().is_taken(measured) {
+            if capacity().is_taken(measured) {
                 return Err(Error::TooManyRequests);
             }
             totals.measured = measured;
@@ -495,7 +509,7 @@ impl Deletes {
             let mut done = pin!(self.reserved.released.notified());
             // From here on, no notification is missed.
             done.as_mut().enable();
-            if self.reserved.totals.lock().fit(self.capacity()) {
+            if self.reserved.totals.lock().fit(capacity()) {
                 return Ok(reservation);
             }
             done.await;
@@ -505,7 +519,7 @@ impl Deletes {
     fn capacity(&self) -> Capacity {
         // The host has to repeat in a tenant whatever its original has taken.
         let memory_bytes = match self.published.tenant.is_some() && Payer::current().is_host {
-            true => limits::large_work_memory(daymark_core::machine::memory_bytes()),
+            true => self.member_memory_bytes,
             false => self.settings.delete_memory_bytes_max,
         };
         Capacity { disk_bytes: self.published.spare_bytes(), memory_bytes }
