@@ -197,7 +197,7 @@ impl Backend for MemBackend {
             .retain(|_, value| !layout::is_old_tombstone(value, floor));
         Arc::make_mut(&mut state.live[Family::Next as usize]).retain(|key, _| !layout::is_below_floor(key, floor));
         Arc::make_mut(&mut state.live[Family::Meta as usize]).retain(|key, _| !layout::is_old_own_row(key, floor));
-        Arc::make_mut(&mut state.live[Family::Large as usize]).retain(|key, _| !self.dead_values.contains(key));
+        Arc::make_mut(&mut state.live[Family::Large as usize]).retain(|key, _| !self.dead_values.leave_out(key));
         let mut sieve = Sieve::default();
         Arc::make_mut(&mut state.live[Family::Tenants as usize])
             .retain(|row, value| !sieve.is_garbage(&self.scopes, row, value, true));

@@ -82,7 +82,7 @@ impl Droppable {
             Family::Current => drops_tombstones && layout::is_old_tombstone(value, floor),
             Family::Undo | Family::Next => layout::is_below_floor(key, floor),
             Family::Meta => layout::is_old_own_row(key, floor),
-            Family::Large => self.values.contains(key),
+            Family::Large => self.values.leave_out(key),
             Family::Lease | Family::Tenants => false,
         }
     }

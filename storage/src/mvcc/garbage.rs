@@ -79,6 +79,8 @@ pub(super) struct Garbage {
     state: Mutex<Known>,
     /// Held during a merge.
     merging: Mutex<()>,
+    /// Whether merges are aborted, which the backend does not report.
+    is_stopped: AtomicBool,
 }
 
 #[derive(Default)]
@@ -153,11 +155,13 @@ impl Merges {
         let is_all_of_current = merge.family == Family::Current && span.end.is_none();
         // Set first, so that a compaction during the merge is not forgotten.
         shared.garbage.state.lock().is_current_merged |= is_all_of_current;
+        let dead = if merge.family == Family::Large { shared.backend.dead_values().within(span) } else { Vec::new() };
         shared.backend.merge(merge.family, span).inspect_err(|_| shared.garbage.note_new())?;
         // A merge of history ends at the floor for which it was chosen. The floor may have risen since.
         let merged_floor = span.end.and_then(layout::decode_revision_key).map_or(floor, |end| end.main - 1);
         match merge.family {
-            Family::Large => large::forget_dropped(shared, span)?,
+            Family::Large if shared.garbage.is_stopped.load(Ordering::SeqCst) => {}
+            Family::Large => large::forget_merged(shared, &dead).and_then(|()| large::forget_dropped(shared, span))?,
             Family::Current => shared.deleted_runs.forget(span, floor),
             Family::Undo => shared.garbage.state.lock().merged_floors[0] = merged_floor,
             Family::Next => shared.garbage.state.lock().merged_floors[1] = merged_floor,
@@ -170,6 +174,7 @@ impl Merges {
     /// Aborts all merges, and waits until they have ended. Call this last, before the keyspace is dropped.
     pub fn stop(&self) {
         let shared = &*self.0;
+        shared.garbage.is_stopped.store(true, Ordering::SeqCst);
         shared.backend.stop_merging();
         drop(shared.garbage.merging.lock());
     }

@@ -46,6 +46,17 @@ pub(super) fn release(shared: &KeyspaceState, from: i64, floor: i64) -> Result<(
     Ok(())
 }
 
+/// Forgets those of `dead` that a merge of their span has left out. They must have been dead before it began, and it must
+/// have succeeded. This saves [`forget_dropped`] from reading all the values that the merge has kept.
+pub(super) fn forget_merged(shared: &KeyspaceState, dead: &[([u8; 12], DeadValue)]) -> Result<()> {
+    let (known, mut batch) = (shared.backend.dead_values(), WriteBatch::default());
+    for (written, DeadValue { replaced, .. }) in dead.iter().filter(|(written, _)| known.is_left_out(written)) {
+        batch.delete(Family::Meta, &[layout::REPLACED_PREFIX, replaced].concat());
+        known.remove(written);
+    }
+    if batch.is_empty() { Ok(()) } else { shared.backend.write(&mut batch) }
+}
+
 /// Forgets the dead values in `span` that a merge has dropped. Until then their rows stay, so that a restart finds them.
 pub(super) fn forget_dropped(shared: &KeyspaceState, span: Span<'_>) -> Result<()> {
     let (known, mut batch) = (shared.backend.dead_values(), WriteBatch::default());

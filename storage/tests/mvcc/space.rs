@@ -222,6 +222,26 @@ fn a_compaction_just_before_a_merge_is_not_forgotten() {
     assert_eq!(store.rows(Family::Undo), 1, "only the record of the floor is needed");
 }
 
+/// RocksDB reports no error for a merge that is aborted after its filter has seen the values.
+#[test]
+fn dead_values_are_forgotten_only_after_a_complete_merge() {
+    for is_aborted in [false, true] {
+        let mut store = Store::with_budget(RocksOptions::MEMORY_BUDGET_BYTES);
+        store.writer.raise_format(FORMAT_LARGE_VALUES);
+        (0..2).for_each(|_| store.put(0..100, 100_000));
+        store.compact();
+        let (merges, dead) = (store.keyspace.merges(), store.backend.dead_values());
+        let merge = merges.next(0, u64::MAX, true).unwrap().expect("there is garbage");
+        if is_aborted {
+            dead.within(Span::ALL).iter().for_each(|(key, _)| assert!(dead.leave_out(key)));
+            merges.stop();
+        }
+        assert!(merges.run(&merge).is_ok() || is_aborted);
+        let left = if is_aborted { 100 } else { 0 };
+        assert_eq!((store.rows(Family::Large), dead.within(Span::ALL).len()), (100 + left, left));
+    }
+}
+
 #[test]
 fn dead_values_are_found_again_after_a_restart() {
     let mut store = Store::new();
