@@ -40,7 +40,8 @@ fn delete_current(store: &Store, place: usize) {
 async fn the_scrub_repairs_a_leader_while_the_others_serve() {
     let mut store = flushed(3, &[SCRUB]).await;
     let leader = store.members.wait_leader().await;
-    let load = store.load((0..3).filter(|place| *place != leader));
+    // With many clients, some write is on its way to the leader when it leaves.
+    let load = store.load((0..3).filter(|place| *place != leader).cycle().take(16));
     flip_a_bit(&store, leader);
     eventually_async("the repair", async || store.repairs(leader) == 1).await;
     assert_eq!(store.outcome(leader, 0).await, Outcome::Repaired);
