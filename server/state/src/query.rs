@@ -52,6 +52,11 @@ pub trait Meter {
     fn next_piece(&mut self) -> Result<usize, Error> {
         Ok(limits::RANGE_PIECE_BYTES)
     }
+    /// How many bytes of separate values may be charged before they are read. They are read in the order of their files,
+    /// so the more there are, the more of them share a block of the index.
+    fn unread_bytes_max(&self) -> usize {
+        0
+    }
 }
 
 impl View for ReadTxn {
@@ -234,7 +239,7 @@ pub fn range_in_pieces(
         found.count = view.count(&range)?;
         return Ok(plan.finish(found));
     }
-    let mut first = plan.first_pairs();
+    let (mut first, mut unread_bytes) = (plan.first_pairs(), 0);
     loop {
         let piece = view.range(&range, &plan.piece(found.kvs.len(), meter.next_piece()?))?;
         let next = piece.kvs.last().filter(|_| piece.more).map(|last| last.key.clone());
@@ -254,14 +259,16 @@ pub fn range_in_pieces(
                 break;
             }
             meter.charge(pair.encoded_len())?;
+            unread_bytes += pair.unread.map_or(0, |value| value.len);
             pair.add_to(&mut found);
         }
         if let Some(first) = first.take_if(|_| next.is_none()) {
             first.pairs.into_iter().for_each(|placed| placed.pair.add_to(&mut found));
         }
-        if !found.unread.is_empty() {
+        if !found.unread.is_empty() && (next.is_none() || found.more || unread_bytes > meter.unread_bytes_max()) {
             view.read_values(&mut found.unread, &mut found.kvs)?;
             found.unread.clear();
+            unread_bytes = 0;
         }
         let Some(next) = next else { return Ok(plan.finish(found)) };
         match plan.options.descending {
@@ -577,6 +584,10 @@ mod tests {
         fn give_back(&mut self, bytes: usize) {
             *self -= bytes;
         }
+
+        fn unread_bytes_max(&self) -> usize {
+            5 * limits::RANGE_PIECE_BYTES
+        }
     }
 
     #[test]
@@ -592,6 +603,14 @@ mod tests {
         writer.commit(LogId { term: 1, index: 1 }).unwrap();
         writer.publish();
         let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        // These end at every place in a batch of unread values.
+        for (limit, sort_order) in (0..600).step_by(37).zip([0, 2].into_iter().cycle()) {
+            let (request, view) =
+                (pb::RangeRequest { limit, sort_order, ..all.clone() }, &mut keyspace.read(0).unwrap());
+            let found = range_in_pieces(view, &request, &mut 0).unwrap();
+            assert_eq!((found.kvs.len() as i64 % 600, found.count), (limit, 600));
+            assert!(found.kvs.iter().all(|kv| kv.value == View::get(view, &kv.key, true).unwrap().unwrap().value));
+        }
         let (sort_order, sort_target) = (SortOrder::Descend as i32, SortTarget::Mod as i32);
         let newest = pb::RangeRequest { sort_order, sort_target, limit: 5, ..all.clone() };
         for request in [newest, pb::RangeRequest { min_mod_revision: 596, ..all }] {

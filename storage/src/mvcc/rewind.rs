@@ -54,6 +54,9 @@ const BYTES_PER_STEP_OF_COUNT: usize = 1 << 10;
 /// Changes in memory that count as one step.
 const CHANGES_PER_STEP: usize = 16;
 
+/// Separate values are read in pieces of this size. That bounds the blocks in memory, and the time until a cancellation.
+const VALUE_PIECE_BYTES: usize = 1 << 20;
+
 /// One in so many pieces of a long list enters the backend's cache. With all of them, a list that is larger than the cache
 /// would evict what writes need, and its own beginning before it is read again. A list that fits gets there by repetition.
 const PIECES_PER_CACHED: u32 = 8;
@@ -270,10 +273,25 @@ impl<'a> Source<'a> {
 
     /// Reads separate values of the backend together, and charges no steps. Each goes to its place in `pairs`.
     pub fn read_values(&self, wanted: &mut [Unread], revision: i64, pairs: &mut [KeyValue]) -> ReadResult<()> {
-        if wanted.is_empty() {
-            return Ok(());
-        }
         wanted.sort_unstable_by_key(|value| value.put);
+        let mut rest = &*wanted;
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fits = |value: &&Unread| {
+                bytes += value.len;
+                bytes <= VALUE_PIECE_BYTES
+            };
+            let piece;
+            (piece, rest) = rest.split_at(rest.iter().take_while(fits).count().max(1));
+            self.read_sorted_values(piece, revision, pairs)?;
+            if !rest.is_empty() && self.uses_notes && self.is_wanted.is_some_and(|is_wanted| !is_wanted()) {
+                return Err(ReadError::TooLong);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_sorted_values(&self, wanted: &[Unread], revision: i64, pairs: &mut [KeyValue]) -> ReadResult<()> {
         let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
         let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
         let mut visit = |number: usize, value: Option<&[u8]>| {

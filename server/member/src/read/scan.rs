@@ -22,6 +22,9 @@ use crate::pool::CancelCheck;
 /// may contain many tombstones.
 const SHORT_TXN_RANGES_MAX: usize = 4;
 
+/// See [`Meter::unread_bytes_max`]. This is more than a page of 10,000 Pods.
+const UNREAD_BYTES_MAX: usize = 64 << 20;
+
 /// The bounds of one read. The [`Meter`] restricts the size of the response. The method `limit` restricts the work in
 /// the keyspace.
 pub trait Bounds: Meter {
@@ -103,6 +106,11 @@ impl Meter for Long<'_> {
     fn next_piece(&mut self) -> Result<usize, Error> {
         self.caller.check()?;
         Ok(limits::RANGE_PIECE_BYTES)
+    }
+
+    fn unread_bytes_max(&self) -> usize {
+        // Unread values do not show in the measured memory yet, and several reads may run at once.
+        daymark_core::memory::spare_bytes().map_or(UNREAD_BYTES_MAX, |spare| UNREAD_BYTES_MAX.min(spare / 64))
     }
 }
 
