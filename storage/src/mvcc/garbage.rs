@@ -24,6 +24,9 @@ const URGENT: Threshold = Threshold { bytes_min: 1 << 20, part: 25, uses_savings
 
 /// One merge of large values reads about this much at most.
 const LARGE_MERGE_BYTES_MAX: u64 = 256 << 20;
+/// A merge of large values frees this part of their files beyond what it must. Single files would only shrink, and a large
+/// store would end up with more of them than can stay open.
+const FREED_EARLY_PART: u64 = 16;
 /// This many neighbouring files of large values are joined if each is smaller than [`SMALL_FILE_BYTES`].
 const SMALL_FILES_MIN: usize = 16;
 const SMALL_FILE_BYTES: u64 = 1 << 20;
@@ -235,9 +238,11 @@ impl Search<'_> {
         // Not the sum of the ratings: values that RocksDB has dropped by itself from one file lower those of all others.
         // Here they count as garbage instead, until the merge of that file forgets them.
         let garbage_bytes = on_disk(&dead);
-        let can_wait = self.threshold.uses_savings && file_bytes < live_bytes && garbage_bytes < file_bytes / 2;
-        let chosen = match self.threshold.is_reached(garbage_bytes, file_bytes) && !can_wait {
-            true => self.around_the_deadest(&rated),
+        let kept_bytes = file_bytes - garbage_bytes;
+        let spare_bytes =
+            if self.threshold.uses_savings { live_bytes.saturating_sub(kept_bytes).min(kept_bytes) } else { 0 };
+        let chosen = match self.threshold.is_reached(garbage_bytes, file_bytes) && garbage_bytes >= spare_bytes {
+            true => self.around_the_deadest(&rated, garbage_bytes - spare_bytes + file_bytes / FREED_EARLY_PART),
             false => {
                 rated.split(|(file, _)| file.bytes >= SMALL_FILE_BYTES).find(|small| small.len() >= SMALL_FILES_MIN)
             }
@@ -266,12 +271,14 @@ impl Search<'_> {
         Ok(dead.into_iter().zip(is_in_file).filter_map(|(value, is_in_file)| is_in_file.then_some(value)).collect())
     }
 
-    /// The file with the greatest share of garbage, and those of its neighbours that are mostly garbage, too.
-    fn around_the_deadest<'f>(&self, rated: &'f [Rated<'f>]) -> Option<&'f [Rated<'f>]> {
+    /// The file with the greatest share of garbage, and those of its neighbours that are mostly garbage, too. Once
+    /// `excess_bytes` are freed, a neighbour must be nearly all garbage: the longer it waits, the less of it is rewritten.
+    fn around_the_deadest<'f>(&self, rated: &'f [Rated<'f>], excess_bytes: u64) -> Option<&'f [Rated<'f>]> {
         let deadest = (0..rated.len()).max_by_key(|place| (rated[*place].1 << 10) / rated[*place].0.bytes.max(1))?;
         let (mut read, mut kept) = (rated[deadest].0.bytes, rated[deadest].0.bytes - rated[deadest].1);
         let mut joins = |(file, dead): &&Rated<'_>| {
-            let joins = 2 * dead >= file.bytes
+            let live_bytes_max = file.bytes / if read - kept < excess_bytes { 2 } else { 8 };
+            let joins = file.bytes - dead <= live_bytes_max
                 && read + file.bytes <= LARGE_MERGE_BYTES_MAX
                 && kept + file.bytes - dead <= self.bytes_max / 8;
             if joins {

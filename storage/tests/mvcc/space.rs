@@ -222,6 +222,29 @@ fn a_compaction_just_before_a_merge_is_not_forgotten() {
     assert_eq!(store.rows(Family::Undo), 1, "only the record of the floor is needed");
 }
 
+#[test]
+fn merges_of_compressed_values_free_only_the_excess() {
+    let mut store = Store::with_budget(RocksOptions::MEMORY_BUDGET_BYTES);
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    for file in 0..12 {
+        let mut txn = store.writer.begin();
+        for number in 0..100 {
+            let value = [noise(file * 100 + number, 20_000), vec![0; 40_000]].concat();
+            txn.put(format!("{number:02}/{file}").into(), value.into(), 0).unwrap();
+        }
+        txn.finish();
+        store.commit();
+        store.keyspace.flush().unwrap();
+    }
+    // Each file becomes 55 % garbage, and half is allowed. Four files hold the difference and a sixteenth more.
+    let mut txn = store.writer.begin();
+    txn.delete_range(&KeyRange::from_wire(&"00".into(), &"55".into())).unwrap();
+    txn.finish();
+    store.compact();
+    store.collect();
+    assert_eq!(store.rows(Family::Large), 1200 - 4 * 55);
+}
+
 /// RocksDB reports no error for a merge that is aborted after its filter has seen the values.
 #[test]
 fn dead_values_are_forgotten_only_after_a_complete_merge() {
