@@ -30,6 +30,10 @@ const COMPRESSION_PER_LEVEL: [DBCompressionType; 2] = [DBCompressionType::None, 
 /// space. Each additional file costs a point read another filter.
 const FLUSHED_FILES_MERGED: i32 = 10;
 
+/// After stepping over so many old versions of a key, a cursor seeks past the rest. That seeks in every file, and takes about
+/// as long as these steps. With RocksDB's default of 8, it happens for each key that is in all flushed files, as Leases are.
+const STEPS_BEFORE_SEEK: u64 = 32;
+
 /// Write rate when compactions have fallen behind by 24 files, in bytes per second. RocksDB adjusts
 /// it from there. The option can only be set by its text.
 const DELAYED_WRITE_RATE: &str = "delayed_write_rate=67108864";
@@ -238,6 +242,7 @@ pub(super) fn family_options(
     o.set_level_zero_file_num_compaction_trigger(FLUSHED_FILES_MERGED);
     o.set_level_zero_slowdown_writes_trigger(files);
     o.set_level_zero_stop_writes_trigger(files + 16);
+    o.set_max_sequential_skip_in_iterations(STEPS_BEFORE_SEEK);
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
@@ -317,6 +322,14 @@ mod tests {
         let text = options_file(true);
         let number = |name| number(&text, "DBOptions", name);
         assert!(number("max_open_files") >> number("table_cache_numshardbits") >= 100);
+    }
+
+    #[test]
+    fn a_scan_does_not_seek_for_a_key_that_is_in_all_flushed_files() {
+        let (text, section) = (options_file(true), format!("CFOptions \"{}\"", Family::Current.name()));
+        let number = |name| number(&text, &section, name);
+        let versions = number("level0_slowdown_writes_trigger") + number("max_write_buffer_number");
+        assert!(number("max_sequential_skip_in_iterations") > versions);
     }
 
     #[test]
