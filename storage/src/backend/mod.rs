@@ -155,6 +155,8 @@ pub struct DataFile {
     /// The greatest key in the file.
     pub last: Vec<u8>,
     pub bytes: u64,
+    /// 0 while it is unknown. After a start, RocksDB reads this number for 20 more files with each flush or merge.
+    pub rows: u64,
 }
 
 impl BackendSize {

@@ -469,7 +469,13 @@ impl Backend for RocksBackend {
         let files = self.db.live_files().map_err(|error| explain(&self.dir, error))?;
         let known = |file: rocksdb::LiveFile| {
             let family = self.families().find(|family| family.name() == file.column_family_name)?;
-            Some(DataFile { family, first: file.start_key?, last: file.end_key?, bytes: file.size as u64 })
+            Some(DataFile {
+                family,
+                first: file.start_key?,
+                last: file.end_key?,
+                bytes: file.size as u64,
+                rows: file.num_entries,
+            })
         };
         Ok(files.into_iter().filter_map(known).collect())
     }

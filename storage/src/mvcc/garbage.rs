@@ -31,6 +31,9 @@ const FREED_EARLY_PART: u64 = 16;
 const SMALL_FILES_MIN: usize = 16;
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 
+/// `cur` is also merged if its tombstones and replaced records outnumber the live ones by so many.
+const DEAD_ROWS_MIN: u64 = 1 << 15;
+
 /// A merge rewrites about this many bytes in the time in which a scan passes one tombstone.
 const BYTES_PER_WASTED_STEP: u64 = 32;
 /// Even a merge of little data takes as long as passing this many tombstones, because it begins with a flush.
@@ -233,11 +236,16 @@ impl Search<'_> {
         let raw_bytes = (live_bytes + dead_bytes(&dead)).max(file_bytes).max(1);
         let on_disk =
             |dead: &[Dead]| (u128::from(dead_bytes(dead)) * u128::from(file_bytes) / u128::from(raw_bytes)) as u64;
-        let rated: Vec<Rated<'_>> =
-            files.into_iter().map(|file| (file, on_disk(&dead[places_in(file, &dead)]).min(file.bytes))).collect();
-        // Not the sum of the ratings: values that RocksDB has dropped by itself from one file lower those of all others.
+        let rate = |file: &DataFile| {
+            let dead = &dead[places_in(file, &dead)];
+            // This finds the garbage in a file that compresses worse than the others.
+            let by_rows = (file.bytes * dead.len() as u64).checked_div(file.rows).unwrap_or(0).min(dead_bytes(dead));
+            on_disk(dead).max(by_rows).min(file.bytes)
+        };
+        let rated: Vec<Rated<'_>> = files.into_iter().map(|file| (file, rate(file))).collect();
+        // Not just the sum of the ratings: values that RocksDB has dropped by itself from one file lower those of all others.
         // Here they count as garbage instead, until the merge of that file forgets them.
-        let garbage_bytes = on_disk(&dead);
+        let garbage_bytes = on_disk(&dead).max(rated.iter().map(|(_, dead)| dead).sum());
         let kept_bytes = file_bytes - garbage_bytes;
         let spare_bytes =
             if self.threshold.uses_savings { live_bytes.saturating_sub(kept_bytes).min(kept_bytes) } else { 0 };
@@ -314,9 +322,13 @@ impl Search<'_> {
         let live_bytes = usage.live_bytes - usage.separate_bytes;
         // Without compactions, history is larger than this garbage, and RocksDB's own merges are enough.
         let has_cause = self.shared.history_floor.load(Ordering::Acquire) > 0 || usage.separate_bytes > 0;
+        // Tombstones take little space, but each snapshot and each hash has to pass them.
+        let rows: u64 = self.files_of(Family::Current).map(|file| file.rows).sum();
+        let has_many_rows =
+            || self.shared.key_counts.total().is_some_and(|keys| rows >= 2 * keys.unsigned_abs() + DEAD_ROWS_MIN);
         let is_due = has_cause
             && !self.shared.garbage.state.lock().is_current_merged
-            && self.threshold.is_reached(file_bytes.saturating_sub(live_bytes), file_bytes);
+            && (self.threshold.is_reached(file_bytes.saturating_sub(live_bytes), file_bytes) || has_many_rows());
         is_due.then(|| self.merge(Family::Current, b"", None, live_bytes))
     }
 

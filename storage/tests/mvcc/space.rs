@@ -245,6 +245,38 @@ fn merges_of_compressed_values_free_only_the_excess() {
     assert_eq!(store.rows(Family::Large), 1200 - 4 * 55);
 }
 
+#[test]
+fn incompressible_garbage_is_freed_beside_compressed_values() {
+    let mut store = Store::with_budget(RocksOptions::MEMORY_BUDGET_BYTES);
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    let mut txn = store.writer.begin();
+    (0..200).for_each(|number| drop(txn.put(format!("live{number}").into(), vec![0; 100_000].into(), 0).unwrap()));
+    txn.finish();
+    store.commit();
+    store.keyspace.flush().unwrap();
+    store.put(0..150, 100_000);
+    store.put(0..150, 1);
+    store.compact();
+    store.collect();
+    assert_eq!(store.rows(Family::Large), 200);
+}
+
+#[test]
+fn many_small_tombstones_are_merged_without_a_scan() {
+    let mut store = Store::with_budget(RocksOptions::MEMORY_BUDGET_BYTES);
+    store.put(0..40_000, 1);
+    let mut txn = store.writer.begin();
+    txn.delete_range(&KeyRange::all()).unwrap();
+    txn.finish();
+    store.put(0..10, 1);
+    while store.keyspace.key_count().is_none() {
+        store.keyspace.maintain_key_counts(100_000).unwrap();
+    }
+    store.compact();
+    store.collect();
+    assert_eq!(store.rows(Family::Current), 10);
+}
+
 /// RocksDB reports no error for a merge that is aborted after its filter has seen the values.
 #[test]
 fn dead_values_are_forgotten_only_after_a_complete_merge() {
