@@ -65,6 +65,8 @@ pub(super) struct Pace<'a> {
 struct Syncs {
     count: u64,
     total: Duration,
+    /// Whether a write waits for the disk.
+    is_waiting: bool,
 }
 
 /// Bytes per second, with bounds.
@@ -115,14 +117,14 @@ impl<'a> Pace<'a> {
         }
         let now = self.log.map(|log| Syncs::of(&log.stats())).unwrap_or_default();
         let is_too_fast = now.are_slower_since(self.syncs) || self.late > WAKE_LATE_MAX;
-        self.rate = self.rate.adjusted(now.count > self.syncs.count, is_too_fast);
+        self.rate = self.rate.adjusted(now.count > self.syncs.count || now.is_waiting, is_too_fast);
         (self.adjusted, self.syncs, self.late) = (runtime::now(), now, Duration::ZERO);
     }
 }
 
 impl Syncs {
     fn of(stats: &WalStats) -> Self {
-        Self { count: stats.sync_count, total: stats.sync_total }
+        Self { count: stats.sync_count, total: stats.sync_total, is_waiting: stats.unfinished_ops > 0 }
     }
 
     /// Whether the syncs since `before` were slow compared with the average up to then.
@@ -131,7 +133,8 @@ impl Syncs {
         let (usual, recent) =
             (mean(before.count, before.total), mean(self.count - before.count, self.total - before.total));
         let most = usual.unwrap_or_default() * SYNC_GROWTH_MAX;
-        recent.is_some_and(|recent| recent > most.max(SLOW_SYNC_MIN))
+        // A stalled disk finishes no sync at all.
+        recent.map_or(before.is_waiting && self.is_waiting, |recent| recent > most.max(SLOW_SYNC_MIN))
     }
 }
 
@@ -215,7 +218,8 @@ mod tests {
 
     #[test]
     fn syncs_are_slow_compared_with_their_average() {
-        let micros = |count, total| Syncs { count, total: Duration::from_micros(total) };
+        let micros = |count, total| Syncs { count, total: Duration::from_micros(total), is_waiting: false };
+        let waiting = Syncs { is_waiting: true, ..micros(100, 400_000) };
         for (before, now, are_slow) in [
             // On average 0.2 ms, but less than a millisecond is never slow.
             (micros(100, 20_000), micros(110, 28_000), false),
@@ -225,6 +229,8 @@ mod tests {
             (micros(100, 400_000), micros(110, 500_000), true),
             (micros(100, 400_000), micros(100, 400_000), false),
             (micros(0, 0), micros(0, 0), false),
+            (micros(100, 400_000), waiting, false),
+            (waiting, waiting, true),
         ] {
             assert_eq!(now.are_slower_since(before), are_slow, "{before:?} {now:?}");
         }
