@@ -1,17 +1,22 @@
 #!/usr/bin/env python3
-"""Finds how many Kubernetes nodes three members carry with a write p99 below 100 ms and no failed request.
+"""Finds how many Kubernetes nodes three members carry with a write p99 below 100 ms and no failed request. The p99 of
+watch events must stay below a second.
 
 The members use TLS and are scraped every 15 s. All objects are stored, and are aged by random updates and compactions. Short
 probes raise the number of nodes until one fails twice. A long run on a new cluster then confirms the result, or lowers it: it
-has Kubernetes' compaction every five minutes, and the start of an API server, which lists everything from the leader.
+has Kubernetes' compaction every five minutes, a snapshot of a follower as a backup, and the start of an API server, which
+lists everything from the leader.
 Finally, at half of the nodes, the script compares the p99 during such lists with the p99 without them.
 """
 import argparse
 import contextlib
 import math
+import os
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from apiserver import KUBEADM_FLAGS, Certificates, TlsMember
 from members import (
@@ -23,10 +28,14 @@ from members import (
     clean_up_at_sigterm,
     default_daymark,
     figures,
+    run,
 )
 from objects import PODS_ON_NODE
 
 P99_US_MAX = 100_000
+EVENT_P99_US_MAX = 1_000_000
+# Daymark begins to collect replaced Pods after about one update of each.
+UPDATES_PER_POD = 1.25
 SCRAPE_SECONDS = 15
 STEP = 1.25
 COLORS = {"etcd": "#c2571a", "daymark": "#1f62b5"}
@@ -45,13 +54,26 @@ class ControlPlane:
         return bench(self.options, members, "kubernetes", *self.tls, "--nodes", self.nodes, "--allow-errors", *flags)
 
     def grow(self, nodes: int) -> None:
-        """Adds the missing objects, and then updates half as many Pods as are new."""
-        updates, self.nodes = (nodes - self.nodes) * PODS_ON_NODE // 2, nodes
+        """Adds the missing objects, and then ages the store in proportion to them."""
+        updates, self.nodes = int((nodes - self.nodes) * PODS_ON_NODE * UPDATES_PER_POD), nodes
         self.play("--full-speed", "--only-pods", "--total", updates, "--duration", 86_400, "--api-servers", 1, "--clients", 100,
                   "--compact-every", 10, "--restart-every", 0, "--seed", nodes)
 
     def probe(self, restart_every: int = 0) -> Report:
         return self.play("--duration", self.options.probe_seconds, "--restart-every", restart_every)
+
+    def back_up(self, delay: float) -> None:
+        time.sleep(delay)
+        follower = min(self.members, key=TlsMember.leads)
+        run([self.options.daymark, "etcdctl", "--endpoints", follower.client_url(), *self.tls, "snapshot", "save", f"{follower.dir}.db"])
+        os.remove(f"{follower.dir}.db")
+
+    def long_run(self) -> Report:
+        with ThreadPoolExecutor() as background:
+            backup = background.submit(self.back_up, self.options.seconds / 10)
+            report = self.play("--duration", self.options.seconds)
+            backup.result()
+        return report
 
     def scrape(self, stopped: threading.Event) -> None:
         while not stopped.wait(SCRAPE_SECONDS):
@@ -81,9 +103,13 @@ def control_plane(options: argparse.Namespace, kind: str, nodes: int) -> Iterato
 
 def measure(options: argparse.Namespace, kind: str, results: Results) -> tuple[int, Report]:
     """Returns the confirmed number of nodes, and the report of its long run."""
-    def is_carried(run: str, nodes: int, report: Report) -> bool:
-        results.add(kind, f"{run} {nodes}", {**figures(report), "failed": report["failed"]})
-        return bool(report["failed"] == 0 and report["latency_micros"]["p99"] < P99_US_MAX)
+    def is_carried(name: str, nodes: int, report: Report) -> bool:
+        failed, event_p99_us = report["failed"] + report["watch"]["events_missing"], report["watch"]["latency_micros"]["p99"]
+        values = {**figures(report), "failed": failed, "event_p99_us": event_p99_us}
+        if listed := report["kinds"].get("cache fill"):
+            values["list_seconds"] = listed["latency_micros"]["max"] / 1e6
+        results.add(kind, f"{name} {nodes}", values)
+        return bool(failed == 0 and report["latency_micros"]["p99"] < P99_US_MAX and event_p99_us < EVENT_P99_US_MAX)
 
     nodes = getattr(options, f"{kind}_nodes")
     if options.search:
@@ -93,13 +119,14 @@ def measure(options: argparse.Namespace, kind: str, results: Results) -> tuple[i
                 plane.grow(math.ceil(nodes * STEP))
     while True:
         with control_plane(options, kind, nodes) as plane:
-            confirmed = plane.play("--duration", options.seconds)
+            confirmed = plane.long_run()
         if is_carried("long run", nodes, confirmed):
             break
         if (nodes := int(nodes / STEP)) < 2:
             raise SystemExit(f"{kind} carries no load on this machine")
     with control_plane(options, kind, nodes // 2) as plane:
-        for name, restart_every in (("without lists", 0), ("during lists", 1)):
+        # The first probe also meets the background work that the fill has left.
+        for name, restart_every in (("without lists", 0), ("during lists", 1)) * 3:
             is_carried(name, plane.nodes, plane.probe(restart_every))
     results.add(kind, "capacity", {"nodes": nodes})
     return nodes, confirmed

@@ -30,7 +30,7 @@ TOOLS = os.environ.get("DAYMARK_TOOLS_DIR", os.path.expanduser("~/.cache/daymark
 
 # The settings that we give etcd for a large store, beyond its defaults: no log line for each slow request, and no
 # copy of the database for a follower that is briefly behind.
-ETCD_TUNING = ("--log-level=error", "--snapshot-catchup-entries=20000", "--backend-bbolt-freelist-type=map")
+ETCD_TUNING = ("--log-level=error", "--snapshot-catchup-entries=20000")
 
 # Last lines of a server's log that are shown when it does not start.
 LOG_LINES_SHOWN = 20

@@ -34,6 +34,7 @@ BATCH = 100
 PAGE = 10_000
 # Each compaction follows updates of 8 % of the Pods.
 COMPACTIONS_PER_TURNOVER = 12
+IDLE_SECONDS = 15
 # Fields of RangeRequest.
 LIMIT, REVISION, SORT_ORDER, SORT_TARGET, KEYS_ONLY, COUNT_ONLY, MIN_MOD_REVISION = 3, 4, 5, 6, 8, 9, 10
 NEWEST_FIRST = field(SORT_ORDER, 2) + field(SORT_TARGET, 3)
@@ -150,8 +151,9 @@ class Store:
 def pods(store: Store) -> Figures:
     count = store.options.pods
     store.fill(count, POD_BYTES)
+    # Daymark begins to collect replaced values at the end of this first turnover.
     store.turn_over()
-    idle = store.cost(lambda: time.sleep(4)) / 4
+    idle = store.cost(lambda: time.sleep(IDLE_SECONDS)) / IDLE_SECONDS
     begun = time.monotonic()
     update = store.cost(store.turn_over) - idle * (time.monotonic() - begun)
     recent = field(MIN_MOD_REVISION, store.revision())
@@ -194,7 +196,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pods", type=int, default=40_000, help="the size of the store; the other loads grow with it")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--tenant", action="store_true", help="keep Daymark's objects in a tenant")
+    parser.add_argument("--tenant", action="store_true", help="keep Daymark's objects in a tenant, up to the snapshot")
     parser.add_argument("--only", choices=KINDS, help="measure one store, as for a profile")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
     parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
