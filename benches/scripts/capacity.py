@@ -31,6 +31,7 @@ from members import (
     run,
 )
 from objects import PODS_ON_NODE
+from steady import wait_for_rest
 
 P99_US_MAX = 100_000
 EVENT_P99_US_MAX = 1_000_000
@@ -58,6 +59,10 @@ class ControlPlane:
         updates, self.nodes = int((nodes - self.nodes) * PODS_ON_NODE * UPDATES_PER_POD), nodes
         self.play("--full-speed", "--only-pods", "--total", updates, "--duration", 86_400, "--api-servers", 1, "--clients", 100,
                   "--compact-every", 10, "--restart-every", 0, "--seed", nodes)
+        # etcd's compactions fall behind at full speed, and would stall the beginning of the next run.
+        for member in self.members:
+            wait_for_rest(member)
+        os.sync()
 
     def probe(self, restart_every: int = 0) -> Report:
         return self.play("--duration", self.options.probe_seconds, "--restart-every", restart_every)
@@ -125,7 +130,6 @@ def measure(options: argparse.Namespace, kind: str, results: Results) -> tuple[i
         if (nodes := int(nodes / STEP)) < 2:
             raise SystemExit(f"{kind} carries no load on this machine")
     with control_plane(options, kind, nodes // 2) as plane:
-        # The first probe also meets the background work that the fill has left.
         for name, restart_every in (("without lists", 0), ("during lists", 1)) * 3:
             is_carried(name, plane.nodes, plane.probe(restart_every))
     results.add(kind, "capacity", {"nodes": nodes})
