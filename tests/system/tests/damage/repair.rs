@@ -32,6 +32,12 @@ fn flip_a_bit(store: &Store, place: usize) {
     Fault::FlippedBit(Part::Middle).apply(&Target::Table.find(&store.members.data_dir(place)), None);
 }
 
+fn second_of_day(log_line: &str) -> f64 {
+    let line: serde_json::Value = serde_json::from_str(log_line).expect("JSON");
+    let time = line["ts"].as_str().and_then(|time| time.split(['T', 'Z']).nth(1)).expect("a time");
+    time.split(':').fold(0.0, |seconds, part| seconds * 60.0 + part.parse::<f64>().expect("a number"))
+}
+
 fn delete_current(store: &Store, place: usize) {
     Fault::Deleted.apply(&Target::Current.find(&store.members.data_dir(place)), None);
 }
@@ -40,12 +46,17 @@ fn delete_current(store: &Store, place: usize) {
 async fn the_scrub_repairs_a_leader_while_the_others_serve() {
     let mut store = flushed(3, &[SCRUB]).await;
     let leader = store.members.wait_leader().await;
-    // With many clients, some write is on its way to the leader when it leaves.
-    let load = store.load((0..3).filter(|place| *place != leader).cycle().take(16));
+    let load = store.load((0..3).filter(|place| *place != leader));
     flip_a_bit(&store, leader);
     eventually_async("the repair", async || store.repairs(leader) == 1).await;
     assert_eq!(store.outcome(leader, 0).await, Outcome::Repaired);
     assert!(load.end().await > 0);
+    // A write is seldom on its way to the leader at the transfer, so also check that the leader has stayed to refuse it.
+    let log = store.members.log(leader);
+    let mut earlier = log.lines().rev().skip_while(|line| !line.contains("the member stops serving"));
+    let restart = second_of_day(earlier.next().expect("the restart is logged"));
+    let transfer = earlier.find(|line| line.contains("leadership transfer finished")).map(second_of_day);
+    assert!(transfer.is_none_or(|transfer| (restart - transfer).abs() >= 0.1), "it has left at once");
     assert!(store.members.data_dir(leader).join("member/damaged-state/CURRENT").exists());
     assert_eq!(metric(store.members.client_port(leader), "daymark_repairs_total"), 1.0);
     let status = store.members.ask(0, "status").stdout;
