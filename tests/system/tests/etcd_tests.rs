@@ -25,7 +25,8 @@ use daymark_tests::{
 /// The programs with tests. Those of the second one take longer and are begun first.
 const PACKAGES: [&str; 2] = ["e2e", "common"];
 /// More than there are cores: most of a test is waiting for elections, leases and processes.
-const SIDE_BY_SIDE: usize = 7;
+/// With more, the tests that start many processes come close to their own limit of 10 s on two slow cores.
+const SIDE_BY_SIDE: usize = 6;
 /// Each member then has two more processes.
 const SIDE_BY_SIDE_WITH_PROXIES: usize = 4;
 /// So many of them begin with the long tests, which do nothing but wait most of the time.
