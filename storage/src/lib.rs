@@ -11,6 +11,7 @@ pub mod codec;
 pub mod disk;
 pub mod error;
 pub mod log_id;
+pub mod priority;
 pub mod sim_disk;
 pub mod wal;
 

@@ -2,6 +2,7 @@
 //! RocksDB reads one block at a time on the thread that asks. The threads are shared by the whole process. They start when
 //! they are needed and end when they are not, so a store that fits into memory has none.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -10,10 +11,15 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use crate::priority;
+
 /// The reads that one caller has under way at most. Disks of clouds reach their full rate with about so many.
 pub const SIDE_BY_SIDE: usize = 32;
 const THREADS_MAX: usize = 2 * SIDE_BY_SIDE;
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// At this niceness, the readers of one caller together weigh as much as two ordinary threads. At full weight they would
+/// crowd out Raft and apply whenever the cores are busy.
+const BULK_NICE: i32 = 12;
 
 type Task = Box<dyn FnOnce() + Send>;
 
@@ -24,36 +30,76 @@ struct Queue {
     busy: usize,
 }
 
-static QUEUE: Mutex<Queue> = Mutex::new(Queue { tasks: VecDeque::new(), threads: 0, busy: 0 });
-static HAS_TASK: Condvar = Condvar::new();
+/// Threads of one priority, and their tasks.
+struct Readers {
+    name: &'static str,
+    /// The threads raise their niceness to at least this.
+    nice: Option<i32>,
+    queue: Mutex<Queue>,
+    has_task: Condvar,
+}
+
+static URGENT: Readers = Readers::new("disk reader", None);
+static BULK: Readers = Readers::new("bulk reader", Some(BULK_NICE));
+
+thread_local! {
+    static OF_THREAD: Cell<&'static Readers> = const { Cell::new(&URGENT) };
+}
+
+/// Runs `work`, such as a long list or a snapshot, with readers that yield the CPU to writes and short reads.
+pub fn in_bulk<T>(work: impl FnOnce() -> T) -> T {
+    struct Restore(&'static Readers);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            OF_THREAD.set(self.0);
+        }
+    }
+    let _restore = Restore(OF_THREAD.replace(&BULK));
+    work()
+}
 
 /// Runs `task` on one of the threads. If the system gives none, the caller runs it. The caller bounds its tasks.
 pub fn spawn(task: impl FnOnce() + Send + 'static) {
-    let mut queue = QUEUE.lock();
-    queue.tasks.push_back(Box::new(task));
-    if queue.busy + queue.tasks.len() <= queue.threads || queue.threads == THREADS_MAX {
-        drop(queue);
-        HAS_TASK.notify_one();
-        return;
-    }
-    queue.threads += 1;
-    drop(queue);
-    if thread::Builder::new().name("disk reader".into()).spawn(|| work(IDLE_MAX)).is_err() {
-        work(Duration::ZERO);
-    }
+    OF_THREAD.get().spawn(Box::new(task));
 }
 
-fn work(idle_max: Duration) {
-    let mut queue = QUEUE.lock();
-    loop {
-        if let Some(task) = queue.tasks.pop_front() {
-            queue.busy += 1;
-            // Whoever waits for the task notices that it has no result.
-            MutexGuard::unlocked(&mut queue, || drop(catch_unwind(AssertUnwindSafe(task))));
-            queue.busy -= 1;
-        } else if HAS_TASK.wait_for(&mut queue, idle_max).timed_out() && queue.tasks.is_empty() {
-            queue.threads -= 1;
+impl Readers {
+    const fn new(name: &'static str, nice: Option<i32>) -> Self {
+        let queue = Mutex::new(Queue { tasks: VecDeque::new(), threads: 0, busy: 0 });
+        Self { name, nice, queue, has_task: Condvar::new() }
+    }
+
+    fn spawn(&'static self, task: Task) {
+        let mut queue = self.queue.lock();
+        queue.tasks.push_back(task);
+        if queue.busy + queue.tasks.len() <= queue.threads || queue.threads == THREADS_MAX {
+            drop(queue);
+            self.has_task.notify_one();
             return;
+        }
+        queue.threads += 1;
+        drop(queue);
+        let work = || {
+            self.nice.into_iter().for_each(priority::lower_to);
+            self.work(IDLE_MAX);
+        };
+        if thread::Builder::new().name(self.name.into()).spawn(work).is_err() {
+            self.work(Duration::ZERO);
+        }
+    }
+
+    fn work(&self, idle_max: Duration) {
+        let mut queue = self.queue.lock();
+        loop {
+            if let Some(task) = queue.tasks.pop_front() {
+                queue.busy += 1;
+                // Whoever waits for the task notices that it has no result.
+                MutexGuard::unlocked(&mut queue, || drop(catch_unwind(AssertUnwindSafe(task))));
+                queue.busy -= 1;
+            } else if self.has_task.wait_for(&mut queue, idle_max).timed_out() && queue.tasks.is_empty() {
+                queue.threads -= 1;
+                return;
+            }
         }
     }
 }
@@ -138,6 +184,18 @@ mod tests {
         });
         assert_eq!(results, (0..3 * SIDE_BY_SIDE).map(|number| (number, false)).collect::<Vec<_>>());
         assert!(map(0, |_| ()).is_empty());
+    }
+
+    #[test]
+    fn only_bulk_reads_have_a_lower_priority() {
+        let nice = || rustix::process::getpriority_process(None).unwrap();
+        let of_reader = || {
+            let (tell, told) = std::sync::mpsc::channel();
+            spawn(move || tell.send(nice()).unwrap());
+            told.recv().unwrap()
+        };
+        let own = nice();
+        assert_eq!([in_bulk(of_reader), of_reader(), nice()], [own.max(BULK_NICE), own, own]);
     }
 
     #[test]

@@ -6,7 +6,12 @@ use std::sync::Arc;
 
 use daymark_core::error::Error;
 use daymark_core::threads;
+use daymark_storage::backend::readers;
+use daymark_storage::priority;
 use tokio::sync::{Mutex, oneshot};
+
+/// While the cores are busy, a job gets a third as much CPU time as a thread that serves clients.
+const JOB_NICE: i32 = 5;
 
 /// A queue of slow jobs that run one at a time, in order of arrival. Clones are handles of the same queue, so all
 /// threads that serve clients can share it.
@@ -41,8 +46,8 @@ impl LongWork {
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
     let (answer, result) = oneshot::channel();
     // Sending fails if the caller has stopped waiting.
-    let job = move || _ = answer.send(work());
-    let spawned = threads::spawn_thread("reclaim", || (), job);
+    let job = move || _ = answer.send(readers::in_bulk(work));
+    let spawned = threads::spawn_thread("reclaim", || priority::lower_to(JOB_NICE), job);
     spawned.map_err(|error| Error::File(format!("the thread \"reclaim\" could not be started: {error}")))?;
     match result.await {
         Ok(result) => result,

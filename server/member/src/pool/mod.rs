@@ -171,7 +171,7 @@ impl Pool {
         let (_waits, caller) = CancelOnDrop::begin();
         // The turn is kept and paid for until the work ends, even if the caller stops waiting: it still uses its thread.
         let job = daymark_core::threads::spawn_blocking(move || {
-            let result = caller.check().and_then(|()| work(&caller));
+            let result = caller.check().and_then(|()| readers::in_bulk(|| work(&caller)));
             pay.into_iter().for_each(|pay| pay(turn.elapsed()));
             result
         });

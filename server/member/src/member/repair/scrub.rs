@@ -18,6 +18,8 @@ use crate::config::Config;
 pub const SCRUB_STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes of rows in one slice: a GiB takes two minutes.
 const SLICE_BYTES: u64 = 8 << 20;
+/// The niceness of the thread. While the cores are busy, a pass takes longer.
+const NICE: i32 = 10;
 /// The longest time from a start to the first pass. A member that restarts daily is scrubbed, too.
 const FIRST_PASS_AFTER_MAX: Duration = Duration::from_secs(600);
 /// How many steps in a row have to fail in the same way. RocksDB replaces files while a slice is read, which looks like
@@ -57,12 +59,13 @@ impl Scrub {
         }
     }
 
-    /// Reads the next slice if a pass is due. Fails only for damage.
+    /// Reads the next slice if a pass is due. Fails only for damage. Lowers the priority of the calling thread.
     pub fn step(&mut self) -> Result<()> {
         self.note_peers();
         if self.interval.is_zero() || self.pause.0.elapsed() < self.pause.1 {
             return Ok(());
         }
+        daymark_storage::priority::lower_to(NICE);
         // A second instance has an empty cache, and also reads CURRENT and MANIFEST.
         let backend = self.published.keyspace.backend();
         let opened = backend.open_copy(backend.path(), CopyMode::ReadOnly);
