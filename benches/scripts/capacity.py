@@ -71,7 +71,6 @@ class ControlPlane:
         time.sleep(delay)
         follower = min(self.members, key=TlsMember.leads)
         run([self.options.daymark, "etcdctl", "--endpoints", follower.client_url(), *self.tls, "snapshot", "save", f"{follower.dir}.db"])
-        os.remove(f"{follower.dir}.db")
 
     def long_run(self) -> Report:
         with ThreadPoolExecutor() as background:

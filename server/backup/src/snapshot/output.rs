@@ -4,7 +4,7 @@
 //! file. Symbolic links are followed. A stream (a pipe, a device or standard output) gets the data directly.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, Seek, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -18,6 +18,8 @@ use crate::units::size;
 
 /// Most symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
+/// A file is synced each time that it has grown by this much.
+const SYNC_BYTES: u64 = 4 << 20;
 
 /// An open destination. After writing, call [`Output::keep`] or [`Output::discard`].
 #[non_exhaustive]
@@ -83,6 +85,17 @@ impl Output {
         }
     }
 
+    /// Writes `bytes`, and syncs a regular file in small portions. The kernel would otherwise write hundreds of megabytes
+    /// at once, and the WAL syncs of a member on the same disk would wait for all of them.
+    pub(crate) fn append(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut file = self.writer();
+        file.write_all(bytes)?;
+        if matches!(self, Self::File { .. }) && file.stream_position()? % SYNC_BYTES < bytes.len() as u64 {
+            file.sync_data()?;
+        }
+        Ok(())
+    }
+
     /// The directory of the file; `None` for a stream.
     pub fn dir(&self) -> Option<&Path> {
         match self {
@@ -138,7 +151,7 @@ pub fn save_to<T, E: From<Error>>(output: Output, fill: impl FnOnce(&mut PieceWr
             checked_bytes = unwritten_bytes.saturating_add(written_bytes);
         }
         written_bytes += piece.len() as u64;
-        output.writer().write_all(piece)
+        output.append(piece)
     });
     match filled {
         Ok(_) => output.keep()?,
@@ -181,6 +194,24 @@ fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The kernel counts the unwritten pages of a removed file as cancelled writes.
+    #[test]
+    fn a_large_file_leaves_few_pages_unwritten() {
+        let cancelled_bytes = || -> u64 {
+            let counts = fs::read_to_string("/proc/thread-self/io").expect("the thread's I/O counters");
+            let count = counts.lines().find_map(|line| line.strip_prefix("cancelled_write_bytes: "));
+            count.expect("a counter").parse().expect("a number")
+        };
+        let dir = tempfile::tempdir().expect("a directory");
+        let (output, before) = (Output::open(&dir.path().join("file")).expect("opened"), cancelled_bytes());
+        let saved: Result<()> = save_to(output, |write| {
+            (0..200).try_for_each(|_| write(&[7; 100_000], 0)).expect("written");
+            fail!(Conflict, "the file is not wanted")
+        });
+        assert!(saved.is_err());
+        assert!(cancelled_bytes() - before < 2 * SYNC_BYTES);
+    }
 
     #[test]
     fn the_size_after_an_estimate_is_checked_too() {
