@@ -22,7 +22,7 @@ pub mod txn_size;
 
 use std::future::{Ready, ready};
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
 use daymark_core::error::Error;
@@ -70,7 +70,7 @@ pub(crate) fn begin<D: Handler>(
     let trace = thread.options.tracer.as_ref().and_then(|tracer| tracer.sample(header));
     let mut call = Call::open(thread, rpc, context, timeout, received_at, trace);
     call.set_lag(body.lag);
-    if let Err(error) = thread.handler.admit(rpc, timeout.map(|timeout| timeout.saturating_sub(body.lag))) {
+    if let Err(error) = admit(&*thread.handler, rpc, timeout, &body) {
         body.refuse(&call.refuse(error).head());
         return None;
     }
@@ -91,6 +91,19 @@ pub(crate) fn begin<D: Handler>(
         Either::Right(reader(body.receive()).only_message())
     };
     Some(unary(call, message, is_gzip))
+}
+
+/// Sheds load before a request is decoded. If the net thread itself is the bottleneck, the queue forms in the sockets, where
+/// the handler cannot see it. Like any queue, it may use half of a call's time. Otherwise it would grow until each call
+/// begins just before its deadline, and none would finish in time.
+#[inline]
+fn admit(handler: &impl Handler, rpc: Rpc, timeout: Option<Duration>, body: &Body<'_>) -> Result<(), Error> {
+    let time_left = timeout.map(|timeout| timeout.saturating_sub(body.lag));
+    let may_be_shed = matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn);
+    if body.is_flooded && may_be_shed && time_left.is_some_and(|left| left < body.lag) {
+        return Err(Error::TooManyRequests);
+    }
+    handler.admit(rpc, time_left)
 }
 
 /// The messages of a streaming call.

@@ -482,7 +482,8 @@ impl<S: Service> Connection<S> {
         now: Instant,
         cx: &mut Context<'_>,
     ) {
-        let body = Body { connection: &self.handle, stream, received, is_complete, lag: self.lag.at(now) };
+        let (lag, is_flooded) = (self.lag.at(now), self.lag.note_request());
+        let body = Body { connection: &self.handle, stream, received, is_complete, lag, is_flooded };
         let Some(call) = self.service.begin(head, body, now) else { return };
         // Tokio's cooperative budget is meant for one task, but many calls share this task. So they are exempt from it.
         let call = tokio::task::unconstrained(call).map(move |answer| (stream, answer));

@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// No further PING is sent while so many are unanswered.
 const UNANSWERED_MAX: usize = 64;
+/// A connection is flooded once it has read so many requests without catching up. With fewer, its lag may come from a PING
+/// that a large response has held up.
+const FLOOD_REQUESTS: usize = 1000;
 /// Begins the payload of these PINGs. Their number follows.
 const TAG: [u8; 4] = *b"lag?";
 
@@ -25,6 +28,8 @@ pub(super) struct Lag {
     /// When each unanswered PING was sent. The last one has the number `sent`.
     unanswered: VecDeque<Instant>,
     sent: u32,
+    /// The requests that were read since the connection fell behind.
+    requests: usize,
 }
 
 impl Lag {
@@ -47,7 +52,7 @@ impl Lag {
     #[inline]
     pub fn note_caught_up(&mut self) {
         if self.next_ping.take().is_some() {
-            self.unanswered = VecDeque::new();
+            (self.unanswered, self.requests) = (VecDeque::new(), 0);
         }
     }
 
@@ -57,6 +62,13 @@ impl Lag {
         let later = self.sent.wrapping_sub(u32::from_be_bytes(number.try_into().expect("four bytes are left")));
         self.unanswered.drain(..self.unanswered.len().saturating_sub(later as usize));
         true
+    }
+
+    /// Counts a request. Returns whether requests keep arriving faster than they are read.
+    #[inline]
+    pub fn note_request(&mut self) -> bool {
+        self.requests += usize::from(self.next_ping.is_some());
+        self.requests > FLOOD_REQUESTS
     }
 
     /// How long a request that is read `now` has probably waited.
@@ -85,6 +97,17 @@ mod tests {
         assert_eq!((lag.at(at(400)), lag.note_behind(at(400))), (Duration::ZERO, None));
         assert!(lag.note_behind(at(500)).is_some() && lag.note_pong(third));
         assert_eq!(lag.at(at(600)).as_millis(), 100, "that answer was to an earlier PING");
+    }
+
+    #[test]
+    fn a_flood_lasts_until_the_connection_catches_up() {
+        let mut lag = Lag::default();
+        let flooded = |lag: &mut Lag| (0..FLOOD_REQUESTS + 5).filter(|_| lag.note_request()).count();
+        assert_eq!(flooded(&mut lag), 0);
+        lag.note_behind(Instant::now());
+        assert_eq!(flooded(&mut lag), 5);
+        lag.note_caught_up();
+        assert_eq!(flooded(&mut lag), 0);
     }
 
     #[test]

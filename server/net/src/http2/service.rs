@@ -78,6 +78,8 @@ pub(crate) struct Body<'a> {
     pub(super) is_complete: bool,
     /// How long the request has probably waited in the sockets.
     pub lag: Duration,
+    /// Whether it has waited behind many other requests.
+    pub is_flooded: bool,
 }
 
 impl Body<'_> {
