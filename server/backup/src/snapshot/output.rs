@@ -195,7 +195,7 @@ fn check_disk_space(output: &Output, bytes: u64) -> std::io::Result<()> {
 mod tests {
     use super::*;
 
-    /// The kernel counts the unwritten pages of a removed file as cancelled writes.
+    /// The kernel counts the unwritten pages of a truncated file as cancelled writes.
     #[test]
     fn a_large_file_leaves_few_pages_unwritten() {
         let cancelled_bytes = || -> u64 {
@@ -203,13 +203,16 @@ mod tests {
             let count = counts.lines().find_map(|line| line.strip_prefix("cancelled_write_bytes: "));
             count.expect("a counter").parse().expect("a number")
         };
-        let dir = tempfile::tempdir().expect("a directory");
+        // The temporary directory may be in memory, where nothing is counted.
+        let program = std::env::current_exe().expect("the test's own path");
+        let dir = tempfile::tempdir_in(dir_of(&program)).expect("a directory");
         let (output, before) = (Output::open(&dir.path().join("file")).expect("opened"), cancelled_bytes());
+        let file = output.writer().try_clone().expect("a second handle");
         let saved: Result<()> = save_to(output, |write| {
             (0..200).try_for_each(|_| write(&[7; 100_000], 0)).expect("written");
-            fail!(Conflict, "the file is not wanted")
+            Ok(file.set_len(0)?)
         });
-        assert!(saved.is_err());
+        saved.expect("saved");
         assert!(cancelled_bytes() - before < 2 * SYNC_BYTES);
     }
 
