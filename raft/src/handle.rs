@@ -294,7 +294,12 @@ impl Handle {
         let Inner { shared, queues, peers, .. } = &*self.inner;
         let raft = peers.raft().ok_or(TransferError::Stopped)?;
         let transferred = queues.tasks.run(leader_transfer::transfer(raft, shared.clone(), to));
-        transferred.await.unwrap_or(Err(TransferError::Stopped))
+        let leader = transferred.await.unwrap_or(Err(TransferError::Stopped))?;
+        // This member knows the new leader from its first message, but the new leader only reports itself as such once a
+        // quorum has answered. A read index shows that this has happened. The transfer is done even if none arrives.
+        let (reads, timeout) = (queues.reads.clone(), 2 * shared.election);
+        queues.tasks.run(async move { runtime::timeout(timeout, reads.read_index()).await }).await;
+        Ok(leader)
     }
 
     /// Prepares for [`Self::stop`]: this member starts no more elections, and transfers leadership if it leads.

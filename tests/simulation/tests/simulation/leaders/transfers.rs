@@ -18,6 +18,19 @@ fn leadership_moves_under_writes_on_slow_disks() {
     });
 }
 
+/// Scripts look for the leader as soon as `move-leader` has returned.
+#[test]
+fn the_target_reports_that_it_leads_when_the_transfer_returns() {
+    on_every_seed(async |trio| {
+        for sync in [Duration::ZERO, SLOW_SYNC] {
+            let Roles { leader, followers: [target, _], .. } = trio.settle().await;
+            trio.slow_disks(&ALL, sync);
+            assert_eq!(trio.raft(leader).transfer_leader(Some(target)).await, Ok(target));
+            assert_eq!(trio.raft(target).status().leader, Some(target), "with syncs of {sync:?}");
+        }
+    });
+}
+
 /// The other two would win any election in which they competed.
 #[test]
 fn leadership_moves_to_the_only_member_with_a_slow_disk() {
