@@ -96,7 +96,7 @@ pub struct ClientFlags {
     /// Idle time after which the client pings.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     keepalive_time: Option<Duration>,
-    /// How long the client waits for the answer to a ping.
+    /// How long the client waits for the response to a ping.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     keepalive_timeout: Option<Duration>,
     /// With false: use TLS, with the CAs of this machine if there is no --cacert.

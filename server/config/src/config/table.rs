@@ -87,7 +87,7 @@ const fn refused(
 }
 
 const fn silent(name: &'static str) -> Flag {
-    Flag { handling: Handling::Silent, ..used(name, Ignored, "", "ignored, as by etcd") }.flag_only()
+    Flag { handling: Handling::Silent, ..used(name, Ignored, "", "ignored, as in etcd") }.flag_only()
 }
 
 /// An `experimental-` name of etcd up to 3.6. It counts if the present name is not given.
@@ -117,16 +117,16 @@ const OLD_GATE: &str = "it is a feature gate now, see --feature-gates";
 
 #[rustfmt::skip] // A table reads by its columns.
 const MEMBER: &[Flag] = &[
-    used   ("name", Text, "default", "name of this member; key in --initial-cluster"),
-    used   ("data-dir", Text, "", "directory of the state; empty: <name>.etcd"),
-    used   ("wal-dir", Text, "", "directory of the log; empty: inside the data directory"),
+    used   ("name", Text, "default", "name of this member, as it appears in --initial-cluster"),
+    used   ("data-dir", Text, "", "path to the data directory; empty: <name>.etcd"),
+    used   ("wal-dir", Text, "", "path to the write-ahead log (WAL) directory; empty: inside the data directory"),
     ignored("snapshot-count", Unsigned, "10000", "applied entries between raft snapshots", BY_BYTES),
-    used   ("heartbeat-interval", Unsigned, "100", "heartbeat of the leader, in milliseconds"),
+    used   ("heartbeat-interval", Unsigned, "100", "interval between the leader's heartbeats, in milliseconds"),
     used   ("election-timeout", Unsigned, "1000", "election timeout in milliseconds; at least 5 heartbeats, at most 50000"),
     ignored("initial-election-tick-advance", Bool, "true", "shorten the first wait for an election", "one initial member starts the first election at once"),
     used   ("listen-peer-urls", Urls, "http://localhost:2380", "where to listen for other members"),
     used   ("listen-client-urls", Urls, "http://localhost:2379", "where to listen for clients (gRPC and HTTP)"),
-    used   ("listen-client-http-urls", Urls, "", "separate listeners for HTTP; those for clients then speak gRPC only"),
+    used   ("listen-client-http-urls", Urls, "", "separate listeners for HTTP; --listen-client-urls then serve only gRPC"),
     ignored("max-snapshots", Unsigned, "5", "snapshot files kept; gone in etcd 3.8", BY_BYTES),
     ignored("max-wals", Unsigned, "5", "log files kept", BY_BYTES),
     ignored("memory-mlock", Bool, "false", "lock pages in memory", "caches are bounded by --daymark-memory-budget-bytes instead"),
@@ -134,12 +134,12 @@ const MEMBER: &[Flag] = &[
     ignored("backend-bbolt-freelist-type", Text, "", "array or map", NO_BBOLT),
     ignored("backend-batch-interval", Duration, "0s", "time between commits of the backend", BATCHES),
     ignored("backend-batch-limit", Signed, "0", "operations between commits of the backend", BATCHES),
-    used   ("max-txn-ops", Unsigned, "128", "most operations in one transaction"),
-    used   ("max-request-bytes", Unsigned, "1572864", "largest request; at most 30 MiB"),
-    used   ("max-concurrent-streams", Unsigned32, "4294967295", "most streams of one client connection; at most 131072, which 0 means, too"),
-    used   ("grpc-keepalive-min-time", Duration, "5s", "shortest time between a client's pings; after three that come sooner its connection is closed"),
-    used   ("grpc-keepalive-interval", Duration, "2h", "idle time after which the server pings; 0 here or for --grpc-keepalive-timeout: the defaults of both"),
-    used   ("grpc-keepalive-timeout", Duration, "20s", "how long the server waits for the answer to a ping"),
+    used   ("max-txn-ops", Unsigned, "128", "maximum number of operations in a transaction"),
+    used   ("max-request-bytes", Unsigned, "1572864", "maximum request size, up to 30 MiB"),
+    used   ("max-concurrent-streams", Unsigned32, "4294967295", "maximum number of streams per client connection; 0 and values above 131072 mean 131072"),
+    used   ("grpc-keepalive-min-time", Duration, "5s", "minimum interval between a client's pings; three early pings close the connection"),
+    used   ("grpc-keepalive-interval", Duration, "2h", "idle time after which the server pings; if this or --grpc-keepalive-timeout is 0, both use their defaults"),
+    used   ("grpc-keepalive-timeout", Duration, "20s", "how long the server waits for the response to a ping"),
     used   ("socket-reuse-port", Bool, "false", "set SO_REUSEPORT on listeners").at("socket-options: reuse-port"),
     used   ("socket-reuse-address", Bool, "false", "set SO_REUSEADDR on listeners; always set here, as Go does").at("socket-options: reuse-address"),
     used   ("enable-grpc-gateway", Bool, "true", "serve /v3 as JSON"),
@@ -153,28 +153,28 @@ const MEMBER: &[Flag] = &[
 #[rustfmt::skip] // A table reads by its columns.
 const CLUSTER: &[Flag] = &[
     used   ("initial-advertise-peer-urls", Urls, "http://localhost:2380", "peer URLs that other members use"),
-    used   ("initial-cluster", Members, "default=http://localhost:2380", "first members: name=url,name=url"),
+    used   ("initial-cluster", Members, "default=http://localhost:2380", "initial members: name=url,name=url"),
     used   ("initial-cluster-state", Choice(&["new", "existing"]), "new", "new: form a cluster; existing: join one that has added this member"),
-    used   ("initial-cluster-token", Text, "etcd-cluster", "mixed into the ids of cluster and members"),
+    used   ("initial-cluster-token", Text, "etcd-cluster", "makes the cluster ID and member IDs unique to this cluster"),
     used   ("advertise-client-urls", Urls, "http://localhost:2379", "client URLs that clients use; must be given with --listen-client-urls"),
     used   ("strict-reconfig-check", Bool, "true", "refuse membership changes that endanger the quorum"),
     ignored("pre-vote", Bool, "true", "ask the others before an election", "it is always on"),
-    used   ("max-learners", Signed, "1", "most learners (members without a vote) in the cluster"),
+    used   ("max-learners", Signed, "1", "maximum number of learners (non-voting members)"),
     refused("discovery", Text, "", "v2 discovery, etcd up to 3.6", V2_DISCOVERY),
     refused("discovery-proxy", Text, "", "v2 discovery, etcd up to 3.6", V2_DISCOVERY).flag_only(),
-    used   ("discovery-endpoints", List, "", "client URLs of a running cluster where the first members find each other, comma list").at("discovery-config: client: endpoints"),
-    used   ("discovery-token", Text, "", "identifies the new cluster there; its size is in /_etcd/registry/<token>/_config/size").at("discovery-config: token"),
-    used   ("discovery-dial-timeout", Duration, "2s", "timeout of connections to that cluster").at("discovery-config: client: dial-timeout"),
-    used   ("discovery-request-timeout", Duration, "5s", "timeout of requests to that cluster").at("discovery-config: client: request-timeout"),
-    used   ("discovery-keepalive-time", Duration, "2s", "idle time after which the member pings it; 10s at least, as in etcd").at("discovery-config: client: keepalive-time"),
-    used   ("discovery-keepalive-timeout", Duration, "6s", "how long the member waits for the answer to a ping").at("discovery-config: client: keepalive-timeout"),
+    used   ("discovery-endpoints", List, "", "client URLs of the discovery cluster, where the initial members find each other, comma-separated").at("discovery-config: client: endpoints"),
+    used   ("discovery-token", Text, "", "identifies the new cluster during discovery; its size is in /_etcd/registry/<token>/_config/size").at("discovery-config: token"),
+    used   ("discovery-dial-timeout", Duration, "2s", "timeout for connecting to the discovery cluster").at("discovery-config: client: dial-timeout"),
+    used   ("discovery-request-timeout", Duration, "5s", "timeout for requests to the discovery cluster").at("discovery-config: client: request-timeout"),
+    used   ("discovery-keepalive-time", Duration, "2s", "idle time after which the member pings the discovery cluster; at least 10s, as in etcd").at("discovery-config: client: keepalive-time"),
+    used   ("discovery-keepalive-timeout", Duration, "6s", "how long the member waits for the response to a ping").at("discovery-config: client: keepalive-timeout"),
     used   ("discovery-insecure-transport", Bool, "true", "connect without TLS, unless an endpoint or another flag needs it").at("discovery-config: client: secure: insecure-transport"),
-    used   ("discovery-insecure-skip-tls-verify", Bool, "false", "accept any certificate of that cluster; for tests only").at("discovery-config: client: secure: insecure-skip-tls-verify"),
-    used   ("discovery-cert", Text, "", "client certificate for that cluster").at("discovery-config: client: secure: cert"),
-    used   ("discovery-key", Text, "", "key of that certificate").at("discovery-config: client: secure: key"),
-    used   ("discovery-cacert", Text, "", "CAs of its certificate").at("discovery-config: client: secure: cacert"),
-    used   ("discovery-user", Text, "", "user in that cluster, as name or name:password").at("discovery-config: client: auth: username"),
-    used   ("discovery-password", Text, "", "password of that user").at("discovery-config: client: auth: password"),
+    used   ("discovery-insecure-skip-tls-verify", Bool, "false", "accept any certificate from the discovery cluster; for tests only").at("discovery-config: client: secure: insecure-skip-tls-verify"),
+    used   ("discovery-cert", Text, "", "client certificate for the discovery cluster").at("discovery-config: client: secure: cert"),
+    used   ("discovery-key", Text, "", "private key for --discovery-cert").at("discovery-config: client: secure: key"),
+    used   ("discovery-cacert", Text, "", "CA bundle that verifies the discovery cluster").at("discovery-config: client: secure: cacert"),
+    used   ("discovery-user", Text, "", "user in the discovery cluster, as name or name:password").at("discovery-config: client: auth: username"),
+    used   ("discovery-password", Text, "", "password for --discovery-user").at("discovery-config: client: auth: password"),
     refused("discovery-fallback", Choice(&["exit", "proxy"]), "exit", "exit or proxy", "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"; leave it out").flag_only(),
     used   ("discovery-srv", Text, "", "domain whose SRV records name the first members: _etcd-server-ssl._tcp.DOMAIN, _etcd-server._tcp.DOMAIN"),
     used   ("discovery-srv-name", Text, "", "NAME in _etcd-server-NAME._tcp.DOMAIN, where a domain has several clusters"),
@@ -182,53 +182,53 @@ const CLUSTER: &[Flag] = &[
 
 #[rustfmt::skip] // A table reads by its columns.
 const SECURITY: &[Flag] = &[
-    used   ("cert-file", Text, "", "certificate that this member shows to clients").at("client-transport-security: cert-file"),
-    used   ("key-file", Text, "", "key of --cert-file").at("client-transport-security: key-file"),
+    used   ("cert-file", Text, "", "certificate that this member presents to clients").at("client-transport-security: cert-file"),
+    used   ("key-file", Text, "", "private key for --cert-file").at("client-transport-security: key-file"),
     used   ("client-cert-auth", Bool, "false", "require client certificates; their common names are users").at("client-transport-security: client-cert-auth"),
     ignored("client-cert-file", Text, "", "certificate for connections of the gateway", OWN_CALL).at("client-transport-security: client-cert-file"),
     ignored("client-key-file", Text, "", "key for connections of the gateway", OWN_CALL).at("client-transport-security: client-key-file"),
-    used   ("client-crl-file", Text, "", "revoked client certificates"),
-    used   ("client-cert-allowed-hostname", List, "", "allowed names in client certificates, comma list").at("client-transport-security: allowed-hostname"),
-    used   ("trusted-ca-file", Text, "", "CAs of client certificates; with it, each client must show one").at("client-transport-security: trusted-ca-file"),
-    used   ("auto-tls", Bool, "false", "self-made certificate for clients, in <data-dir>/fixtures/client").at("client-transport-security: auto-tls"),
-    used   ("peer-cert-file", Text, "", "certificate that this member shows to other members").at("peer-transport-security: cert-file"),
-    used   ("peer-key-file", Text, "", "key of --peer-cert-file").at("peer-transport-security: key-file"),
-    used   ("peer-client-cert-auth", Bool, "false", "require certificates of members").at("peer-transport-security: client-cert-auth"),
+    used   ("client-crl-file", Text, "", "revocation list for client certificates"),
+    used   ("client-cert-allowed-hostname", List, "", "allowed names in client certificates, comma-separated").at("client-transport-security: allowed-hostname"),
+    used   ("trusted-ca-file", Text, "", "CA bundle that verifies client certificates; if set, each client must present one").at("client-transport-security: trusted-ca-file"),
+    used   ("auto-tls", Bool, "false", "generate a self-signed certificate for client connections, in <data-dir>/fixtures/client").at("client-transport-security: auto-tls"),
+    used   ("peer-cert-file", Text, "", "certificate that this member presents to other members").at("peer-transport-security: cert-file"),
+    used   ("peer-key-file", Text, "", "private key for --peer-cert-file").at("peer-transport-security: key-file"),
+    used   ("peer-client-cert-auth", Bool, "false", "require client certificates from peers").at("peer-transport-security: client-cert-auth"),
     used   ("peer-client-cert-file", Text, "", "certificate for connections to members").at("peer-transport-security: client-cert-file"),
     used   ("peer-client-key-file", Text, "", "key for connections to members").at("peer-transport-security: client-key-file"),
-    used   ("peer-trusted-ca-file", Text, "", "CA of members' certificates").at("peer-transport-security: trusted-ca-file"),
-    used   ("peer-cert-allowed-cn", List, "", "allowed common names of members, comma list").at("peer-transport-security: allowed-cn"),
-    used   ("peer-cert-allowed-hostname", List, "", "allowed names of members, comma list").at("peer-transport-security: allowed-hostname"),
-    used   ("peer-auto-tls", Bool, "false", "self-made certificate for members").at("peer-transport-security: auto-tls"),
-    used   ("peer-crl-file", Text, "", "revoked members' certificates"),
+    used   ("peer-trusted-ca-file", Text, "", "CA bundle that verifies peer certificates").at("peer-transport-security: trusted-ca-file"),
+    used   ("peer-cert-allowed-cn", List, "", "allowed common names of members, comma-separated").at("peer-transport-security: allowed-cn"),
+    used   ("peer-cert-allowed-hostname", List, "", "allowed names of members, comma-separated").at("peer-transport-security: allowed-hostname"),
+    used   ("peer-auto-tls", Bool, "false", "generate a self-signed certificate for peer connections").at("peer-transport-security: auto-tls"),
+    used   ("peer-crl-file", Text, "", "revocation list for peer certificates"),
     used   ("peer-skip-client-san-verification", Bool, "false", "do not check the names in members' certificates").at("peer-transport-security: skip-client-san-verification"),
-    used   ("self-signed-cert-validity", Unsigned, "1", "years of self-made certificates"),
-    used   ("cipher-suites", List, "", "suites of TLS 1.2, IANA names, comma list"),
-    used   ("tls-min-version", Text, "TLS1.2", "oldest version of TLS: TLS1.2 or TLS1.3"),
-    used   ("tls-max-version", Text, "", "newest version of TLS: TLS1.2 or TLS1.3; empty: TLS1.3"),
-    used   ("cors", UrlsOrAny, "*", "origins whose web pages may call the server, comma list"),
-    used   ("host-whitelist", Text, "*", "allowed Host names of plain HTTP, comma list"),
+    used   ("self-signed-cert-validity", Unsigned, "1", "validity of self-signed certificates, in years"),
+    used   ("cipher-suites", List, "", "IANA names of the allowed TLS 1.2 cipher suites, comma-separated"),
+    used   ("tls-min-version", Text, "TLS1.2", "minimum TLS version: TLS1.2 or TLS1.3"),
+    used   ("tls-max-version", Text, "", "maximum TLS version: TLS1.2 or TLS1.3; empty: TLS1.3"),
+    used   ("cors", UrlsOrAny, "*", "origins whose web pages may call the server, comma-separated"),
+    used   ("host-whitelist", Text, "*", "allowed Host headers in HTTP requests without TLS, comma-separated"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.
 const AUTH: &[Flag] = &[
-    used   ("auth-token", Text, "simple", "kind of tokens: simple, or jwt with sign-method=, pub-key=, priv-key=, ttl=; empty: no logins with a password"),
+    used   ("auth-token", Text, "simple", "token type: simple, or jwt with sign-method=, pub-key=, priv-key=, ttl=; empty: no logins with a password"),
     used   ("bcrypt-cost", Unsigned, "10", "cost of hashing a password, 4 to 31"),
-    used   ("auth-token-ttl", Unsigned, "300", "life of a simple token in seconds, from its last use"),
+    used   ("auth-token-ttl", Unsigned, "300", "lifetime of a simple token in seconds, from its last use"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.
 const OBSERVATION: &[Flag] = &[
     used   ("logger", Text, "zap", "zap only"),
-    used   ("log-outputs", List, "default", "default, stdout, stderr or file paths, comma list"),
+    used   ("log-outputs", List, "default", "default, stdout, stderr or file paths, comma-separated"),
     used   ("log-level", Level, "info", "debug, info, warn, error, panic or fatal"),
     used   ("log-format", Text, "json", "json or console"),
     used   ("enable-log-rotation", Bool, "false", "rotate the log file when it is large; needs one file in --log-outputs"),
     used   ("log-rotation-config-json", Text, LOG_ROTATION, "maximum size in MB, age in days, and number of old log files"),
-    used   ("warning-unary-request-duration", Duration, "300ms", "a request that takes longer is logged"),
-    used   ("warning-apply-duration", Duration, "100ms", "commands or a read that take longer are logged"),
-    used   ("metrics", Text, "basic", "basic, or extensive: with the duration of each method's calls"),
-    used   ("listen-metrics-urls", Urls, "", "further listeners for metrics and health"),
+    used   ("warning-unary-request-duration", Duration, "300ms", "log a warning if a request takes longer than this"),
+    used   ("warning-apply-duration", Duration, "100ms", "log a warning if applying writes or serving a read takes longer than this"),
+    used   ("metrics", Text, "basic", "basic, or extensive to add gRPC latency histograms"),
+    used   ("listen-metrics-urls", Urls, "", "additional listeners for metrics and health"),
     ignored("enable-pprof", Bool, "false", "serve /debug/pprof", "pprof is Go's; use perf"),
     used   ("enable-distributed-tracing", Bool, "false", "send traces of calls to an OpenTelemetry collector"),
     used   ("distributed-tracing-address", Text, "localhost:4317", "where the collector receives OTLP over gRPC"),
@@ -267,13 +267,13 @@ const OURS: &[Flag] = &[
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine up to 400 MiB, or a 64th up to 4 GiB"),
-    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the cores less one, at most 4"),
-    used   ("daymark-scrub-interval", Duration, "24h0m0s", "pause between two slow reads of the whole database, which find damage; 0: off"),
+    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the number of cores minus one, at most 4"),
+    used   ("daymark-scrub-interval", Duration, "24h0m0s", "interval between background scans of the database for corruption; 0: off"),
     used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
-    used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma list"),
+    used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma-separated"),
     used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),
-    used   ("daymark-proxy-names", Text, "", "common names of a fleet's proxies, which may call for others; comma list"),
+    used   ("daymark-proxy-names", Text, "", "common names of a fleet's proxies, which may act on behalf of clients; comma-separated"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.
@@ -338,8 +338,9 @@ pub const GROUPS: &[Group] = &[
 ];
 
 /// Settings that only a configuration file can have, as in etcd. Each is named like the flag that it would be.
-const FILE_ONLY: &[Flag] = &[used("client-cert-allowed-cn", List, "", "allowed common names of clients, comma list")
-    .at("client-transport-security: allowed-cn")];
+const FILE_ONLY: &[Flag] =
+    &[used("client-cert-allowed-cn", List, "", "allowed common names of clients, comma-separated")
+        .at("client-transport-security: allowed-cn")];
 
 /// Every setting that has a command-line flag.
 pub fn all() -> impl Iterator<Item = &'static Flag> {

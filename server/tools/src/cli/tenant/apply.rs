@@ -26,7 +26,7 @@ pub struct ApplyArgs {
     /// Only show what would change.
     #[arg(long)]
     dry_run: bool,
-    /// Delete the tenants that the file lacks, with their data, except protected ones, parts and those of Kamaji.
+    /// Delete unlisted tenants and their data. Keeps protected and Kamaji tenants, parts, and those that a fleet moved here.
     #[arg(long)]
     prune: bool,
     /// Allow tenants although the cluster has no authentication, so that anybody may use and delete all of them.
