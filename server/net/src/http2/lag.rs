@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// No further PING is sent while so many are unanswered.
 const UNANSWERED_MAX: usize = 64;
-/// A connection is flooded once it has read so many requests without catching up. With fewer, its lag may come from a PING
-/// that a large response has held up.
+/// A connection is flooded once so many requests have followed the answer to a PING, and it has still not caught up. The
+/// client then keeps sending, whereas a single burst ends before the first answer and may well finish in time.
 const FLOOD_REQUESTS: usize = 1000;
 /// Begins the payload of these PINGs. Their number follows.
 const TAG: [u8; 4] = *b"lag?";
@@ -28,8 +28,8 @@ pub(super) struct Lag {
     /// When each unanswered PING was sent. The last one has the number `sent`.
     unanswered: VecDeque<Instant>,
     sent: u32,
-    /// The requests that were read since the connection fell behind.
-    requests: usize,
+    /// The requests that were read since the first answer to a PING. `None` until then.
+    requests: Option<usize>,
 }
 
 impl Lag {
@@ -52,7 +52,7 @@ impl Lag {
     #[inline]
     pub fn note_caught_up(&mut self) {
         if self.next_ping.take().is_some() {
-            (self.unanswered, self.requests) = (VecDeque::new(), 0);
+            (self.unanswered, self.requests) = (VecDeque::new(), None);
         }
     }
 
@@ -60,15 +60,20 @@ impl Lag {
     pub fn note_pong(&mut self, payload: [u8; 8]) -> bool {
         let Some(number) = payload.strip_prefix(&TAG) else { return false };
         let later = self.sent.wrapping_sub(u32::from_be_bytes(number.try_into().expect("four bytes are left")));
-        self.unanswered.drain(..self.unanswered.len().saturating_sub(later as usize));
+        let answered = self.unanswered.len().saturating_sub(later as usize);
+        if answered > 0 {
+            self.unanswered.drain(..answered);
+            self.requests.get_or_insert(0);
+        }
         true
     }
 
     /// Counts a request. Returns whether requests keep arriving faster than they are read.
     #[inline]
     pub fn note_request(&mut self) -> bool {
-        self.requests += usize::from(self.next_ping.is_some());
-        self.requests > FLOOD_REQUESTS
+        let Some(requests) = &mut self.requests else { return false };
+        *requests += 1;
+        *requests > FLOOD_REQUESTS
     }
 
     /// How long a request that is read `now` has probably waited.
@@ -105,8 +110,12 @@ mod tests {
         let flooded = |lag: &mut Lag| (0..FLOOD_REQUESTS + 5).filter(|_| lag.note_request()).count();
         assert_eq!(flooded(&mut lag), 0);
         lag.note_behind(Instant::now());
+        let ping = lag.note_behind(Instant::now() + PING_INTERVAL).expect("a PING is due");
+        assert_eq!(flooded(&mut lag), 0, "a single burst is no flood");
+        lag.note_pong(ping);
         assert_eq!(flooded(&mut lag), 5);
         lag.note_caught_up();
+        lag.note_pong(ping);
         assert_eq!(flooded(&mut lag), 0);
     }
 
