@@ -27,13 +27,25 @@ impl LongWork {
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        aside(self.with_turn(work).await).await
+    }
+
+    /// As [`Self::run`], but at normal priority, because a write waits for the result.
+    pub async fn run_for_write<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        on_new_thread(|| (), self.with_turn(work).await).await
+    }
+
+    /// Waits for the turn, and returns a job that holds it until `work` has ended.
+    async fn with_turn<T, F: FnOnce() -> T>(&self, work: F) -> impl FnOnce() -> T + use<T, F> {
         let turn = self.turn.clone().lock_owned().await;
-        let in_turn = move || {
+        move || {
             let result = work();
             drop(turn);
             result
-        };
-        aside(in_turn).await
+        }
     }
 
     /// Whether a job is running or waiting.
@@ -42,12 +54,19 @@ impl LongWork {
     }
 }
 
-/// Runs `work` at once on a new thread, without a queue, and returns its result. The thread is named "reclaim".
+/// Runs `work` at once and at a low priority, on a new thread named "reclaim". Returns its result.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
+    on_new_thread(|| priority::lower_to(JOB_NICE), || readers::in_bulk(work)).await
+}
+
+async fn on_new_thread<T: Send + 'static>(
+    prepare: fn(),
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     let (answer, result) = oneshot::channel();
     // Sending fails if the caller has stopped waiting.
-    let job = move || _ = answer.send(readers::in_bulk(work));
-    let spawned = threads::spawn_thread("reclaim", || priority::lower_to(JOB_NICE), job);
+    let job = move || _ = answer.send(work());
+    let spawned = threads::spawn_thread("reclaim", prepare, job);
     spawned.map_err(|error| Error::File(format!("the thread \"reclaim\" could not be started: {error}")))?;
     match result.await {
         Ok(result) => result,
@@ -62,6 +81,14 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+
+    #[tokio::test]
+    async fn work_for_a_write_keeps_the_normal_priority() {
+        let nice = || rustix::process::getpriority_process(None).expect("its own");
+        let (long, own) = (LongWork::default(), nice());
+        assert_eq!(long.run(move || Ok(nice())).await.ok(), Some(own.max(JOB_NICE)));
+        assert_eq!(long.run_for_write(move || Ok(nice())).await.ok(), Some(own));
+    }
 
     #[test]
     fn one_at_a_time_and_to_its_end() {

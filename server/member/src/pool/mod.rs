@@ -157,8 +157,16 @@ impl Pool {
 
     /// Runs `work` on a blocking thread as soon as the pool's limit allows, and returns its result. The work must poll
     /// its [`CancelCheck`] regularly and end early when the check fails. The check fails once the returned future is
-    /// dropped.
+    /// dropped. Its disk reads have a low priority.
     pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.run_for_write(|caller| readers::in_bulk(|| work(caller))).await
+    }
+
+    /// As [`Pool::run`], but at normal priority, because a write waits for the result.
+    pub async fn run_for_write<T: Send + 'static>(
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -171,7 +179,7 @@ impl Pool {
         let (_waits, caller) = CancelOnDrop::begin();
         // The turn is kept and paid for until the work ends, even if the caller stops waiting: it still uses its thread.
         let job = daymark_core::threads::spawn_blocking(move || {
-            let result = caller.check().and_then(|()| readers::in_bulk(|| work(&caller)));
+            let result = caller.check().and_then(|()| work(&caller));
             pay.into_iter().for_each(|pay| pay(turn.elapsed()));
             result
         });

@@ -449,7 +449,7 @@ impl Deletes {
         let keyspace = self.published.keyspace.clone();
         let journals = self.published.journals.load_full();
         let work = move |caller: &CancelCheck| measure(&keyspace, &journals, &deleted, counted, capacity, caller);
-        self.pool.run(work).await
+        self.pool.run_for_write(work).await
     }
 
     /// Fails unless all other members confirm that they can apply the delete.
@@ -478,7 +478,8 @@ impl Deletes {
         let journals = self.published.journals.load_full();
         let (_waits, caller) = CancelOnDrop::begin();
         // This does not run on the pool, because all expired leases of the cluster would wait there behind long reads.
-        let portion = self.expired.run(move || measure_expired(&keyspace, &journals, &due, capacity, &caller)).await?;
+        let portion =
+            self.expired.run_for_write(move || measure_expired(&keyspace, &journals, &due, capacity, &caller)).await?;
         match self.reserve(ceiling as u64, portion.size).await {
             Ok(reservation) => Ok((portion, Some(reservation))),
             Err(Error::TooManyRequests) => Ok((portion, None)),

@@ -130,7 +130,9 @@ impl Kv {
         let is_guest = self.published.tenant.is_some() && !Payer::current().is_host;
         let steps_max = if is_guest { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
         let txn = txn.clone();
-        self.pool.run(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller)).await
+        self.pool
+            .run_for_write(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller))
+            .await
     }
 
     /// Replicates a compaction. If the request sets `physical`, this method also waits until the compacted history is
