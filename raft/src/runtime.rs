@@ -208,10 +208,7 @@ impl Offload {
             return Ok(work());
         }
         let work = move || {
-            let lowered = rustix::process::setpriority_process(Some(rustix::thread::gettid()), BACKGROUND_NICE);
-            if let Err(error) = lowered {
-                tracing::debug!(%error, "work in the background runs at normal priority");
-            }
+            daymark_storage::priority::lower_to(BACKGROUND_NICE);
             work()
         };
         let (tell, told) = oneshot::channel();
@@ -227,5 +224,18 @@ impl Offload {
             Ok(runtime) if self == Self::Threads => drop(runtime.spawn_blocking(move || drop(value))),
             _ => drop(value),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_background_work_has_a_lower_priority() {
+        let nice = || rustix::process::getpriority_process(None).unwrap();
+        let own = nice();
+        let of_work = Offload::Threads.run_in_background(nice).await.unwrap();
+        assert_eq!([of_work, nice()], [own.max(BACKGROUND_NICE), own]);
     }
 }

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, spawn_local};
 
 pub use daymark_raft::{Host, yield_turn};
+pub use daymark_storage::priority;
 
 /// Returns a future that stands for the time that a job takes.
 pub type JobTime = fn() -> LocalBoxFuture<'static, ()>;

@@ -4,8 +4,10 @@ use std::fs;
 
 use daymark_tests::{
     command::{Run, Running, daymark},
+    process::http_get,
     wait::eventually,
 };
+use rustix::process::{Pid, getpriority_process};
 
 use super::{members, ok};
 
@@ -16,6 +18,25 @@ fn check_tells_whether_a_member_would_start() {
     check.args(cluster.flags(0)).run().expect(0, &["The member would start."]);
     cluster.start(0);
     check.run().expect(1, &["a running member uses"]);
+}
+
+/// The manual recommends the flag for seccomp filters that kill a process which changes its priority.
+#[test]
+fn priorities_stay_unchanged_without_the_shared_core() {
+    let own = getpriority_process(None).expect("its own");
+    for (flag, expected) in [("--daymark-share-core=true", own.max(10)), ("--daymark-share-core=false", own)] {
+        let cluster = members(1).flags(&[flag, "--daymark-scrub-interval=1s"]).start();
+        let has_scrubbed = |line: &str| line.strip_prefix("daymark_scrubs_total ").is_some_and(|passes| passes != "0");
+        eventually("the scrub has run", || {
+            http_get(cluster.client_port(0), "/metrics").is_ok_and(|(_, metrics)| metrics.lines().any(has_scrubbed))
+        });
+        let scrub = fs::read_dir(format!("/proc/{}/task", cluster.pid(0)))
+            .expect("its threads")
+            .flatten()
+            .find(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "scrub\n"));
+        let id = scrub.expect("the scrub's thread").file_name().to_string_lossy().parse().expect("a number");
+        assert_eq!(getpriority_process(Pid::from_raw(id)), Ok(expected), "{flag}");
+    }
 }
 
 #[test]

@@ -270,7 +270,7 @@ const OURS: &[Flag] = &[
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the number of cores minus one, at most 4"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "interval between background scans of the database for corruption; 0: off"),
     used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),
-    used   ("daymark-share-core", Bool, "true", "run Raft on the first net thread, and let busy ones use SCHED_BATCH"),
+    used   ("daymark-share-core", Bool, "true", "run Raft on the first network thread, and adjust the scheduling policy and priority of threads"),
     used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma-separated"),
     used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),
     used   ("daymark-proxy-names", Text, "", "common names of a fleet's proxies, which may act on behalf of clients; comma-separated"),

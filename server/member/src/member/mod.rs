@@ -153,6 +153,9 @@ impl Member {
         on_fatal: OnFatal,
         on_removed: OnFatal,
     ) -> Result<Self, StartError> {
+        if !config.shares_core {
+            daymark_storage::priority::disable();
+        }
         let (for_clients, for_operators) = (Listeners::of_clients(config)?, Listeners::of_operators(config)?);
         let for_peers = listener::bind(&config.listen_peer, Role::Peer, config.socket)?;
         let mut tls = open_tls(config, |source| matches!(source, CertificateSource::Files { .. }))?;

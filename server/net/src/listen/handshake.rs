@@ -104,14 +104,15 @@ pub struct HandshakeThread {
 }
 
 impl HandshakeThread {
-    /// Starts a thread whose niceness is `nice` above that of the calling one.
+    /// Starts a thread whose niceness is at least `nice`. With 0, it has the priority of the calling thread.
     pub fn start(name: &str, nice: i32) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (running, mut ended) = mpsc::channel(1);
         std::thread::Builder::new().name(name.into()).spawn(move || {
-            // On Linux each thread has its own niceness. Without it, the others are only slower.
-            let _ = rustix::process::nice(nice);
+            if nice > 0 {
+                daymark_core::threads::priority::lower_to(nice);
+            }
             runtime.block_on(ended.recv())
         })?;
         Ok(Self { runtime: handle, _running: running })

@@ -182,11 +182,8 @@ async fn in_time<T>(place: impl Future<Output = T>) -> Result<T, Error> {
     timeout(WAIT_MAX, place).await.map_err(|_| Error::TooManyRequests)
 }
 
-/// On Linux each thread has its own priority.
 fn lower_priority() {
-    if let Err(error) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), THREAD_NICE) {
-        tracing::warn!(%error, "passwords are checked at normal priority");
-    }
+    threads::priority::lower_to(THREAD_NICE);
 }
 
 /// Returns `cost` if bcrypt accepts it, and otherwise etcd's default of 10.
