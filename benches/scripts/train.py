@@ -17,7 +17,7 @@ LOADS = ("kubernetes", "pods", "updates", "three-members-updates", "one-client",
          "events", "resume", "client-crate", "api-server")
 # Each load gets a few seconds, so that none of them outweighs the others.
 SIZE = compare.Size(puts=40_000, reads=40_000, one_client_puts=4000, three_members_puts=30_000, update_seconds=3,
-                    listed_keys=40_000, keepalives=20_000, watchers=20_000, missed_puts=40_000, stored_nodes=300)
+                    listed_keys=40_000, keepalives=20_000, watchers=20_000, missed_puts=40_000, stored_nodes=300, has_floors=False)
 
 
 def main() -> None:
