@@ -9,6 +9,7 @@ import collections
 import contextlib
 import enum
 import json
+import multiprocessing
 import os
 import pathlib
 import re
@@ -20,11 +21,13 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 
-from members import Server
+from members import PORTS, Server
 
-CORE = max(os.sched_getaffinity(0))
+# So many clusters are counted at a time, each by its own process and on its own core.
+CORES = sorted(os.sched_getaffinity(0))[-2:]
 # Seconds until a client or a tool is stopped.
 COMMAND_SECONDS_MAX = 120
 # A frame between members begins with the length of its payload, a checksum and a tag (docs/formats/peer.md).
@@ -63,9 +66,30 @@ class Priority(enum.IntEnum):
     BUSY_CLIENT = 4
 
 
+def take_share(next_number: Callable[[], int]) -> None:
+    """Restricts a new worker to a core and to ports that no other worker uses."""
+    number = next_number()
+    PORTS[:] = PORTS[number :: len(CORES)]
+    CORES[:] = [CORES[number]]
+
+
+@contextlib.contextmanager
+def workers() -> Iterator[ProcessPoolExecutor]:
+    """One process for each core. Threads would not do: a relay that waits for Python's lock lets its client overtake it."""
+    context = multiprocessing.get_context("fork")
+    numbers = context.SimpleQueue()
+    for number in range(len(CORES)):
+        numbers.put(number)
+    pool = ProcessPoolExecutor(len(CORES), context, take_share, (numbers.get,))
+    try:
+        yield pool
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
 def in_order(priority: Priority, command: Sequence[str]) -> list[str]:
     """The command, changed to run on the common core with this priority."""
-    return ["taskset", "--cpu-list", str(CORE), "chrt", "--fifo", str(priority.value), *command]
+    return ["taskset", "--cpu-list", str(CORES[-1]), "chrt", "--fifo", str(priority.value), *command]
 
 
 def run_bounded(command: Sequence[str]) -> str:
@@ -101,7 +125,7 @@ class Relay(threading.Thread):
         return int(listener.getsockname()[1])
 
     def run(self) -> None:
-        os.sched_setaffinity(0, {CORE})
+        os.sched_setaffinity(0, {CORES[-1]})
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(Priority.RELAY))
         while True:
             for key, _ in self.selector.select():

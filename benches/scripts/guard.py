@@ -29,6 +29,7 @@ from counting import (
     cluster,
     in_order,
     run_bounded,
+    workers,
 )
 from gateway import call, encoded
 from members import clean_up_at_sigterm, default_daymark
@@ -211,11 +212,11 @@ def main() -> None:
     recorded: Costs = json.loads(RECORD.read_text())
     counted: Costs = {}
     failed = []
-    for name in options.loads:
-        counted[name] = {}
-        for kind in COUNTERS:
-            counted[name] |= measure(options, LOADS[name], kind)
-        failed += compare(recorded, name, counted[name])
+    with workers() as pool:
+        pending = {name: [pool.submit(measure, options, LOADS[name], kind) for kind in COUNTERS] for name in options.loads}
+        for name, parts in pending.items():
+            counted[name] = {count: cost for part in parts for count, cost in part.result().items()}
+            failed += compare(recorded, name, counted[name])
     if options.record:
         known = recorded | counted
         RECORD.write_text(json.dumps({name: known[name] for name in LOADS if name in known}, indent=1) + "\n")

@@ -35,6 +35,9 @@ ETCD_TUNING = ("--log-level=error", "--snapshot-catchup-entries=20000")
 # Last lines of a server's log that are shown when it does not start.
 LOG_LINES_SHOWN = 20
 
+# The ports that this process may give to members.
+PORTS = list(range(14_000, 22_000))
+
 
 def clean_up_at_sigterm() -> None:
     """Lets SIGTERM end the script as an exception does, so that it stops its servers and removes their files. A second SIGTERM,
@@ -50,7 +53,7 @@ def free_port() -> tuple[int, socket.socket]:
     """A port below the range of outgoing connections, so that a member finds it free again after a restart, and a socket that
     reserves it until the member starts."""
     while True:
-        port, keeper = random.randrange(14_000, 22_000), socket.socket()
+        port, keeper = random.choice(PORTS), socket.socket()
         try:
             keeper.bind(("127.0.0.1", port))
             return port, keeper
