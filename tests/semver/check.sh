@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks with cargo-semver-checks that the public crates break no program that compiles against the last release.
 # Needs a clone with that commit. The first run compiles the tool and documents the release; later runs reuse both.
+# With --no-run, it stops after that.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/common.sh
@@ -40,7 +41,7 @@ document_release() {
     document "$work/release" "$baseline"
 }
 
-[ $# -eq 0 ] || fail "usage: tests/semver/check.sh"
+[[ $# -eq 0 || $* == --no-run ]] || fail "usage: tests/semver/check.sh [--no-run]"
 install_toolchain
 baseline=$cache/${release::7}-rust-$(rustc --version | cut -d ' ' -f 2)
 has_files "$baseline" || git cat-file -e "$release^{commit}" 2>/dev/null ||
@@ -54,6 +55,7 @@ trap 'rm -rf "$work"' EXIT
 
 [ -x "$tool_dir/bin/cargo-semver-checks" ] || stage "compiling cargo-semver-checks $tool_version" install_tool
 has_files "$baseline" || stage "documenting the last release" document_release
+[ $# -eq 0 ] || exit 0
 stage "documenting this checkout" document . "$work/current"
 
 failed=()
