@@ -118,8 +118,10 @@ check() {
     echo "$status $((SECONDS - began)) $1" >>"$work/stages.txt"
 }
 
-build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}"
-[ "$level" = quick ] || stage tools tests/tools/install.sh ci
+install_tools() { [ "$level" = quick ] || stage tools tests/tools/install.sh ci </dev/null; }
+
+# Downloads and linking leave cores idle, so these two run side by side. In a pipeline, Ctrl-C stops both.
+build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}" >&2 | install_tools
 [ -n "$is_run" ] || exit 0
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
