@@ -632,8 +632,12 @@ fn a_number_of_revisions_is_kept_as_by_etcd() {
     let Some(programs) = both(TEST) else { return };
     let servers = programs
         .map(|program| Server::start(&program, &["--auto-compaction-mode=revision", "--auto-compaction-retention=10"]));
-    for server in &servers {
-        let took = wait_compacted(server, Duration::from_secs(330));
-        println!("{}: after {took:?}", server.endpoint());
-    }
+    std::thread::scope(|threads| {
+        for server in &servers {
+            threads.spawn(move || {
+                let took = wait_compacted(server, Duration::from_secs(330));
+                println!("{}: after {took:?}", server.endpoint());
+            });
+        }
+    });
 }

@@ -2,7 +2,11 @@
 //! its guarantees for watches. What is run and judged is in `tests/tools/robustness`; here is only that it runs, with a
 //! network of its own, because the suite's ports are fixed.
 
-use std::fs::{self, File};
+use std::{
+    fs::{self, File},
+    path::Path,
+    thread,
+};
 
 use daymark_tests::{
     etcd,
@@ -12,6 +16,8 @@ use daymark_tests::{
 
 /// A round takes little more than one.
 const ROUND_MINUTES_MAX: u64 = 10;
+/// The suite mostly waits, so its faults are divided among this many processes.
+const SHARDS: usize = 3;
 /// Lines of a failed run that are shown.
 const SHOWN_LINES_MAX: usize = 200;
 
@@ -25,16 +31,29 @@ fn etcds_own_suite_finds_nothing_wrong_but_what_is() {
     if !may_run_apart() {
         return skip::unable(test, "a network of its own is not permitted");
     }
+    thread::scope(|threads| {
+        for shard in 0..SHARDS {
+            let suite = &suite;
+            threads.spawn(move || run_shard(suite, shard));
+        }
+    });
+}
 
+fn run_shard(suite: &Path, shard: usize) {
     let home = tempfile::Builder::new().prefix("daymark-robustness-").tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name);
     fs::create_dir(path("data")).expect("made");
     let log = File::create(path("log")).expect("a log");
     let rounds = setting("DAYMARK_ROBUSTNESS_ROUNDS", 1);
-    let mut command = apart(&suite);
+    let mut command = apart(suite);
     clear_settings(&mut command);
     command.arg("-test.v").arg(format!("-test.timeout={}m", (rounds + 1) * ROUND_MINUTES_MAX));
     command.env("DAYMARK_BIN", Program::daymark().binary).env("ROUNDS", rounds.to_string());
+    command.env("SHARD", shard.to_string()).env("SHARDS", SHARDS.to_string());
+    // The last shard has the fewest faults, so it also runs the other tests.
+    if shard + 1 < SHARDS {
+        command.arg("-test.run=^TestClusters$");
+    }
     command.env("REPORTS", path("reports")).env("TMPDIR", path("data"));
     // The logs of the members, too.
     command.env("EXPECT_DEBUG", "1");
@@ -45,6 +64,7 @@ fn etcds_own_suite_finds_nothing_wrong_but_what_is() {
     let said = String::from_utf8_lossy(&said);
     if ended.success() {
         let judged: Vec<_> = said.lines().filter(|line| line.contains(" judged: ")).collect();
+        assert!(judged.iter().any(|line| line.contains("TestClusters/")), "shard {shard} injected no fault");
         println!("{}", judged.join("\n"));
         return;
     }

@@ -62,14 +62,22 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
+func setting(t *testing.T, name string) int {
+	value, err := strconv.Atoi(os.Getenv(name))
+	require.NoError(t, err, name)
+	return value
+}
+
 // TestClusters makes each fault once in a round, in a cluster of its own. Each round pairs them with other loads, beginning
-// anywhere; five have all pairs.
+// anywhere; five have all pairs. This process takes only the faults of its shard.
 func TestClusters(t *testing.T) {
-	rounds, err := strconv.Atoi(os.Getenv("ROUNDS"))
-	require.NoError(t, err, "ROUNDS")
+	rounds, shard, shards := setting(t, "ROUNDS"), setting(t, "SHARD"), setting(t, "SHARDS")
 	first := rand.IntN(len(loads))
 	for round := range rounds {
 		for place, fault := range faults {
+			if place%shards != shard {
+				continue
+			}
 			load := loads[(first+place+round)%len(loads)]
 			t.Run(fault.Name()+"/"+load.name, func(t *testing.T) { run(t, fault, load) })
 		}
