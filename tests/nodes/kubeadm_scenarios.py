@@ -166,6 +166,9 @@ def migrate(cluster: Cluster) -> None:
     runs_image(cluster, f"{REGISTRY}/etcd:{TAG}")
     works(cluster)
     after = on_all(cluster, unchanged)
+    # The kubelet leaves a node without a member for about 47 s. gRPC's backoff then delays the API server's next
+    # connection until about 70 s, with jitter, which is close to the limit of its liveness probe. If it has restarted,
+    # compare the member's log with StopContainer in containerd.log to see whether Daymark was late.
     assert after == before, f"an API server has restarted, or the members have changed: {before}, {after}"
 
 
