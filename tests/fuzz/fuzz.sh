@@ -2,6 +2,7 @@
 # Fuzzes Daymark's parsers, one on each core, and prints a line for each. See docs/development/fuzzing.md.
 #   tests/fuzz/fuzz.sh                      every target for 600 s of CPU
 #   tests/fuzz/fuzz.sh SECONDS [TARGET...]  these targets, or all; 0 only builds them and runs their corpus
+#   tests/fuzz/fuzz.sh --no-run             only build
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cd "$here"
@@ -14,7 +15,7 @@ work=${DAYMARK_FUZZ_DIR:-$HOME/.cache/daymark-fuzz}
 built=$CARGO_TARGET_DIR/fuzz
 seed=${DAYMARK_SEED:-$((RANDOM + 1))}
 seconds=${1:-600}
-[[ $seconds =~ ^(0|[1-9][0-9]*)$ ]] || fail "usage: tests/fuzz/fuzz.sh [SECONDS] [TARGET...]"
+[[ $seconds =~ ^(--no-run|0|[1-9][0-9]*)$ ]] || fail "usage: tests/fuzz/fuzz.sh [--no-run | SECONDS] [TARGET...]"
 mapfile -t known < <(basename -s .rs "$package"/fuzz_targets/*.rs)
 targets=("${@:2}")
 [ ${#targets[@]} -gt 0 ] || targets=("${known[@]}")
@@ -72,6 +73,7 @@ install_toolchain
 triple=$(rustc --print host-tuple)
 install_cargo_fuzz
 stage build build
+[ "$seconds" != --no-run ] || exit 0
 # Some harnesses write a file for each input.
 scratch=$(mktemp -d -p /dev/shm 2>/dev/null || mktemp -d)
 trap 'rm -rf "$scratch"' EXIT

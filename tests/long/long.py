@@ -240,8 +240,8 @@ def check_table(suites: dict[str, Suite]) -> list[str]:
     for name, suite in suites.items():
         if suite.only and suite.crate != SYSTEM_TESTS:
             wrong.append(f"{name} claims tests outside {SYSTEM_TESTS}")
-        if not suite.full.keys() <= {"command", "env"}:
-            wrong.append(f"the full size of {name} may replace only command and env")
+        if not suite.full.keys() <= {"build", "command", "env"}:
+            wrong.append(f"the full size of {name} may replace only build, command and env")
             continue
         full = suite.sized("full")
         if not (suite.steps([]) and full.steps([])):
