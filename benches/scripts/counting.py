@@ -22,7 +22,8 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from multiprocessing.connection import Connection, wait
+from typing import TypeVar
 
 from members import PORTS, Server
 
@@ -44,6 +45,7 @@ FLAGS = [
 ]
 
 Counts = collections.Counter[str]
+Result = TypeVar("Result")
 
 
 def allocator_settings(binary: str) -> str:
@@ -66,25 +68,47 @@ class Priority(enum.IntEnum):
     BUSY_CLIENT = 4
 
 
-def take_share(next_number: Callable[[], int]) -> None:
-    """Restricts a new worker to a core and to ports that no other worker uses."""
-    number = next_number()
-    PORTS[:] = PORTS[number :: len(CORES)]
-    CORES[:] = [CORES[number]]
+def run_job(job: Callable[[], Result], share: int, sender: Connection) -> None:
+    """Runs in a new process, with a core and ports that no other job uses."""
+    # Only the parent stops this process, so that no second signal interrupts its clean-up.
+    os.setpgrp()
+    PORTS[:] = PORTS[share :: len(CORES)]
+    CORES[:] = [CORES[share]]
+    sender.send(job())
 
 
-@contextlib.contextmanager
-def workers() -> Iterator[ProcessPoolExecutor]:
-    """One process for each core. Threads would not do: a relay that waits for Python's lock lets its client overtake it."""
+def run_on_cores(jobs: Sequence[Callable[[], Result]]) -> list[Result]:
+    """Runs one job at a time on each core. A failure or a signal stops them all.
+
+    Each job has a process. Threads would not do: a relay that waits for Python's lock lets its client overtake it.
+    """
     context = multiprocessing.get_context("fork")
-    numbers = context.SimpleQueue()
-    for number in range(len(CORES)):
-        numbers.put(number)
-    pool = ProcessPoolExecutor(len(CORES), context, take_share, (numbers.get,))
+    waiting = collections.deque(enumerate(jobs))
+    free = list(range(len(CORES)))
+    running: dict[Connection, tuple[int, int]] = {}
+    results: dict[int, Result] = {}
     try:
-        yield pool
+        while waiting or running:
+            while waiting and free:
+                (number, job), share = waiting.popleft(), free.pop()
+                receiver, sender = context.Pipe(duplex=False)
+                with sender:
+                    context.Process(target=run_job, args=(job, share, sender)).start()
+                running[receiver] = number, share
+            ready = wait(running)
+            for receiver in [each for each in running if each in ready]:
+                number, share = running.pop(receiver)
+                with receiver:
+                    results[number] = receiver.recv()
+                free.append(share)
+    except EOFError:
+        sys.exit("A measurement has failed.")
     finally:
-        pool.shutdown(cancel_futures=True)
+        for child in context.active_children():
+            if len(results) < len(jobs):
+                child.terminate()
+            child.join()
+    return [results[number] for number in range(len(jobs))]
 
 
 def in_order(priority: Priority, command: Sequence[str]) -> list[str]:

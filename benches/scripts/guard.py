@@ -7,6 +7,7 @@ a count is more than 5 % above the one in benches/scripts/guard.json. Needs valg
 docs/development/measuring.md explains the counts, and counting.py why they repeat.
 """
 import argparse
+import functools
 import itertools
 import json
 import os
@@ -29,7 +30,7 @@ from counting import (
     cluster,
     in_order,
     run_bounded,
-    workers,
+    run_on_cores,
 )
 from gateway import call, encoded
 from members import clean_up_at_sigterm, default_daymark
@@ -212,11 +213,10 @@ def main() -> None:
     recorded: Costs = json.loads(RECORD.read_text())
     counted: Costs = {}
     failed = []
-    with workers() as pool:
-        pending = {name: [pool.submit(measure, options, LOADS[name], kind) for kind in COUNTERS] for name in options.loads}
-        for name, parts in pending.items():
-            counted[name] = {count: cost for part in parts for count, cost in part.result().items()}
-            failed += compare(recorded, name, counted[name])
+    parts = iter(run_on_cores([functools.partial(measure, options, LOADS[name], kind) for name in options.loads for kind in COUNTERS]))
+    for name in options.loads:
+        counted[name] = {count: cost for _ in COUNTERS for count, cost in next(parts).items()}
+        failed += compare(recorded, name, counted[name])
     if options.record:
         known = recorded | counted
         RECORD.write_text(json.dumps({name: known[name] for name in LOADS if name in known}, indent=1) + "\n")

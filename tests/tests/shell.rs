@@ -227,6 +227,38 @@ fn other_systems_are_refused_before_anything_is_installed() {
     }
 }
 
+/// The performance check runs its clusters with real-time priority, so none may be left behind.
+#[test]
+fn a_failure_or_a_signal_stops_all_measurements() {
+    let script = r#"cd "$2"; PYTHONPATH=$scripts_dir/../benches/scripts python3 -B - "$1" <<'END'
+import os, sys, time
+import counting, members
+
+def long_job():
+    try:
+        os.mkdir("started")
+        time.sleep(120)
+        print("not stopped")
+    finally:
+        print("cleaned up")
+
+def interruption():
+    while not os.path.exists("started"):
+        time.sleep(0.01)
+    exec(sys.argv[1])
+    time.sleep(120)
+
+members.clean_up_at_sigterm()
+counting.CORES[:] = [0, 1]
+counting.run_on_cores([long_job, interruption, lambda: print("started too late")])
+END"#;
+    for interruption in ["sys.exit(1)", "os.kill(os.getppid(), 15)", "os.kill(os.getppid(), 2)"] {
+        let home = tempfile::tempdir().expect("a directory");
+        let done = run(script, &[Path::new(interruption), home.path()]);
+        assert!(!done.status.success() && done.stdout == b"cleaned up\n", "{interruption}: {done:?}");
+    }
+}
+
 #[test]
 fn without_apt_only_what_is_missing_is_named() {
     let machine = "PATH=/nowhere; c++() { :; }; make() { :; }; xz() { :; }";
