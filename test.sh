@@ -121,7 +121,12 @@ check() {
 install_tools() { [ "$level" = quick ] || stage tools tests/tools/install.sh ci </dev/null; }
 
 # Downloads and linking leave cores idle, so these two run side by side. In a pipeline, Ctrl-C stops both.
-build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}" >&2 | install_tools
+build --profile "$cargo_profile" "${selection[@]}" "${programs[@]}" "${targets[@]:---tests}" >&2 | install_tools || {
+    status=${PIPESTATUS[0]}
+    [ "$status" -ne 0 ] || fail "the tools of the system tests could not be installed, for the reason above"
+    say "the build failed, for the reason above"
+    exit "$status"
+}
 [ -n "$is_run" ] || exit 0
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
