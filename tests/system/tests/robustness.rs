@@ -16,8 +16,9 @@ use daymark_tests::{
 
 /// A round takes little more than one.
 const ROUND_MINUTES_MAX: u64 = 10;
-/// The suite mostly waits, so its faults are divided among this many processes.
-const SHARDS: usize = 3;
+/// The suite mostly waits, so its faults are divided among this many processes. With more, each cluster gets
+/// fewer requests on two cores.
+const SHARDS: usize = 2;
 /// Lines of a failed run that are shown.
 const SHOWN_LINES_MAX: usize = 200;
 
@@ -31,15 +32,17 @@ fn etcds_own_suite_finds_nothing_wrong_but_what_is() {
     if !may_run_apart() {
         return skip::unable(test, "a network of its own is not permitted");
     }
+    // The same for all shards, so that each round uses every load.
+    let first_load = rand::random();
     thread::scope(|threads| {
         for shard in 0..SHARDS {
             let suite = &suite;
-            threads.spawn(move || run_shard(suite, shard));
+            threads.spawn(move || run_shard(suite, shard, first_load));
         }
     });
 }
 
-fn run_shard(suite: &Path, shard: usize) {
+fn run_shard(suite: &Path, shard: usize, first_load: u16) {
     let home = tempfile::Builder::new().prefix("daymark-robustness-").tempdir().expect("a directory");
     let path = |name: &str| home.path().join(name);
     fs::create_dir(path("data")).expect("made");
@@ -50,7 +53,8 @@ fn run_shard(suite: &Path, shard: usize) {
     command.arg("-test.v").arg(format!("-test.timeout={}m", (rounds + 1) * ROUND_MINUTES_MAX));
     command.env("DAYMARK_BIN", Program::daymark().binary).env("ROUNDS", rounds.to_string());
     command.env("SHARD", shard.to_string()).env("SHARDS", SHARDS.to_string());
-    // The last shard has the fewest faults, so it also runs the other tests.
+    command.env("FIRST_LOAD", first_load.to_string());
+    // Only the last shard runs the other tests.
     if shard + 1 < SHARDS {
         command.arg("-test.run=^TestClusters$");
     }

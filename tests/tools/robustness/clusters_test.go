@@ -3,7 +3,6 @@ package robustness
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -72,7 +71,7 @@ func setting(t *testing.T, name string) int {
 // anywhere; five have all pairs. This process takes only the faults of its shard.
 func TestClusters(t *testing.T) {
 	rounds, shard, shards := setting(t, "ROUNDS"), setting(t, "SHARD"), setting(t, "SHARDS")
-	first := rand.IntN(len(loads))
+	first := setting(t, "FIRST_LOAD")
 	for round := range rounds {
 		for place, fault := range faults {
 			if place%shards != shard {
