@@ -61,9 +61,6 @@ class DistantServer(Server):
     def advertised_peer_url(self) -> str:
         return f"http://127.0.0.1:{self.peer_relay.port}"
 
-    def client_url(self) -> str:
-        return f"http://127.0.0.1:{self.client}"
-
     def address(self) -> str:
         return f"127.0.0.1:{self.client_relay.port if self.is_client_distant else self.client}"
 

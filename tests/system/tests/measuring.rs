@@ -85,6 +85,7 @@ fn distant_members_are_compared_with_etcd() {
     let (_, report) = script("distance.py", &["--millis=100", "--seconds=1"]);
     for side in ["etcd", "daymark"] {
         assert!(first(&report, "100 ms; each second 200 puts of 1 KiB, leader", "p50, ms", side) >= 100.0);
+        assert!(first(&report, "100 ms; each second 3 puts of 1 MB, leader, distant client", "p50, ms", side) >= 200.0);
         assert!(first(&report, "100 ms; 4,000 clients, 1 KiB, leader", "puts a second", side) > 0.0);
     }
 }
