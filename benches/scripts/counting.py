@@ -14,6 +14,7 @@ import os
 import pathlib
 import re
 import selectors
+import signal
 import socket
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from members import PORTS, Server
 CORES = sorted(os.sched_getaffinity(0))[-2:]
 # Seconds until a client or a tool is stopped.
 COMMAND_SECONDS_MAX = 120
+STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM}
 # A frame between members begins with the length of its payload, a checksum and a tag (docs/formats/peer.md).
 FRAME_HEADER_BYTES = 9
 FLAGS = [
@@ -72,6 +74,7 @@ def run_job(job: Callable[[], Result], share: int, sender: Connection) -> None:
     """Runs in a new process, with a core and ports that no other job uses."""
     # Only the parent stops this process, so that no second signal interrupts its clean-up.
     os.setpgrp()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     PORTS[:] = PORTS[share :: len(CORES)]
     CORES[:] = [CORES[share]]
     sender.send(job())
@@ -92,8 +95,11 @@ def run_on_cores(jobs: Sequence[Callable[[], Result]]) -> list[Result]:
             while waiting and free:
                 (number, job), share = waiting.popleft(), free.pop()
                 receiver, sender = context.Pipe(duplex=False)
+                # A signal during the fork would leave a child that active_children() does not know.
+                signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
                 with sender:
                     context.Process(target=run_job, args=(job, share, sender)).start()
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
                 running[receiver] = number, share
             ready = wait(running)
             for receiver in [each for each in running if each in ready]:

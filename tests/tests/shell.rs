@@ -248,6 +248,8 @@ def interruption():
     exec(sys.argv[1])
     time.sleep(120)
 
+# Lets the signal arrive while the parent is still forking.
+os.register_at_fork(after_in_parent=lambda: time.sleep(0.1))
 members.clean_up_at_sigterm()
 counting.CORES[:] = [0, 1]
 counting.run_on_cores([long_job, interruption, lambda: print("started too late")])
