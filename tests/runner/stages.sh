@@ -27,6 +27,8 @@ budgeted() {
 
 # in_background MINUTES NAME COMMAND...: a stage that runs beside the next ones, in a process group of its own.
 in_background() {
+    # The redirection below happens in the child, which may not have run yet when await_background opens the log.
+    : >"$stages_dir/background.log"
     set -m
     (set +m && budgeted "$@") &>"$stages_dir/background.log" &
     background_pid=$!

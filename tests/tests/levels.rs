@@ -146,6 +146,20 @@ fn arguments_for_cargo_select_what_is_built() {
 }
 
 #[test]
+fn the_log_of_a_background_stage_exists_as_soon_as_it_is_started() {
+    let (is_good, printed) = with_stand_ins(
+        r#". scripts/common.sh; . tests/runner/stages.sh
+        for _ in {1..20}; do
+            in_background 10 b true
+            [ -e "$stages_dir/background.log" ] || fail 'there is no log'
+            await_background
+            rm "$stages_dir/background.log"
+        done"#,
+    );
+    assert!(is_good, "{printed}");
+}
+
+#[test]
 fn a_stage_of_ci_fails_by_its_status_or_its_budget() {
     for (stages, passes, row) in [
         ("budgeted 10 a takes 1; in_background 10 b true; await_background", true, "of 10 min  \n  b "),
