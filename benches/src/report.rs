@@ -53,7 +53,8 @@ pub struct Before {
 impl Cost {
     /// CPU time of all servers.
     pub fn server_cpu_seconds(&self) -> f64 {
-        self.servers.iter().map(|server| server.user_seconds + server.system_seconds).sum()
+        // `sum` would return -0.0 if there are no servers.
+        self.servers.iter().fold(0.0, |total, server| total + server.user_seconds + server.system_seconds)
     }
 
     /// Begins a measurement: reads the current usage of the servers `pids` and of this process.
@@ -269,16 +270,16 @@ impl Report {
                     took.unwrap_or_default()
                 ),
             );
+            let cpu = if self.cost.servers.is_empty() {
+                String::new()
+            } else {
+                format!(", {:.1} us server CPU per event", w.server_cpu_micros_per_event)
+            };
             line(
                 "events",
                 format!(
-                    "{} of {} ({:.0}/s), {} missing, {} repeated, {:.1} us server CPU per event",
-                    w.events,
-                    w.events_expected,
-                    w.events_per_second,
-                    w.events_missing,
-                    w.events_repeated,
-                    w.server_cpu_micros_per_event
+                    "{} of {} ({:.0}/s), {} missing, {} repeated{cpu}",
+                    w.events, w.events_expected, w.events_per_second, w.events_missing, w.events_repeated,
                 ),
             );
             line(w.latency_is, w.latency_micros.text());
@@ -343,6 +344,11 @@ fn mebibytes(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cpu_time_of_no_servers_has_no_minus_sign() {
+        assert_eq!(Cost::default().server_cpu_seconds().to_string(), "0");
+    }
 
     #[test]
     fn cost_is_the_usage_at_the_end_minus_that_at_the_start() {

@@ -153,6 +153,14 @@ fn bench_sends_the_requested_load() {
     assert_eq!(cluster.ask(0, "get a -w json").expect(0, &[]).json()["header"]["revision"], 201);
 }
 
+#[test]
+fn bench_reports_the_cpu_time_of_events_only_if_it_was_measured() {
+    let cluster = members(1).start();
+    let watch = "bench watch --total=20 --stall-timeout=120 --settle-timeout=120";
+    assert!(!cluster.ask(0, watch).expect(0, &["0 repeated"]).says("CPU per event"));
+    cluster.ask(0, &format!("{watch} --pid={}", cluster.pid(0))).expect(0, &["us server CPU per event"]);
+}
+
 #[tokio::test]
 async fn the_demo_runs_three_members_and_cleans_up() {
     let directory = tempfile::tempdir().expect("a directory");
