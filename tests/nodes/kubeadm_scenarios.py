@@ -18,8 +18,6 @@ STOP_API_SERVER, STOP_STORE, RESTORE, START = blocks("kubernetes", "Back up and 
 TAG = ON_DAYMARK["etcd"]["local"]["imageTag"]
 ON_ETCD = {"etcd": {"local": {"imageTag": STOCK_ETCD_TAG}}}
 STOCK_IMAGE = f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}"
-# As the guide says.
-SECONDS_BETWEEN_NODES = 15
 
 
 def start_control_plane(cluster: Cluster, store: Manifest) -> None:
@@ -157,18 +155,17 @@ def migrate(cluster: Cluster) -> None:
     before = on_all(cluster, unchanged)
     cluster.run(CONNECTION + SAVE)
     with under_writes(cluster, "take-over"):
-        for node in cluster.nodes[:3]:
-            say(f"the image changes on {node.name}")
-            node.run(CHANGE_IMAGE)
-            time.sleep(SECONDS_BETWEEN_NODES)
+        on_all(cluster, CHANGE_IMAGE)
         on_all(cluster, WAIT_FOR_DAYMARK)
+    # Repeating the step is harmless.
+    on_all(cluster, CHANGE_IMAGE)
+    assert not any("tcp-reset" in rules for rules in on_all(cluster, "iptables -w -S OUTPUT")), "a firewall rule is left"
     configure(cluster, ON_DAYMARK)
     runs_image(cluster, f"{REGISTRY}/etcd:{TAG}")
     works(cluster)
     after = on_all(cluster, unchanged)
-    # The kubelet leaves a node without a member for about 47 s. gRPC's backoff then delays the API server's next
-    # connection until about 70 s, with jitter, which is close to the limit of its liveness probe. If it has restarted,
-    # compare the member's log with StopContainer in containerd.log to see whether Daymark was late.
+    # An API server fails its liveness probe after about 70 s without a store, which includes gRPC's backoff. If it has
+    # restarted, compare the member's log with StopContainer in containerd.log to see whether Daymark was late.
     assert after == before, f"an API server has restarted, or the members have changed: {before}, {after}"
 
 
