@@ -100,6 +100,54 @@ pub fn draw(bytes: usize) -> Pressure {
     GAUGE.get().map_or(Pressure::Low, |gauge| gauge.draw(bytes))
 }
 
+/// The emergency brake: whether `bytes` more would take the process above 7/8 of its limit.
+#[inline]
+pub fn is_short(bytes: usize) -> bool {
+    draw(bytes) == Pressure::Critical
+}
+
+/// The memory that this process may use.
+pub fn limit_bytes() -> u64 {
+    *MACHINE_BYTES
+}
+
+/// The anonymous resident memory of this process, if the limit is enforced.
+pub fn used_bytes() -> Option<usize> {
+    GAUGE.get().map(|gauge| (gauge.measure)())
+}
+
+/// What a call needs memory for.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    Request,
+    Response,
+    Delete,
+}
+
+static WAITING_CALLS: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+
+/// Counts a call as waiting for memory, until this is dropped.
+#[derive(Debug)]
+pub struct WaitingCall(Need);
+
+impl WaitingCall {
+    pub fn new(need: Need) -> Self {
+        WAITING_CALLS[need as usize].fetch_add(1, Ordering::Relaxed);
+        Self(need)
+    }
+
+    /// How many calls of this process wait now.
+    pub fn count(need: Need) -> usize {
+        WAITING_CALLS[need as usize].load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for WaitingCall {
+    fn drop(&mut self) {
+        WAITING_CALLS[self.0 as usize].fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 /// The part of a ceiling that is available under any pressure.
 pub const fn guaranteed(ceiling: usize) -> usize {
     ceiling / 16
