@@ -18,7 +18,10 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 )
 
 const (
@@ -33,6 +36,14 @@ var (
 	errBroken = errors.New("broken")
 	errSetup  = errors.New("the mix could not be set up")
 )
+
+// inexcusable makes a failure a fault, even if etcd fails, too.
+func inexcusable(err error) error {
+	if err == nil || errors.Is(err, errBroken) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", errBroken, err)
+}
 
 type outcome struct {
 	// The first failure, its step, and what the members had logged by then.
@@ -49,6 +60,7 @@ type load struct {
 	ctx     context.Context
 	value   string
 	clients []*clientv3.Client
+	leader  *member
 	// With three members, the watchers are on this follower.
 	follower *member
 	watching []*watcher
@@ -118,8 +130,8 @@ func run(ctx context.Context, groups *groups, m mix, program string, steps int) 
 	return result
 }
 
-func (l *load) connect(to *member) *clientv3.Client {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{to.url}, Logger: zap.NewNop(), Context: l.ctx})
+func (l *load) connect(to *member, options ...grpc.DialOption) *clientv3.Client {
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{to.url}, Logger: zap.NewNop(), Context: l.ctx, DialOptions: options})
 	if err != nil {
 		panic(err) // It does not connect yet, so only a wrong configuration fails.
 	}
@@ -128,7 +140,7 @@ func (l *load) connect(to *member) *clientv3.Client {
 }
 
 func (l *load) prepare(members []*member, program string) error {
-	leader := members[0]
+	l.leader = members[0]
 	for _, one := range members {
 		client := l.connect(one)
 		for _, err := client.Get(l.ctx, marker); err != nil && l.ctx.Err() == nil; _, err = client.Get(l.ctx, marker) {
@@ -139,34 +151,58 @@ func (l *load) prepare(members []*member, program string) error {
 			return err
 		}
 		if status.Leader == status.Header.MemberId {
-			leader = one
+			l.leader = one
 		} else {
 			l.follower = one
 		}
 	}
 	if l.inTenant {
 		create := exec.CommandContext(l.ctx, program, "tenant", "create", "blue", "--open", "--allow-unprotected",
-			"--endpoints", leader.url, "--command-timeout=60s")
+			"--endpoints", l.leader.url, "--command-timeout=60s")
 		if output, err := create.CombinedOutput(); err != nil {
 			return fmt.Errorf("%w: %s", err, output)
 		}
 		l.ctx = metadata.AppendToOutgoingContext(l.ctx, "daymark-tenant", "blue")
 	}
-	// Compresses to a quarter, as Kubernetes' objects do.
-	value := make([]byte, l.valueBytes)
-	_, _ = rand.NewChaCha8([32]byte{}).Read(value[:len(value)/4])
-	l.value = string(value)
+	l.value = newValue(l.valueBytes)
 	for range l.connections {
-		l.clients = append(l.clients, l.connect(leader))
+		l.clients = append(l.clients, l.connect(l.leader))
 	}
 	for _, kind := range l.watchers {
-		one, err := watch(l.ctx, l.connect(cmp.Or(l.follower, leader)), kind, l.value)
+		one, err := watch(l.ctx, l.connect(cmp.Or(l.follower, l.leader)), kind, l.value, 0)
 		if err != nil {
 			return err
 		}
 		l.watching = append(l.watching, one)
 	}
+	if !l.crowdResumes {
+		crowd, err := l.startCrowd(cmp.Or(l.follower, l.leader), 0)
+		if err != nil {
+			return err
+		}
+		l.watching = append(l.watching, crowd...)
+	}
 	return l.grantLeases()
+}
+
+// newValue compresses to a quarter, as Kubernetes' objects do.
+func newValue(bytes int) string {
+	value := make([]byte, bytes)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(value[:bytes/4])
+	return string(value)
+}
+
+// startCrowd starts its watchers at once, each on a stream of its own.
+func (l *load) startCrowd(at *member, from int64) ([]*watcher, error) {
+	var clients []*clientv3.Client
+	for range min(l.crowd, l.connections) {
+		clients = append(clients, l.connect(at))
+	}
+	crowd := make([]*watcher, l.crowd)
+	return crowd, l.each(l.crowd, l.crowd, func(_ *clientv3.Client, n int) (err error) {
+		crowd[n], err = watch(l.ctx, clients[n%len(clients)], l.crowdKind, l.value, from)
+		return err
+	})
 }
 
 func (l *load) grantLeases() error {
@@ -194,23 +230,29 @@ func (l *load) grantLeases() error {
 	})
 }
 
-// each makes count calls, atOnce at a time, and returns the first error.
+// each makes count calls, atOnce at a time, and returns the first inexcusable error, or else the first error.
 func (l *load) each(count, atOnce int, call func(client *clientv3.Client, number int) error) error {
 	var next, failed atomic.Int64
-	var first error
+	var first, broken error
+	var once sync.Once
 	var callers sync.WaitGroup
 	for caller := range min(count, atOnce) {
 		callers.Go(func() {
 			for number := int(next.Add(1)); number <= count; number = int(next.Add(1)) {
-				if err := call(l.clients[caller%len(l.clients)], number-1); err != nil && failed.Add(1) == 1 {
+				err := call(l.clients[caller%len(l.clients)], number-1)
+				if err != nil && failed.Add(1) == 1 {
 					first = err
+				}
+				// The client library gives etcd's own errors, such as "too many requests", a type without this code.
+				if errors.Is(err, errBroken) || status.Code(err) == codes.ResourceExhausted {
+					once.Do(func() { broken = inexcusable(err) })
 				}
 			}
 		})
 	}
 	callers.Wait()
 	if first != nil {
-		return fmt.Errorf("%d of %d calls fail: %w", failed.Load(), count, first)
+		return fmt.Errorf("%d of %d calls fail: %w", failed.Load(), count, cmp.Or(broken, first))
 	}
 	return nil
 }
@@ -225,6 +267,11 @@ func (l *load) step(name string, isLast bool) error {
 	if isLast && l.follower != nil {
 		l.follower.signal(syscall.SIGSTOP)
 	}
+	finishUploads := func() error { return nil }
+	name, hasUploads := strings.CutSuffix(name, besideUploads)
+	if hasUploads {
+		finishUploads = l.startUploads()
+	}
 	parts := strings.Split(name, "+")
 	failures := make([]error, len(parts))
 	var all sync.WaitGroup
@@ -232,8 +279,16 @@ func (l *load) step(name string, isLast bool) error {
 		all.Go(func() { failures[number] = l.calls(part) })
 	}
 	all.Wait()
+	failures = append(failures, finishUploads())
 	count := clientv3.OpGet(prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 	end, err := l.clients[0].Txn(l.ctx).Then(clientv3.OpPut(marker, ""), count).Commit()
+	if err == nil && isLast && l.crowdResumes {
+		crowd, err := l.startCrowd(l.leader, 1)
+		if err == nil {
+			err = l.await(crowd, end)
+		}
+		failures = append(failures, inexcusable(err))
+	}
 	if err == nil && isLast {
 		_, err = l.clients[0].Compact(l.ctx, end.Header.Revision)
 	}
@@ -243,13 +298,21 @@ func (l *load) step(name string, isLast bool) error {
 	if err != nil {
 		return errors.Join(append(failures, err)...)
 	}
-	for _, one := range l.watching {
-		failures = append(failures, one.reach(end.Header.Revision, int(end.Responses[1].GetResponseRange().Count)))
+	// Only a follower may lack history, if it catches up from a snapshot.
+	if err = l.await(l.watching, end); l.follower == nil {
+		err = inexcusable(err)
 	}
-	return errors.Join(failures...)
+	return errors.Join(append(failures, err)...)
 }
 
-// check fails if a pair in the response to a write has a wrong value.
+// await waits until the watchers have reached the end of a step.
+func (l *load) await(watchers []*watcher, end *clientv3.TxnResponse) error {
+	return l.each(len(watchers), 1, func(_ *clientv3.Client, n int) error {
+		return watchers[n].reach(end.Header.Revision, int(end.Responses[1].GetResponseRange().Count))
+	})
+}
+
+// check fails if a pair in a response has a wrong value.
 func (l *load) check(pairs ...*mvccpb.KeyValue) error {
 	for _, pair := range pairs {
 		if string(pair.Value) != l.value {
@@ -267,7 +330,13 @@ func (l *load) calls(name string) error {
 				return l.check(put.PrevKv)
 			}
 			if deleted := response.Del(); deleted != nil {
+				if name == "range-take" && len(deleted.PrevKvs) != int(deleted.Deleted) {
+					return fmt.Errorf("%w: a delete of %d keys returns %d", errBroken, deleted.Deleted, len(deleted.PrevKvs))
+				}
 				return l.check(deleted.PrevKvs...)
+			}
+			if got := response.Get(); got != nil {
+				return l.check(got.Kvs...)
 			}
 			return err
 		})
@@ -281,6 +350,16 @@ func (l *load) calls(name string) error {
 		return clientv3.OpTxn([]clientv3.Cmp{exists}, []clientv3.Op{op}, []clientv3.Op{clientv3.OpGet(key(number))})
 	}
 	switch name {
+	case "store":
+		const batch, bytes = 125, 1600
+		value := newValue(bytes)
+		return do(l.storedMB*1_000_000/batch/bytes, 20, func(n int) clientv3.Op {
+			puts := make([]clientv3.Op, batch)
+			for at := range puts {
+				puts[at] = clientv3.OpPut(fmt.Sprintf("stored/%03d/%03d", n, at), value)
+			}
+			return clientv3.OpTxn(nil, puts, nil)
+		})
 	case "fill":
 		return do(l.keys, min(200, 4_000_000/l.valueBytes), func(n int) clientv3.Op { return put(n) })
 	case "puts":
@@ -300,10 +379,18 @@ func (l *load) calls(name string) error {
 			return l.check(response.Responses[0].GetResponseRange().GetKvs()...)
 		})
 	case "gets":
-		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return clientv3.OpGet(key(n)) })
+		return inexcusable(do(l.keys, l.atOnce, func(n int) clientv3.Op { return clientv3.OpGet(key(n)) }))
 	case "lists":
-		page := clientv3.WithLimit(int64(12_000_000 / l.valueBytes))
-		return do(8, 8, func(int) clientv3.Op { return clientv3.OpGet(prefix, clientv3.WithPrefix(), page) })
+		return inexcusable(l.lists(copiesBytes, l.plainList))
+	case "stream-lists":
+		return inexcusable(l.lists(copiesBytes, l.streamList))
+	case "txn-lists":
+		return inexcusable(l.lists(copiesBytes, l.txnList(clientv3.OpGet(marker))))
+	case "write-lists":
+		return l.lists(copiesBytes, l.txnList(clientv3.OpPut("listed", "")))
+	case "json-lists":
+		// Go decodes JSON slowly.
+		return inexcusable(l.lists(copiesBytes/4, l.jsonList))
 	case "deletes":
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return clientv3.OpDelete(key(n)) })
 	case "takes":
@@ -312,6 +399,10 @@ func (l *load) calls(name string) error {
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return guarded(n, clientv3.OpDelete(key(n))) })
 	case "range-delete":
 		return do(1, 1, func(int) clientv3.Op { return clientv3.OpDelete(prefix, clientv3.WithRange(marker)) })
+	case "range-take":
+		return do(1, 1, func(int) clientv3.Op {
+			return clientv3.OpDelete(prefix, clientv3.WithRange(marker), clientv3.WithPrevKV())
+		})
 	case "revokes":
 		return l.each(len(l.leases), l.atOnce, func(client *clientv3.Client, number int) error {
 			_, err := client.Revoke(l.ctx, l.leases[number])

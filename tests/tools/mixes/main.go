@@ -1,8 +1,9 @@
 // Mixes generates loads for members whose memory the kernel limits, and exits with 1 if Daymark has a fault:
 //
 //   - a member ends, for example because the kernel kills it;
-//   - a watcher gets wrong events;
-//   - a call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit.
+//   - a watcher gets wrong events, or is cancelled by the only member;
+//   - a read fails or is wrong, or a write is refused for the size of its response;
+//   - another call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit.
 //
 // etcd runs only for the mixes in which something has failed. The program needs strace, and the right to create control
 // groups below its own. With cgroup v2, it must be alone in its group: start it by `systemd-run --scope -p Delegate=yes`.
@@ -21,6 +22,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/mem"
@@ -31,7 +33,8 @@ var (
 	etcd    = flag.String("etcd", "etcd", "the judge")
 	seed    = flag.Uint64("seed", 1, "the seed of the first mix; the others have the following ones")
 	count   = flag.Uint64("mixes", 200, "the number of mixes")
-	jobs    = flag.Int("jobs", 2, "the number of mixes at a time")
+	jobs    = flag.Int("jobs", 3, "the number of mixes at a time")
+	cores   = flag.Int("cores", 64, "the cores of a large host; 0 for a program without --daymark-cores")
 	list    = flag.Bool("list", false, "only print the mixes")
 )
 
@@ -47,6 +50,10 @@ func init() {
 	debug.SetMemoryLimit(3 << 30)
 }
 
+// All copies of the range that a crowd or the lists of a step receive. That is twice the smallest member's memory, and
+// takes about a second.
+const copiesBytes = 400_000_000
+
 // A mix is a cluster and a load. Its seed decides everything but the timing.
 type mix struct {
 	seed                                      uint64
@@ -54,6 +61,14 @@ type mix struct {
 	inTenant                                  bool
 	valueBytes, keys, connections, atOnce     int
 	watchers, steps                           []string
+	// The megabytes of small values that the step "store" writes outside the range of the other steps.
+	storedMB int
+	// 0 stands for those of this machine.
+	cores int
+	// Further watchers of the range, all of one kind. If they resume, they get the whole history after the last step.
+	crowd        int
+	crowdKind    string
+	crowdResumes bool
 }
 
 func pick[T any](random *rand.Rand, choices ...T) T {
@@ -86,12 +101,29 @@ func generate(seed uint64) mix {
 		m.watchers = append(m.watchers, pick(random, "other-key", "plain", "prev-kv", "prev-kv", "unread"))
 	}
 	m.steps = []string{pick(random, "fill", "puts")}
+	lists := pick(random, "lists", "stream-lists", "txn-lists", "write-lists", "json-lists")
 	if megabytes < 250 {
-		m.steps = append(m.steps, pick(random, "updates", "swaps", "gets", "lists", "updates+lists"))
+		m.steps = append(m.steps, pick(random, "updates", "swaps", "gets", lists, "updates+"+lists))
+	} else {
+		m.steps = append(m.steps, lists)
 	}
-	m.steps = append(m.steps, pick(random, "deletes", "takes", "txn-deletes", "range-delete", "revokes", "expiry"))
+	m.steps = append(m.steps, pick(random, "deletes", "takes", "txn-deletes", "range-delete", "range-take", "revokes", "expiry"))
 	if random.IntN(6) == 0 {
 		m.steps = slices.Insert(m.steps, 1, "conflicts")
+	}
+	if random.IntN(8) == 0 {
+		m.steps[random.IntN(2)] += besideUploads
+	}
+	if random.IntN(5) == 0 {
+		m.storedMB, m.steps = pick(random, 30, 30, 70), slices.Insert(m.steps, 0, "store")
+	}
+	if random.IntN(4) == 0 {
+		m.cores, m.netThreads = *cores, 0
+	}
+	if random.IntN(6) == 0 {
+		m.crowd, m.crowdKind = pick(random, 10, 30, 30, 100), pick(random, "plain", "prev-kv", "prev-kv", "prev-kv")
+		m.crowdResumes = random.IntN(2) == 0
+		m.keys = min(m.keys, copiesBytes/m.crowd/max(m.valueBytes, 3000))
 	}
 	return m
 }
@@ -108,7 +140,7 @@ func judge(ctx context.Context, groups *groups, m mix) (string, bool) {
 	case ours.fatal != nil:
 		return fmt.Sprintf("%s; %v", usage, ours.fatal), true
 	}
-	m.inTenant, m.netThreads = false, 0
+	m.inTenant, m.netThreads, m.cores = false, 0, 0
 	theirs := run(ctx, groups, m, *etcd, ours.step+1)
 	if theirs.err == nil {
 		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB%s", usage, ours.err, theirs.peakMiB, ours.log), true
@@ -130,6 +162,7 @@ func runAll() error {
 		workers.Go(func() {
 			for number := next.Add(1); number <= *count && ctx.Err() == nil; number = next.Add(1) {
 				m := generate(*seed + number - 1)
+				begun := time.Now()
 				text, isFault := judge(ctx, groups, m)
 				if ctx.Err() != nil {
 					return
@@ -139,7 +172,7 @@ func runAll() error {
 					verdict = "FAULT"
 					faults.Add(1)
 				}
-				fmt.Printf("%s %+v\n    %s\n", verdict, m, text)
+				fmt.Printf("%s %+v\n    %.1f s, %s\n", verdict, m, time.Since(begun).Seconds(), text)
 			}
 		})
 	}

@@ -21,15 +21,18 @@ type member struct {
 	ended           chan struct{}
 }
 
-var takenPorts sync.Map
+// A UDP socket reserves the TCP port of the same number, also against other runs of this program.
+var reservations sync.Map
 
 // freeURL has a port below those of outgoing connections, which no other mix gets.
 func freeURL() string {
 	for {
 		address := fmt.Sprintf("127.0.0.1:%d", 10_000+rand.IntN(22_000))
-		if _, isTaken := takenPorts.LoadOrStore(address, true); isTaken {
+		reservation, err := net.ListenPacket("udp", address)
+		if err != nil {
 			continue
 		}
+		reservations.Store(address, reservation)
 		if listener, err := net.Listen("tcp", address); err == nil && listener.Close() == nil {
 			return "http://" + address
 		}
@@ -60,6 +63,9 @@ func startMembers(groups *groups, m mix, program, dir string) (members []*member
 			"--initial-advertise-peer-urls", peer, "--initial-cluster", strings.Join(cluster, ","))
 		if m.netThreads > 0 {
 			command = append(command, fmt.Sprint("--daymark-net-threads=", m.netThreads))
+		}
+		if m.cores > 0 {
+			command = append(command, fmt.Sprint("--daymark-cores=", m.cores))
 		}
 		one.process = exec.Command(command[0], command[1:]...)
 		one.process.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -25,12 +25,13 @@ type watcher struct {
 	end error
 }
 
-// watch starts a watcher. All keys but the marker have this value.
-func watch(ctx context.Context, client *clientv3.Client, kind, value string) (*watcher, error) {
+// watch starts a watcher at a revision, or now if that is 0. All keys but the marker have this value.
+func watch(ctx context.Context, client *clientv3.Client, kind, value string, from int64) (*watcher, error) {
 	create := &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(marker + "~"), PrevKv: kind != "plain"}
 	if kind == "other-key" {
 		create = &pb.WatchCreateRequest{Key: []byte(marker)}
 	}
+	create.StartRevision = from
 	// A follower may not know the tenant before this.
 	if _, err := client.Get(ctx, marker); err != nil {
 		return nil, err
