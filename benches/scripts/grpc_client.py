@@ -1,7 +1,7 @@
 """A blocking gRPC client without TLS that makes one call at a time. Unlike the JSON gateway, it adds no conversion to the
 server's CPU time."""
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 DATA, HEADERS, RESET, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 END_STREAM = ACK = 1
@@ -38,8 +38,8 @@ class Connection:
         self.file.close()
         self.socket.close()
 
-    def call(self, method: str, request: bytes, at_least: int = 1) -> None:
-        """Discards the response. Fails if that has fewer bytes than `at_least`, as it has after an error."""
+    def call(self, method: str, request: bytes, at_least: int = 1, consume: Callable[[bytes], object] = len) -> None:
+        """Gives each piece of the response to `consume`. Fails if there are fewer bytes than `at_least`, as after an error."""
         self.stream, self.stream_window, self.is_open, self.response_bytes = self.stream + 2, self.initial_window, True, 0
         headers = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": f"/etcdserverpb.{method}",
                    "te": "trailers", "content-type": "application/grpc", **self.metadata}
@@ -53,19 +53,20 @@ class Connection:
                 self.stream_window -= size
                 rest = rest[size:]
             else:
-                self._receive()
+                self._receive(consume)
         if self.response_bytes < at_least:
             raise ConnectionError(f"{method} returned {self.response_bytes} bytes instead of {at_least}: {self.trailers!r}")
 
     def _send(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         self.file.write(len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload)
 
-    def _receive(self) -> None:
+    def _receive(self, consume: Callable[[bytes], object]) -> None:
         self.file.flush()
         if len(head := self.file.read(9)) < 9:
             raise ConnectionError("the server closed the connection")
         kind, flags, stream, payload = head[3], head[4], int.from_bytes(head[5:]), self.file.read(int.from_bytes(head[:3]))
         if kind == DATA:
+            consume(payload)
             self.response_bytes += len(payload)
             self.unacknowledged += len(payload)
             if self.unacknowledged >= OWN_WINDOW // 16:

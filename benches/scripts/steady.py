@@ -3,6 +3,7 @@
 operation causes. Prints the medians in microseconds per object.
 
   pods      batched updates with compactions and scrapes; then lists, a sort, a filter, a snapshot, its restore, and a new member
+  lists     only the lists of Pods, which were written once in random order, with a warm page cache
   leases    the keys and the count of Kubernetes Leases that were renewed 30 times
   past      a list at a past revision, and a snapshot with history
 """
@@ -42,6 +43,12 @@ NEWEST_FIRST = field(SORT_ORDER, 2) + field(SORT_TARGET, 3)
 Figures = dict[str, float]
 
 
+def pod_text(choose: random.Random) -> bytes:
+    """Values are cut from this text. LZ4 roughly halves them, as it does Pods."""
+    words = [choose.randbytes(5).hex() for _ in range(140)]
+    return " ".join(choose.choices(words, k=400_000)).encode()
+
+
 def wait_for_rest(server: Server) -> None:
     """Waits until the background work has ended. Daymark pauses between two RocksDB compactions, so one quiet second is too few."""
     used, deadline = [server.cpu_seconds()], time.monotonic() + 600
@@ -66,9 +73,7 @@ class Store:
         metadata = {"daymark-tenant": self.tenant} if self.tenant else {}
         self.connection = cleanup.enter_context(contextlib.closing(Connection(self.server.client, metadata)))
         self.random = random.Random(1)
-        # LZ4 roughly halves this text, as it does Pods.
-        words = [self.random.randbytes(5).hex() for _ in range(140)]
-        self.text = " ".join(self.random.choices(words, k=400_000)).encode()
+        self.text = pod_text(self.random)
         self.keys: list[bytes] = []
         self.value_bytes = 0
 
@@ -112,6 +117,14 @@ class Store:
     def pages(self, options: bytes = b"") -> None:
         for first in range(0, len(self.keys), PAGE):
             self.read(field(LIMIT, PAGE) + options, min(PAGE, len(self.keys) - first) * self.value_bytes, first=first)
+
+    def stream(self) -> None:
+        self.read(b"", len(self.keys) * self.value_bytes, "KV/RangeStream")
+
+    def list_costs(self) -> Figures:
+        # Some machines drop idle pages from the page cache within minutes.
+        self.pages()
+        return {"list": self.cost(self.pages, 3), "range_stream": self.cost(self.stream, 3)}
 
     def cost(self, work: Callable[[], object], times: int = 1) -> float:
         before = self.server.cpu_seconds()
@@ -159,13 +172,18 @@ def pods(store: Store) -> Figures:
     recent = field(MIN_MOD_REVISION, store.revision())
     return {"update": update,
             "disk_mb": store.server.disk_bytes() / 1e6,
-            "list": store.cost(store.pages, 3),
-            "range_stream": store.cost(lambda: store.read(b"", count * POD_BYTES, "KV/RangeStream"), 3),
+            **store.list_costs(),
             "sort_with_limit": store.cost(lambda: store.read(field(LIMIT, 1) + NEWEST_FIRST, POD_BYTES), 3),
             "filter": store.cost(lambda: store.read(recent, POD_BYTES), 3),
             "snapshot": store.cost(store.save),
             "restore": store.restore_cost(),
             "join_seconds": store.join_seconds()}
+
+
+def lists(store: Store) -> Figures:
+    store.fill(store.options.pods, POD_BYTES)
+    wait_for_rest(store.server)
+    return store.list_costs()
 
 
 def leases(store: Store) -> Figures:
@@ -188,7 +206,7 @@ def past(store: Store) -> Figures:
     return {"list": store.cost(lambda: store.pages(first)), "current_list": store.cost(store.pages), "snapshot": store.cost(store.save)}
 
 
-LOADS = {"pods": pods, "leases": leases, "past": past}
+LOADS = {"pods": pods, "lists": lists, "leases": leases, "past": past}
 KINDS: Sequence[str] = ("etcd", "daymark")
 
 
