@@ -45,15 +45,20 @@ func (l *load) startUploads() func() error {
 	}()
 	// The link takes a second for the first frame of each put.
 	time.Sleep(1200 * time.Millisecond)
-	// The calls of the steps have no deadline, so they would not show that they wait for the uploads.
+	// The step has not begun, so only the uploads can delay this put.
 	ctx, cancel := context.WithTimeout(l.ctx, 5*time.Second)
 	defer cancel()
 	_, err := l.clients[0].Put(ctx, "uploads/other", value)
 	if err != nil {
 		err = fmt.Errorf("%w: another client's put fails: %w", errBroken, err)
 	}
+	patience := time.AfterFunc(30*time.Second, func() { close(fast) })
 	return func() error {
-		close(fast)
+		if patience.Stop() {
+			close(fast)
+		} else {
+			err = errors.Join(err, errors.New("the step takes over 30 s beside the uploads"))
+		}
 		return errors.Join(err, <-uploaded)
 	}
 }
