@@ -48,9 +48,13 @@ pub const V0_3_0: Release = Release {
 };
 /// Format 5, with fleets.
 pub const V0_4_0: Release = Release { version: "0.4.0", commit: "461b6bc", ..V0_3_0 };
+/// Still format 5. Its only recorded data is a member that has taken over from etcd.
+pub const V0_5_0: Release = Release { version: "0.5.0", commit: "ea677ae", cluster_ports: &[] };
 /// The release that rolling upgrades start from.
-pub const LAST_RELEASE: Release = V0_4_0;
-/// All releases, oldest first.
+pub const LAST_RELEASE: Release = V0_5_0;
+/// The last release with a recorded cluster and fleet. They have the format of [`LAST_RELEASE`].
+pub const LAST_RECORDED: Release = V0_4_0;
+/// The releases whose routes and commands are recorded, oldest first.
 pub const RELEASES: [Release; 4] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0];
 
 /// Client and peer port of each member of the recorded fleet, whose directory names them.

@@ -23,7 +23,7 @@ use daymark_tests::{
     process::{Program, Server, http_get},
     proxy::Proxy,
     released::{
-        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, after_restore, bookmarks, client_config,
+        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, after_restore, bookmarks, client_config,
         contents,
     },
     wait::{CONDITION_MAX, Deadline},
@@ -103,12 +103,11 @@ fn data_directories_of_the_released_state_hold_the_same() {
     }
 }
 
-/// A member in format 3, with large values and bookmarks.
-fn lone_member_holds_the_same(release: &Release, next_revision: i64) {
-    let (_directory, data_dir) = release.unpack("lone");
-    let mut server = Server::start_on(&Program::daymark(), &data_dir, &[]);
+fn member_holds_the_same(release: &Release, name: &str, flags: &[&str], next_revision: i64) {
+    let (_directory, data_dir) = release.unpack(name);
+    let mut server = Server::start_on(&Program::daymark(), &data_dir, flags);
     let access = client_config(&server.endpoint());
-    let expected = release.fixture("lone.txt");
+    let expected = release.fixture(&format!("{name}.txt"));
     assert_holds(&access, &expected, "at its first start");
     server.kill();
     server.restart();
@@ -116,14 +115,23 @@ fn lone_member_holds_the_same(release: &Release, next_revision: i64) {
     assert_eq!(put(&access), next_revision);
 }
 
+/// A member in format 3, with large values and bookmarks.
 #[test]
 fn a_lone_member_of_0_3_0_holds_the_same() {
-    lone_member_holds_the_same(&V0_3_0, 62);
+    member_holds_the_same(&V0_3_0, "lone", &[], 62);
 }
 
 #[test]
 fn a_lone_member_of_0_4_0_holds_the_same() {
-    lone_member_holds_the_same(&V0_4_0, 63);
+    member_holds_the_same(&V0_4_0, "lone", &[], 63);
+}
+
+/// The directory still has etcd's files. Converting them again would lose the writes that followed the take-over.
+#[test]
+fn a_member_that_0_5_0_took_over_holds_the_same() {
+    for flags in [&[][..], &["--daymark-take-over"]] {
+        member_holds_the_same(&V0_5_0, "taken-over", flags, 64);
+    }
 }
 
 /// Waits until each recorded metric is served on one of these client ports. Those with labels appear with their first

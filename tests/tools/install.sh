@@ -17,7 +17,7 @@
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
 #   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO and etcd, for tests/nodes
-#   0.2.0, 0.3.0   that release of Daymark
+#   0.4.0          that release of Daymark; also 0.2.0 and 0.3.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/common.sh"
@@ -386,7 +386,7 @@ install_ci() {
     install_etcd_tests
     install_robustness
     install_kubernetes
-    install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5
+    install_released ea677ae5922902d37a11b22f6c1ca7790a8b3f6f
 }
 
 [ $# -gt 0 ] || set -- ci
@@ -416,6 +416,7 @@ for group; do
     nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_7 ;;
     0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
     0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
+    0.4.0) install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5 ;;
     *) fail "there is no group $group: the head of $0 lists them" ;;
     esac
 done

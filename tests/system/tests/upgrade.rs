@@ -24,7 +24,7 @@ use daymark_tests::{
     etcd,
     pki::Authority,
     process::{Program, Server},
-    released::{FixedPorts, LAST_RELEASE, Release, after_restore, contents},
+    released::{FixedPorts, LAST_RECORDED, LAST_RELEASE, Release, after_restore, contents},
     wait::eventually,
     wire::runtime,
 };
@@ -234,22 +234,22 @@ impl<'a> Upgrade<'a> {
 }
 
 /// The replica comes first, as with `daymark restart`, and so follows leaders of both versions.
-fn upgrade_recorded_members(test: &str, release: &Release) {
+fn upgrade_recorded_members(test: &str, release: &Release, recorded: &Release) {
     let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let reserved = FixedPorts::reserve();
-    let mut cluster = release.cluster(&reserved, &released, &[CHEAP_HASHES]);
+    let mut cluster = recorded.cluster(&reserved, &released, &[CHEAP_HASHES]);
     cluster.start_all();
     let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
     upgrade.work_beside_replica("blue");
     upgrade.replace(REPLICA, VOTERS[0]);
     upgrade.replace_voters_behind_replica("toy", Leader::First);
     upgrade.finish();
-    assert_has_recorded(&cluster, release);
+    assert_has_recorded(&cluster, recorded);
 }
 
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
-    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &LAST_RELEASE);
+    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &LAST_RELEASE, &LAST_RECORDED);
 }
 
 /// The replica stays old until all voters are new.
@@ -272,7 +272,7 @@ fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
 }
 
 /// The first use of a feature raises the format, for which the asked member needs the consent of all others. Here it
-/// is the only one of its version.
+/// is the only one of its version. From 0.5.0 on, a new cluster already begins with the newest format that all support.
 fn begin_each_feature(test: &str, release: &Release) {
     let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
@@ -350,10 +350,10 @@ fn each_version_catches_up_by_a_snapshot_of_the_other() {
 fn the_last_release_restores_a_snapshot_of_today() {
     let Some(released) = LAST_RELEASE.program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
     let reserved = FixedPorts::reserve();
-    let mut cluster = LAST_RELEASE.cluster(&reserved, &Program::daymark(), &[CHEAP_HASHES]);
+    let mut cluster = LAST_RECORDED.cluster(&reserved, &Program::daymark(), &[CHEAP_HASHES]);
     cluster.start_all();
     assert_usable(&cluster.endpoint(0), &TENANTS, "today");
-    let expected = after_restore(&held(&cluster.endpoint(0), &LAST_RELEASE.fixture("cluster.txt")));
+    let expected = after_restore(&held(&cluster.endpoint(0), &LAST_RECORDED.fixture("cluster.txt")));
     let file = cluster.home().join("snapshot.db");
     cluster.command(0, "snapshot save").arg(&file).run().expect(0, &[]);
 

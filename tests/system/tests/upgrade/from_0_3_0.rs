@@ -9,7 +9,7 @@ use super::{
 
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
-    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &V0_3_0);
+    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &V0_3_0, &V0_3_0);
 }
 
 #[test]
