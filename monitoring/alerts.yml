@@ -132,6 +132,18 @@ groups:
           remedy: >-
             Give these clients valid credentials, or create their users with `daymark user add` and grant them a role.
 
+      - alert: DaymarkMemoryLow
+        expr: daymark_memory_used_bytes / daymark_memory_limit_bytes >= 0.85 or daymark_memory_waiting_seconds >= 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The member {{ $labels.instance }} is close to its memory limit, or calls keep waiting for memory.
+          finding: memory-low
+          remedy: >-
+            Look for a client that hangs or transfers a lot of data; `daymark top` shows the busiest. If the load is
+            expected, restart the members with more memory.
+
       - alert: DaymarkConnectionLimitNear
         expr: 1 - daymark_net_connections_available / daymark_net_connections_limit >= 0.8
         for: 5m

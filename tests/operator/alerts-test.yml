@@ -214,6 +214,23 @@ tests:
         eval_time: 6m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: a member is close to its memory limit, and then calls keep waiting
+    interval: 1m
+    input_series:
+      - { series: 'daymark_memory_limit_bytes{job="j", instance="m:1"}', values: 1000x9 }
+      - { series: 'daymark_memory_limit_bytes{job="j", instance="m:2"}', values: 1000x9 }
+      - { series: 'daymark_memory_used_bytes{job="j", instance="m:1"}', values: 900x3 500x5 }
+      - { series: 'daymark_memory_used_bytes{job="j", instance="m:2"}', values: 800x9 }
+      - { series: 'daymark_memory_waiting_seconds{job="j", instance="m:1"}', values: 0x2 10+60x6 }
+      - { series: 'daymark_memory_waiting_seconds{job="j", instance="m:2"}', values: 0.5x9 }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemoryLow", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertname="DaymarkMemoryLow", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
   - name: slow syncs
     interval: 1m
     input_series:

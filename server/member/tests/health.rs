@@ -10,7 +10,7 @@ use daymark_core::text::is_hidden;
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
-use daymark_diagnostics::health::{self, Evidence, certificates, consumers, peers, remedies, space, tenants};
+use daymark_diagnostics::health::{self, Evidence, certificates, consumers, memory, peers, remedies, space, tenants};
 use daymark_member::services::bookmark::LAG_BYTES_DEFAULT;
 use saphyr_parser::{Event, Parser};
 
@@ -59,6 +59,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("ConnectionLimitNear", "connection-limit-near", remedies::CONNECTION_LIMIT.into()),
         ("ConnectionLimitReached", "connection-limit", remedies::CONNECTION_LIMIT.into()),
         ("FrequentElections", "frequent-elections", remedies::FREQUENT_ELECTIONS.into()),
+        ("MemoryLow", "memory-low", remedies::MEMORY_LOW.into()),
         ("LogHangs", "log-hangs", remedies::log_hangs(member)),
         ("DataCorrupt", "corrupt", remedies::corrupt("")),
         ("DiskNearlyFull", "disk-low", remedies::disk_low(member)),
@@ -84,6 +85,8 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("CallsSlow", format!(">= {} ", health::calls::SLOW_PERCENT_MIN as f64 / 100.0)),
         ("ConnectionLimitNear", format!(">= {} ", CONNECTIONS_PERCENT_MAX as f64 / 100.0)),
         ("FrequentElections", format!("[{}m]) > {} ", peers::ELECTIONS_SECS / 60, peers::ELECTIONS_MAX)),
+        ("MemoryLow", format!("_bytes >= {} ", memory::USED_PERCENT_MAX as f64 / 100.0)),
+        ("MemoryLow", format!("_seconds >= {} ", memory::WAITING_SECS_MAX)),
         ("LogHangs", format!(">= {} ", health::report::LOG_STALL_SECS_MAX)),
         ("QuotaNearlyReached", format!(">= {} ", space::QUOTA_PERCENT_MAX as f64 / 100.0)),
         ("CertificateExpiresSoon", format!("< {} * 86400 ", certificates::NOTICE_SECS / 86_400)),

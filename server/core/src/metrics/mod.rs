@@ -12,6 +12,7 @@ pub mod admission;
 pub mod applied;
 pub mod exposition;
 pub mod histogram;
+pub mod memory;
 pub mod net;
 pub mod process;
 

@@ -10,6 +10,7 @@ pub mod calls;
 pub mod certificates;
 pub mod consumers;
 pub mod finding;
+pub mod memory;
 pub mod metrics;
 pub mod peers;
 pub mod remedies;
@@ -68,6 +69,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(of_files);
     let has_expired = findings.iter().any(|finding| finding.severity == Severity::Problem);
     findings.extend(space::findings(survey));
+    findings.extend(memory::findings(survey));
     findings.extend(repairs::findings(survey, now_secs));
     findings.extend(peers::findings(survey, has_expired, now_secs));
     findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));

@@ -16,6 +16,8 @@ pub const CALLS_FAIL: &str = "`daymark top` shows the calls that go wrong, and t
 pub const CONNECTION_LIMIT: &str = "Restart a client that leaks connections; `daymark status` as root names the host \
                                     with the most. If all are needed, raise the member's limit of open files or its \
                                     memory.";
+pub const MEMORY_LOW: &str = "Look for a client that hangs or transfers a lot of data; `daymark top` shows the busiest. \
+                              If the load is expected, restart the members with more memory.";
 pub const HANDSHAKES_REJECTED: &str = "Renew the certificates of these clients, or correct their TLS settings. The \
                                        member's log has the reason for each rejection.";
 pub const LOGINS_REJECTED: &str = "Give these clients valid credentials, or create their users with `daymark user \

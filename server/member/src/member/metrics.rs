@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::{Exposition, Labels};
-use daymark_core::metrics::{HistogramSample, MemberMetrics};
+use daymark_core::metrics::{HistogramSample, MemberMetrics, memory};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_diagnostics::health::peers;
 use daymark_diagnostics::health::survey::TAKING_OVER;
@@ -159,6 +159,7 @@ pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, ou
     );
     shared.work.top.troubles.expose(tokio::time::Instant::now(), out);
     shared.work.top.admission.expose(Instant::now(), out);
+    memory::expose(out);
     out.gauge(
         peers::RECENT_ELECTIONS,
         "new leaders seen in the last 15 minutes",

@@ -206,6 +206,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
                 tokio::task::spawn_local(router.clone().answer_members(asked, report));
             }
             tokio::task::spawn_local(sampling::keep_samples(reporter.clone(), sampled.0.clone(), sampled.1.clone()));
+            tokio::task::spawn_local(daymark_core::metrics::memory::time_waits());
             tokio::task::spawn_local(sampling::note_leaders(shared.clone(), attributes.name.clone()));
             if let Some(peer_monitor) = peer_monitor.lock().take() {
                 tokio::task::spawn_local(peer_monitor.run());
