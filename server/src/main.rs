@@ -25,8 +25,8 @@ use daymark_member::bootstrap::discovery;
 use daymark_member::bootstrap::start_error::{Cause, Failure, remedy_of_stop};
 use daymark_member::config::{self, Config, flags};
 use daymark_member::logging;
-use daymark_member::member::Member;
 use daymark_member::member::repair::Repair;
+use daymark_member::member::{Member, assume_cores};
 use daymark_member::take_over;
 use daymark_tools::cli::{self, Invocation};
 use daymark_tools::etcd_snapshot::import_database;
@@ -35,7 +35,10 @@ use daymark_tools::etcd_snapshot::import_database;
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// jemalloc's own thread returns freed memory to the system within about a second.
-const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
+///
+/// Each arena keeps free memory of its own. By default there are four for each core of the host, whatever the CPU quota.
+/// With transparent huge pages, each would also grow by 2 MiB at a time.
+const MALLOC_CONF: &CStr = c"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0,narenas:8,thp:never";
 
 /// The symbol from which jemalloc reads its settings. The symbol's name is `malloc_conf`, without a prefix, because
 /// RocksDB's build compiles jemalloc with unprefixed names.
@@ -84,6 +87,11 @@ fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
     };
     config.takes_over |= takes_over;
     warnings.extend(more);
+    assume_cores(&config);
+    // jemalloc opts out only for the heap. On older kernels, the stack of each thread can get a huge page, too.
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        warnings.push(format!("cannot turn off transparent huge pages, so threads may use more memory: {error}"));
+    }
     let raised = raise_file_limit();
     if let Err(error) = logging::init(&config.log) {
         return refuse(&format!("cannot open the log output: {error}"), "correct --log-outputs");

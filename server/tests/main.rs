@@ -4,6 +4,7 @@
 
 mod admin;
 mod backup;
+mod host;
 mod process;
 mod quota;
 mod reference;

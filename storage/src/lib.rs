@@ -8,6 +8,7 @@
 //! member), [`bbolt`] (the format of etcd's snapshot file).
 
 pub mod codec;
+pub mod cores;
 pub mod disk;
 pub mod error;
 pub mod log_id;

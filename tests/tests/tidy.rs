@@ -157,6 +157,19 @@ fn the_libraries_leave_the_process_to_their_caller() {
     assert_none("untyped errors, flags, standard streams, signals or runtimes in a library", &found);
 }
 
+#[test]
+fn one_place_asks_for_the_number_of_cores() {
+    let mut found = Vec::new();
+    for (path, text) in files(".rs") {
+        let is_of_server = ["raft/", "server/", "storage/", "tls/"].iter().any(|folder| path.starts_with(folder));
+        let asks = production(&path, &text).contains("available_parallelism");
+        if is_of_server && asks && path != "storage/src/cores.rs" {
+            found.push(path);
+        }
+    }
+    assert_none("files that ignore --daymark-cores", &found);
+}
+
 /// The lines of a source file that are compiled into the product: none of a file of tests.
 fn production<'a>(path: &str, text: &'a str) -> &'a str {
     if path.contains("/tests") { "" } else { text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default() }

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The time on the machine's clock, in seconds since 1970.
@@ -45,19 +45,21 @@ fn least_limit(root: &Path) -> Option<u64> {
         // `number:controllers:/path`. Version 2 has no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?);
-        let (tree, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
+        let (tree, files): (_, &[&str]) = match controllers {
+            // Above `memory.high`, the kernel does not kill a process, but throttles it severely.
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
-        let limit = |group: &Path| {
-            let text = fs::read_to_string(root.join(tree).join(group).join(file)).ok()?;
+        let limit = |file: PathBuf| {
+            let text = fs::read_to_string(root.join(tree).join(file)).ok()?;
             // Without a limit it is `max`, or in version 1 a huge number.
             text.trim().parse::<u64>().ok()
         };
-        Path::new(path.trim_start_matches('/')).ancestors().filter_map(limit).min()
+        let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
+        ancestors.flat_map(|group| files.iter().map(|file| group.join(file))).filter_map(limit).min()
     });
     limits.min()
 }
@@ -90,6 +92,17 @@ mod tests {
             assert_eq!(limit(&[("proc/self/cgroup", name), (top, "4000\n")]), Some(4000), "a container: {name}");
         }
         assert_eq!(limit(&[(top, "4000\n")]), None, "the group is not known");
+    }
+
+    #[test]
+    fn the_throttling_threshold_is_a_limit() {
+        let (group, max) = (("proc/self/cgroup", "0::/a/b\n"), "sys/fs/cgroup/a/b/memory.max");
+        for high in ["sys/fs/cgroup/a/memory.high", "sys/fs/cgroup/a/b/memory.high"] {
+            for more in ["max\n", "5000\n"] {
+                assert_eq!(limit(&[group, (high, "3000\n"), (max, more)]), Some(3000));
+                assert_eq!(limit(&[group, (high, more), (max, "3000\n")]), Some(3000));
+            }
+        }
     }
 
     #[test]

@@ -99,9 +99,5 @@ fn a_write_wakes_only_its_caller_and_its_watchers() {
 fn a_new_member_holds_little_memory() {
     let server = Server::start(&Program::daymark(), &["--daymark-net-threads=2"]);
     let kib = status_number(&format!("/proc/{}", server.pid()), "RssAnon:");
-    let huge_pages = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
-    if huge_pages.contains("[always]") {
-        return daymark_tests::skip::unable("a_new_member_holds_little_memory", "the kernel gives out huge pages");
-    }
     assert!((1..=ANONYMOUS_KIB_MAX).contains(&kib), "{kib} KiB");
 }

@@ -19,6 +19,7 @@ pub mod table;
 pub mod tls;
 pub mod traces;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -152,6 +153,8 @@ pub struct Config {
 
     /// How much memory the member should use, mostly for caches. 0: derive the amount from the machine's memory.
     pub memory_budget_bytes: u64,
+    /// The number of cores to size threads for, instead of the detected one.
+    pub cores: Option<NonZeroUsize>,
     /// The number of threads that serve client connections. 0: one less than there are cores, at most four.
     pub net_threads: usize,
     /// The pause between two passes of the scrub; zero: there is no scrub.
@@ -304,6 +307,7 @@ impl Config {
             metrics_extensive: given.text("metrics") == "extensive",
             tracing: traces::Tracing::from_given(given)?,
             memory_budget_bytes: number(given, "daymark-memory-budget-bytes")?,
+            cores: NonZeroUsize::new(number(given, "daymark-cores")? as usize),
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
             scrub_interval: duration(given, "daymark-scrub-interval"),
             shares_core: truth(given, "daymark-share-core"),

@@ -267,6 +267,7 @@ const OURS: &[Flag] = &[
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, of which three fifths are caches; 0: a quarter of the machine up to 400 MiB, or a 64th up to 4 GiB"),
+    used   ("daymark-cores", Unsigned, "0", "number of cores to size all threads for; 0: those that the process may use"),
     used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: the number of cores minus one, at most 4"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "interval between background scans of the database for corruption; 0: off"),
     used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),

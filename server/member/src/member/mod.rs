@@ -175,7 +175,7 @@ impl Member {
         let identity = start.identity;
         start_log.wait_for(format!("the disk, to open log and state in {}", config.data_dir.display()));
         let lock = storage::lock_data_dir(&*disk, &config.data_dir)?;
-        let net_threads = net_threads(config.net_threads);
+        let net_threads = net_threads(config);
         let memory = limits::split_memory(memory_budget(config));
         settings::log(config, is_initialized);
         if tls.is_none() {
@@ -446,10 +446,22 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// The number of net threads: `asked`, or if that is 0, one less than there are cores, between one and four.
-pub fn net_threads(asked: usize) -> usize {
-    match asked {
-        0 => std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).clamp(1, NET_THREADS_DEFAULT_MAX),
+/// The number of cores in effect: the configured one, or else that of the machine.
+pub fn cores(config: &Config) -> usize {
+    config.cores.map_or_else(daymark_storage::cores::count, usize::from)
+}
+
+/// Applies the configured number of cores to the whole process, including a take-over or a repair before the start.
+pub fn assume_cores(config: &Config) {
+    if let Some(cores) = config.cores {
+        daymark_storage::cores::assume(cores);
+    }
+}
+
+/// The number of net threads: the configured one, or else one less than there are cores, between one and four.
+pub fn net_threads(config: &Config) -> usize {
+    match config.net_threads {
+        0 => (cores(config) - 1).clamp(1, NET_THREADS_DEFAULT_MAX),
         given => given,
     }
 }

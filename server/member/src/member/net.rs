@@ -38,7 +38,7 @@ use super::own_address::OwnAddress;
 use super::report::Reporter;
 use super::sampling;
 use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE};
-use super::{metrics, storage, texts};
+use super::{cores, metrics, storage, texts};
 use crate::background::formats::Formats;
 use crate::background::peer_monitor::PeerMonitor;
 use crate::background::{full_leader, lessor};
@@ -116,7 +116,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         raft: raft.clone(),
         settings: Arc::new(settings),
         lessor,
-        passwords: Passwords::default(),
+        passwords: Passwords::for_cores(cores(config)),
         answers: answers.clone(),
         snapshots: Arc::new(storage::snapshots(config, parts.disk.clone(), parts.registry.clone())),
         work: SharedWork::default(),

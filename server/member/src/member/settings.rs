@@ -9,7 +9,7 @@ use daymark_core::values::duration_text;
 use daymark_state::auth::token::TokenSpec;
 
 use super::storage::wal_dir;
-use super::{memory_budget, net_threads, texts};
+use super::{cores, memory_budget, net_threads, texts};
 use crate::config::discovery::Discovery;
 use crate::config::tls::{CertificateSource, TlsOptions, Versions};
 use crate::config::{AutoCompaction, Config, LogOutput, LogRotation};
@@ -117,7 +117,8 @@ fn log_service(config: &Config) {
         "enable-log-rotation" = config.log.rotation.is_some(),
         "log-rotation-config-json" = config.log.rotation.as_ref().map(rotation_json).unwrap_or_default(),
         "daymark-memory-budget-bytes" = memory_budget(config),
-        "daymark-net-threads" = net_threads(config.net_threads),
+        "daymark-cores" = cores(config),
+        "daymark-net-threads" = net_threads(config),
         "daymark-take-over" = config.takes_over,
         "daymark-scrub-interval" = duration_text(config.scrub_interval),
         "daymark-share-core" = config.shares_core,

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
-use std::thread;
 use std::time::Duration;
 
 use daymark_core::allowance::Allowance;
@@ -76,12 +75,16 @@ struct LastPasswords {
 
 impl Default for Passwords {
     fn default() -> Self {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        Self::with_threads((cores / 4).clamp(1, THREADS_MAX))
+        Self::with_threads(1)
     }
 }
 
 impl Passwords {
+    /// Uses up to a quarter of the machine's `cores`.
+    pub fn for_cores(cores: usize) -> Self {
+        Self::with_threads((cores / 4).clamp(1, THREADS_MAX))
+    }
+
     /// Checks at most `count` passwords at a time, whatever the size of the machine.
     pub fn with_threads(count: usize) -> Self {
         let threads = Arc::new(Semaphore::new(count));

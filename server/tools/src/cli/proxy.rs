@@ -68,6 +68,9 @@ pub struct ProxyArgs {
     /// At least that of the cells.
     #[arg(long, value_name = "NUMBER")]
     max_txn_ops: Option<String>,
+    /// The number of cores to size threads for. Default: those that the process may use.
+    #[arg(long, value_name = "NUMBER")]
+    daymark_cores: Option<String>,
     /// Threads that serve clients. Default: one for each core.
     #[arg(long, value_name = "NUMBER")]
     daymark_net_threads: Option<String>,
@@ -170,6 +173,7 @@ impl ProxyArgs {
             ("daymark-tenant-domain", &self.daymark_tenant_domain),
             ("max-request-bytes", &self.reach.max_request_bytes),
             ("max-txn-ops", &self.max_txn_ops),
+            ("daymark-cores", &self.daymark_cores),
             ("daymark-net-threads", &self.daymark_net_threads),
             ("log-level", &self.log_level),
             ("log-format", &self.log_format),
@@ -185,7 +189,7 @@ impl ProxyArgs {
 
 fn net_options(config: &Config) -> anyhow::Result<NetOptions> {
     let (answers_max, answer_max) = limits::answer_budget(machine::memory_bytes());
-    let cores = std::thread::available_parallelism().map_or(1, usize::from).min(limits::NET_THREADS_MAX);
+    let cores = daymark_member::member::cores(config).min(limits::NET_THREADS_MAX);
     let tls: Option<Arc<Tls>> = config.client_tls.as_ref().map(Tls::open).transpose()?;
     Ok(NetOptions {
         tenant_domains: config.tenants.domains.clone().into(),

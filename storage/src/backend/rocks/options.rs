@@ -111,7 +111,7 @@ impl RocksOptions {
             dir: dir.into(),
             memory_budget_bytes: Self::MEMORY_BUDGET_BYTES,
             files_open_max: 512,
-            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            cores: crate::cores::count(),
             waits_for_space: true,
             compresses_flushes: false,
         }

@@ -83,7 +83,8 @@ fn value(name: &str, text: &str, config: &Config) -> String {
         "warning-unary-request-duration" => duration_text(config.warning_unary_request),
         "bcrypt-cost" => config.bcrypt_cost.to_string(),
         "daymark-memory-budget-bytes" => member::memory_budget(config).to_string(),
-        "daymark-net-threads" => member::net_threads(config.net_threads).to_string(),
+        "daymark-cores" => member::cores(config).to_string(),
+        "daymark-net-threads" => member::net_threads(config).to_string(),
         _ => text.into(),
     }
 }
