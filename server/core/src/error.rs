@@ -69,8 +69,6 @@ macro_rules! errors {
             AnswersTooLarge(usize),
             /// The key-value pairs that a write deletes or replaces need too much memory. Contains the limit in bytes.
             DeleteTooLarge(u64),
-            /// A delete needs the confirmation of all members. Contains the id of one that has not given it.
-            DeleteUnconfirmed(u64),
             /// The message is compressed with an unsupported algorithm. Contains the name of the algorithm.
             Compression(String),
             /// A long job, such as a snapshot, has failed, but the member keeps running. Contains the cause.
@@ -113,7 +111,6 @@ macro_rules! errors {
                     | Self::ResponseTooLarge(..)
                     | Self::AnswerTooLarge(_)
                     | Self::AnswersTooLarge(_)
-                    | Self::DeleteUnconfirmed(_)
                     | Self::DeleteTooLarge(_) => Code::ResourceExhausted,
                 }
             }
@@ -158,11 +155,6 @@ macro_rules! errors {
                     Self::DeleteTooLarge(limit) => format!(
                         "daymark: what is deleted or replaced needs more than {limit} bytes of memory: write in parts, of \
                          narrower ranges or fewer keys"
-                    )
-                    .into(),
-                    Self::DeleteUnconfirmed(member) => format!(
-                        "daymark: all members must confirm a delete of this size, but {member:x} is unreachable, older \
-                         than 0.5.0, or short of memory or disk space: use narrower ranges, or try again later"
                     )
                     .into(),
                     Self::Inner(error) => error.text(),
@@ -421,7 +413,6 @@ mod tests {
             Error::AnswerTooLarge(bytes),
             Error::AnswersTooLarge(bytes),
             Error::DeleteTooLarge(7),
-            Error::DeleteUnconfirmed(7),
             Error::Compression(text()),
             Error::File(text()),
             Error::Inner(Box::new(Error::EmptyKey)),

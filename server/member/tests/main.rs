@@ -4,6 +4,7 @@
 
 mod auth;
 mod barrier;
+mod batches;
 mod bookmarks;
 mod commands;
 mod coordination;

@@ -36,19 +36,17 @@ fn a_control_plane_is_played_twice_on_one_store() {
     cluster.ask(0, &load).expect(1, &["the store has other keys"]);
 }
 
-/// A member that does not answer may have these values inline, or read them in apply.
+/// The values would exceed the tenant's limit if they counted.
 #[test]
-fn the_values_of_pods_count_towards_the_limit_of_a_delete_unless_all_members_confirm_it() {
+fn many_pods_are_deleted_while_a_member_is_down() {
     let mut cluster = lettered(3).start();
     cluster.ask(0, "tenant create blue --open --allow-unprotected").expect(0, &[]);
     cluster.ask(0, "bench put --tenant=blue --total=4000 --val-size=12000 --clients=20").expect(0, &[]);
     let endpoint = cluster.endpoint(0);
-    let delete =
-        || daymark(&["del", "--tenant=blue", "--prefix", "", "--command-timeout=30s", "--endpoints", &endpoint]).run();
     cluster.terminate(2);
-    delete().expect(1, &["unreachable", "narrower"]);
-    cluster.start(2);
-    eventually("the delete is admitted", || delete().stdout.contains("4000"));
+    cluster.wait_healthy(0);
+    let delete = ["del", "--tenant=blue", "--prefix", "", "--command-timeout=30s", "--endpoints", &endpoint];
+    daymark(&delete).run().expect(0, &["4000"]);
 }
 
 /// One after the other, the reads of either part would take twice the time that is allowed.

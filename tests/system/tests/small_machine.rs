@@ -112,8 +112,7 @@ async fn large_lists_at_once_stay_within_a_small_container() {
         writer.put(format!("large/{number}"), vec![7; 1_000_000]).await.expect("a put");
     }
     let delete = ["del", "large/", "--prefix", "--command-timeout=30s", "--endpoints", &server.endpoint()];
-    daymark(&[&delete[..], &["--prev-kv"]].concat()).run().expect(1, &["memory"]);
-    daymark(&delete).run().expect(0, &["40"]);
+    daymark(&[&delete[..], &["--prev-kv"]].concat()).run().expect(0, &["large/39"]);
 }
 
 /// The most memory that a process has ever had, without that of mapped files.
@@ -154,9 +153,15 @@ async fn small_requests_that_would_load_many_large_values_are_refused() {
         let ops = (0..count).map(|number| kind(&format!("k{number}"))).chain([Op::RequestPut(caller::put("z", ""))]);
         pb::TxnRequest { success: ops.map(|op| pb::RequestOp { request: Some(op) }).collect(), ..Default::default() }
     };
-    for kind in kinds {
-        let refusal = caller.refused(txn(kind, 50)).await;
-        assert!(refusal.message.contains("bytes of memory"), "{refusal:?}");
-    }
+    let refusal = caller.refused(txn(kinds[0], 50)).await;
+    assert!(refusal.message.contains("bytes of memory"), "{refusal:?}");
     caller.ok(txn(kinds[0], 14)).await;
+    // Values that are only returned are read while they are sent.
+    for kind in &kinds[1..] {
+        for number in 0..50 {
+            caller.put(&format!("k{number}"), &"v".repeat(1_000_000)).await;
+        }
+        caller.ok(txn(*kind, 50)).await;
+    }
+    assert!(peak_bytes(server.pid()) < LIMIT_BYTES);
 }

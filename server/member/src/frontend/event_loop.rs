@@ -29,7 +29,6 @@ impl Frontend {
     pub async fn run(self: Rc<Self>) {
         let mailbox = self.mailbox().clone();
         let batcher = &self.proposer.batcher;
-        batcher.set_keys_max(self.deletes.keys_per_batch());
         // These are tasks of their own, because the loop below wakes several times for each batch.
         let following = self.clone();
         tokio::task::spawn_local(async move { following.proposer.follow_leadership().await });
@@ -110,7 +109,6 @@ impl Frontend {
             batcher.set_distance(self.shared.raft.commit_distance());
             batcher.set_syncs(self.shared.published.diagnosis.log_syncs());
             self.recorder.tick(now);
-            batcher.set_keys_max(self.deletes.keys_per_batch());
             self.engine.borrow_mut().on_tick();
             self.serve_watchers();
         }

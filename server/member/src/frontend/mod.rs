@@ -251,9 +251,9 @@ impl Frontend {
             published: published.clone(),
             settings: settings.clone(),
             pool: pool.clone(),
-            raft: raft.clone(),
             member_memory_bytes: zero.map_or(settings, |zero| &zero.shared.settings).delete_memory_bytes_max,
-            proposer: proposer.clone(),
+            batcher: proposer.batcher.clone(),
+            key_weight: Default::default(),
             reserved: shared.work.reserved.clone(),
             expired: shared.work.expired_leases.clone(),
         });

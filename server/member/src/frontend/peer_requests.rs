@@ -45,7 +45,7 @@ impl Frontend {
             }
             PeerRequest::CheckDelete(deleted) => {
                 self.reader.read_barrier().await?;
-                self.deletes.check(deleted).await.map(|()| PeerReply::DeleteFits)
+                self.deletes.reserve_for(deleted).await.map(|_| PeerReply::DeleteFits)
             }
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),

@@ -69,8 +69,8 @@ pub enum PeerRequest {
     /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark
     /// 0.4.0 do not answer.
     HasMember { id: u64 },
-    /// Asks whether the member has the memory and the disk space to delete these keys. Members older than Daymark 0.5.0
-    /// do not answer.
+    /// Asks whether the member has the memory and the disk space to delete these keys. Only members of Daymark 0.5.0
+    /// ask this.
     CheckDelete(Deleted),
     /// A question about the leases, the hash or a delete of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),

@@ -20,6 +20,7 @@ use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -70,8 +71,8 @@ pub struct Batcher {
     mailbox: Arc<Mailbox>,
     timeout: Duration,
     revokes_first: bool,
-    /// The commands of one batch write at most this many single keys, unless the batch has only one command.
-    keys_max: Cell<usize>,
+    weight_max: Cell<usize>,
+    ticks: Cell<u64>,
     state: RefCell<Batches>,
     /// Notified when there may be a batch to propose.
     work: Notify,
@@ -99,6 +100,8 @@ struct Batches {
     /// clock.
     turn: Option<Instant>,
     is_leaderless: bool,
+    /// The hashes of the keys that [`Batcher::note_rewrite`] has got for `open`.
+    rewritten: Vec<u64>,
 }
 
 #[derive(Default)]
@@ -107,8 +110,8 @@ struct Batch {
     bytes: Vec<u8>,
     /// In the order of the commands.
     callers: Vec<Caller>,
-    /// The commands write at most this many single keys.
-    keys: usize,
+    /// The sum of the weights of the commands.
+    weight: usize,
     /// When the first command arrived.
     since: Option<Instant>,
     /// Set if a command is traced.
@@ -191,7 +194,8 @@ impl Batcher {
             mailbox,
             timeout,
             revokes_first: false,
-            keys_max: Cell::new(COMMAND_BATCH_COUNT_MAX),
+            weight_max: Cell::new(usize::MAX),
+            ticks: Cell::new(1),
             state: RefCell::default(),
             work: Notify::new(),
             held_back: Mutex::default(),
@@ -210,15 +214,34 @@ impl Batcher {
         Self { revokes_first, ..self }
     }
 
-    /// The maximum number of puts and single-key deletes in all commands of one batch. This maximum bounds the memory
-    /// that is needed to apply the batch. A command that exceeds the maximum gets a batch of its own.
-    pub fn keys_max(&self) -> usize {
-        self.keys_max.get()
+    /// The most that the commands of one batch may weigh together, see [`deletes`](super::deletes). This bounds the
+    /// memory that is needed to apply the batch. A heavier command gets a batch of its own.
+    pub fn weight_max(&self) -> usize {
+        self.weight_max.get()
     }
 
-    /// Sets [`Self::keys_max`]. The new value applies to commands that are submitted from now on.
-    pub fn set_keys_max(&self, keys: usize) {
-        self.keys_max.set(keys);
+    /// Sets [`Self::weight_max`].
+    pub fn set_weight_max(&self, weight: usize) {
+        self.weight_max.set(weight);
+    }
+
+    /// The weight of the open batch.
+    pub fn open_weight(&self) -> usize {
+        self.state.borrow().open.weight
+    }
+
+    /// Notes that the next command writes the stored value of `key` again. Returns whether the open batch may do so, too.
+    pub fn note_rewrite(&self, key: &[u8]) -> bool {
+        let rewritten = &mut self.state.borrow_mut().rewritten;
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
+        let is_repeated = rewritten.len() >= COMMAND_BATCH_COUNT_MAX || rewritten.contains(&hash);
+        rewritten.extend((!is_repeated).then_some(hash));
+        is_repeated
+    }
+
+    /// A number above 0 that grows with each call of [`Self::expire`]. It is much cheaper to read than the clock.
+    pub fn ticks(&self) -> u64 {
+        self.ticks.get()
     }
 
     /// Sets how long the network delays the commit of a batch.
@@ -306,16 +329,16 @@ impl Batcher {
     /// unless the command is waiting for a leader.
     ///
     /// `kind` says which type of request `message` is, and `identity` is the authenticated user, if there is one.
-    /// `keys` is the number of puts and single-key deletes in the command. `reserved` is [`Terms::reserved`].
+    /// `weight` counts towards [`Self::weight_max`]. `reserved` is [`Terms::reserved`].
     pub fn submit(
         &self,
         kind: Kind,
-        keys: usize,
+        weight: usize,
         identity: Option<&Identity>,
         message: &impl Message,
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
-        self.submit_in(0, kind, keys, identity, message, Terms { reserved, deadline: None })
+        self.submit_in(0, kind, weight, identity, message, Terms { reserved, deadline: None })
     }
 
     /// As [`Self::submit`], for the tenant with the id `tenant`. All tenants share the batches.
@@ -323,7 +346,7 @@ impl Batcher {
         &self,
         tenant: u64,
         kind: Kind,
-        keys: usize,
+        weight: usize,
         identity: Option<&Identity>,
         message: &impl Message,
         terms: Terms,
@@ -344,7 +367,7 @@ impl Batcher {
         // All commands of a batch time out together, so a new command must not join old ones.
         let age_max = self.timeout / COMMAND_BATCH_AGE_SHARE;
         let is_old = state.open.since.is_some_and(|begun| since - begun > age_max);
-        let has_no_room = !state.open.callers.is_empty() && state.open.keys + keys > self.keys_max.get();
+        let has_no_room = !state.open.callers.is_empty() && state.open.weight + weight > self.weight_max.get();
         if is_old || has_no_room {
             state.close_open();
         }
@@ -365,7 +388,7 @@ impl Batcher {
         }
         let (answer, result) = oneshot::channel();
         open.callers.push(Caller { answer, terms });
-        open.keys += keys;
+        open.weight += weight;
         let is_full =
             open.bytes.len() >= limits::COMMAND_BATCH_BYTES_MAX || open.callers.len() >= COMMAND_BATCH_COUNT_MAX;
         state.waiting_bytes += open.bytes.len() - before;
@@ -418,6 +441,7 @@ impl Batcher {
 
     /// Fails the commands whose timeout has passed at `now`. A failed command may still take effect if it was proposed.
     pub fn expire(&self, now: Instant) {
+        self.ticks.set(self.ticks.get() + 1);
         let mut state = self.state.borrow_mut();
         let is_late =
             |since: Option<Instant>| since.is_some_and(|since| now.saturating_duration_since(since) > self.timeout);
@@ -469,6 +493,7 @@ impl Batches {
     }
 
     fn close_open(&mut self) {
+        self.rewritten.clear();
         let mut batch = self.open.take();
         batch.share.insert(self.memory.share()).grow_unchecked(batch.bytes.len() + batch.callers.len() * CALL_BYTES);
         self.full.push_back(batch);
@@ -503,6 +528,7 @@ impl Batches {
                 && self.open_due().is_none_or(|due| due <= Instant::now()) =>
             {
                 self.backlog.pause();
+                self.rewritten.clear();
                 self.open.take()
             }
             None => return None,

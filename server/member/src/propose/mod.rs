@@ -9,6 +9,7 @@
 pub mod batcher;
 pub mod deletes;
 mod distance;
+mod size;
 
 use std::any::Any;
 use std::rc::Rc;
@@ -28,6 +29,8 @@ use batcher::{Batcher, Submitted, Terms};
 
 /// A command batch with this many commands is full.
 pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
+/// The most that a batch weighs, however much memory the member has. Other writes wait while it is applied.
+const COMMAND_BATCH_WEIGHT_MAX: u64 = 128 << 20;
 
 /// Proposes the commands of one net thread and returns their results.
 pub struct Proposer {
@@ -49,6 +52,8 @@ impl Proposer {
             shared.activity.note();
         });
         let batcher = Batcher::new(mailbox, settings.request_timeout(), propose);
+        // Reservations may need memory at the same time.
+        batcher.set_weight_max((settings.delete_memory_bytes_max / 2).min(COMMAND_BATCH_WEIGHT_MAX) as usize);
         let batcher =
             Rc::new(batcher.within(published.waiting_writes.clone()).with_revokes_first(settings.revokes_first));
         Self { batcher, tenant: published.tenant_id(), published, raft, settings }
@@ -76,12 +81,12 @@ impl Proposer {
     /// The first half of [`Self::propose`]: checks the size of the request and queues the request. Pass the returned
     /// future to [`Self::answer`].
     ///
-    /// `keys` is the number of puts and single-key deletes in the command; it counts towards [`Batcher::keys_max`].
-    /// `reserved` is a guard for resources that the command needs, and is dropped when the command is done.
+    /// `weight` counts towards [`Batcher::weight_max`]. `reserved` is a guard for resources that the command needs, and
+    /// is dropped when the command is done.
     pub fn submit(
         &self,
         kind: Kind,
-        keys: usize,
+        weight: usize,
         identity: Option<Identity>,
         message: &impl Message,
         reserved: Option<Box<dyn Any>>,
@@ -92,7 +97,7 @@ impl Proposer {
             Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant => self.batcher.admit()?,
             _ => None,
         };
-        self.batcher.submit_in(self.tenant, kind, keys, identity.as_ref(), message, Terms { reserved, deadline })
+        self.batcher.submit_in(self.tenant, kind, weight, identity.as_ref(), message, Terms { reserved, deadline })
     }
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The

@@ -18,7 +18,6 @@ use daymark_core::limits;
 use daymark_core::request::{Reply, Request};
 use daymark_core::timeline::Timeline;
 use daymark_state::published::Published;
-use daymark_state::query;
 use daymark_storage::StorageError;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::Keyspace;
@@ -86,14 +85,18 @@ impl Kv {
         if self.proposer.batcher.delays(time_left) {
             Box::pin(self.proposer.batcher.wait_for_room(time_left())).await;
         }
-        let keys = query::written_keys(&request);
-        let reserved = self.deletes.reserve_for(&request, keys).await?.map(|reservation| Box::new(reservation) as _);
-        let keys = keys.max(self.deletes.weight_of_rewritten_values(&request));
+        let (weight, reserved) = match self.deletes.usual_weight(&request) {
+            Some(weight) => (weight, None),
+            None => Box::pin(self.deletes.admit(&request)).await?,
+        };
+        let reserved = reserved.map(|reservation| Box::new(reservation) as _);
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
         let submitted = match *request {
-            Request::Put(put) => self.proposer.submit(Kind::Put, keys, identity, &put, reserved),
-            Request::DeleteRange(delete) => self.proposer.submit(Kind::DeleteRange, keys, identity, &delete, reserved),
-            Request::Txn(txn) => self.proposer.submit(Kind::Txn, keys, identity, &txn, reserved),
+            Request::Put(put) => self.proposer.submit(Kind::Put, weight, identity, &put, reserved),
+            Request::DeleteRange(delete) => {
+                self.proposer.submit(Kind::DeleteRange, weight, identity, &delete, reserved)
+            }
+            Request::Txn(txn) => self.proposer.submit(Kind::Txn, weight, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
         let mut submitted = submitted?;

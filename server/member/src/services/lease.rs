@@ -14,7 +14,6 @@ use std::time::Duration;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{Identity, Kind, LeaseExpire};
 use daymark_core::error::Error;
-use daymark_core::limits;
 use daymark_core::request::{Context, Reply, Sink};
 use daymark_raft::Handle;
 use daymark_state::auth::authorize::Streaming;
@@ -109,7 +108,7 @@ impl Leases {
 
     /// Ends a lease and deletes its keys, if there is enough disk space and memory for it.
     pub async fn revoke(&self, identity: Option<Identity>, request: pb::LeaseRevokeRequest) -> Result<Reply, Error> {
-        let reserved = match self.deletes.estimate_leases(&[request.id], u64::MAX)? {
+        let reserved = match self.deletes.reserve_leases_at_once(&[request.id]) {
             Some(reservation) => reservation,
             None => {
                 // Apply also checks the permission, but only after all keys were read here and space was reserved for
@@ -118,7 +117,7 @@ impl Leases {
                     self.reader.read_barrier().await?;
                     self.access.permit_renewal(identity.as_ref(), request.id).await?;
                 }
-                self.deletes.measure(Deleted::Lease(request.id)).await?
+                Box::pin(self.deletes.reserve_for(Deleted::Lease(request.id))).await?
             }
         };
         let mut submitted = self.proposer.submit(Kind::LeaseRevoke, 0, identity, &request, Some(Box::new(reserved)))?;
@@ -354,7 +353,7 @@ impl Leases {
     /// Ends leases, as far as there is enough disk space and memory for deleting their keys. Returns those that have to
     /// wait for disk space. Many keys take several commands, so other commands can be applied in between.
     async fn expire(&self, mut expire: LeaseExpire) -> Proposed {
-        if let Some(_reserved) = self.deletes.estimate_leases(&expire.ids, limits::LEASE_KEYS_PER_COMMAND)? {
+        if let Some(_reserved) = self.deletes.reserve_leases_at_once(&expire.ids) {
             return self.proposer.propose_own(Kind::LeaseExpire, &expire).await.map(|_| Vec::new());
         }
         let mut without_space = Vec::new();

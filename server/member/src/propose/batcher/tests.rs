@@ -63,7 +63,7 @@ fn run(test: impl AsyncFnOnce()) {
 fn a_batch_writes_no_more_keys_than_there_is_memory_for() {
     run(async || {
         let (batcher, _mailbox, sent) = batcher();
-        batcher.set_keys_max(3);
+        batcher.set_weight_max(3);
         let _singles: Vec<_> = (0..5).map(|_| submit(&batcher, 1)).collect();
         let txn = pb::TxnRequest::default();
         let _large = batcher.submit(Kind::Txn, 10, None, &txn, None).expect("alone it may");
@@ -78,7 +78,7 @@ fn a_batch_writes_no_more_keys_than_there_is_memory_for() {
 fn a_backlog_refuses_only_callers_that_would_be_late() {
     run(async || {
         let (batcher, _mailbox, _sent) = batcher();
-        batcher.set_keys_max(1);
+        batcher.set_weight_max(1);
         let _queued: Vec<_> = (0..1000).map(|_| submit(&batcher, 1)).collect();
         let admit = |millis| {
             let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
@@ -102,7 +102,7 @@ fn a_backlog_refuses_only_callers_that_would_be_late() {
 fn a_command_that_reaches_the_head_of_a_backlog_too_late_is_not_proposed() {
     run(async || {
         let (batcher, _mailbox, sent) = batcher();
-        batcher.set_keys_max(2);
+        batcher.set_weight_max(2);
         let within = |millis| {
             let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
             let terms = Terms { reserved: None, deadline };
