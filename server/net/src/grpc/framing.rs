@@ -59,7 +59,7 @@ struct Inflating {
 impl Inflating {
     fn poll(&mut self, request: &mut PartialRequest, cx: &mut Context<'_>) -> Poll<Result<Bytes, Error>> {
         match self.message.as_mut().poll(cx) {
-            Poll::Pending => request.poll_wait(self.bytes, cx).map(Err),
+            Poll::Pending => request.poll_evicted(self.bytes, cx).map(Err),
             message => message,
         }
     }
@@ -105,15 +105,14 @@ impl MessageReader {
         if message.is_pending() {
             self.inflating = Some(inflating);
         } else {
-            self.request.end();
+            self.request.on_message();
         }
         message.map(Some)
     }
 
     fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Framed, Error>>> {
         loop {
-            // A large message may have arrived without being asked for. It gets no further without its memory.
-            match self.ask_for_memory(cx).and_then(|may_go_on| if may_go_on { self.take_message() } else { Ok(None) }) {
+            match self.take_message() {
                 Ok(Some(message)) => return Poll::Ready(Some(Ok(message))),
                 Ok(None) => {}
                 Err(error) => return Poll::Ready(Some(Err(error))),
@@ -122,40 +121,33 @@ impl MessageReader {
                 Poll::Ready(Some(Ok(chunk))) => self.push(chunk),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                 Poll::Ready(None) if self.buffer.is_empty() => return Poll::Ready(None),
-                Poll::Ready(None) if self.request.waits_for_memory() => {
+                Poll::Ready(None) => return Poll::Ready(Some(Err(Error::Protocol("unexpected EOF".into())))),
+                Poll::Pending => {
+                    self.ask_for_rest(cx);
                     return self.poll_wait(cx).map(|error| Some(Err(error)));
                 }
-                Poll::Ready(None) => return Poll::Ready(Some(Err(Error::Protocol("unexpected EOF".into())))),
-                Poll::Pending => return self.poll_wait(cx).map(|error| Some(Err(error))),
             }
         }
     }
 
-    /// Opens the window for a message once it is its turn. Returns false while a large one has no memory.
-    fn ask_for_memory(&mut self, cx: &mut Context<'_>) -> Result<bool, Error> {
-        let Some((_, length)) = self.prefix()? else { return Ok(true) };
-        let window = STREAM_WINDOW_BYTES as usize;
-        let body_bytes = PREFIX_BYTES + length;
-        if self.single_message_bytes.is_none() || self.request.has_memory() {
-            return Ok(true);
+    /// Opens the window for an incomplete message once it has a grant. Until then, it is read as far as it arrives.
+    fn ask_for_rest(&mut self, cx: &mut Context<'_>) {
+        let Ok(Some((_, length))) = self.prefix() else { return };
+        let (window, body_bytes) = (self.body.window(), PREFIX_BYTES + length);
+        if body_bytes <= SMALL_BYTES_MAX {
+            return;
         }
-        if body_bytes <= window {
-            // Without a turn it is read all the same, as far as it arrives.
-            let needs_turn = body_bytes > SMALL_BYTES_MAX.max(self.buffer.len());
-            if !needs_turn || self.request.poll_turn(body_bytes, cx).is_ready() {
-                self.body.exempt_from_pace();
+        match self.request.poll_grant(body_bytes, cx) {
+            Poll::Ready(true) => {
+                window.open(body_bytes - self.buffer.len());
+                if self.request.has_memory() {
+                    // All space is reserved at once, because a buffer that grows is copied.
+                    self.buffer.reserve(body_bytes - self.buffer.len());
+                }
             }
-            return Ok(true);
+            Poll::Pending if body_bytes > STREAM_WINDOW_BYTES as usize => window.withdraw_advance(),
+            _ => {}
         }
-        if self.request.poll_memory(body_bytes, cx).is_pending() {
-            self.body.withdraw_advance();
-            return Ok(false);
-        }
-        self.body.exempt_from_pace();
-        self.body.open_window(body_bytes - window);
-        // All space is reserved at once, because a buffer that grows is copied.
-        self.buffer.reserve(body_bytes - self.buffer.len().min(body_bytes));
-        Ok(true)
     }
 
     /// Called while the reader waits for more data. Returns an error if the request is refused because other requests
@@ -164,11 +156,13 @@ impl MessageReader {
         // A streaming call may wait for days between two messages. Meanwhile it counts no memory.
         let of_call =
             self.single_message_bytes.map_or(0, |message_bytes| PARTIAL_REQUEST_OVERHEAD_BYTES + message_bytes);
-        if std::mem::take(&mut self.is_shared) {
-            // The remaining bytes must not keep the memory of earlier messages.
+        let had_memory = self.request.has_memory();
+        let refusal = self.request.poll_wait(self.buffer.len() + of_call, cx);
+        if std::mem::take(&mut self.is_shared) || had_memory != self.request.has_memory() {
+            // The remaining bytes must not keep the memory of earlier messages, or space that is no longer reserved.
             self.buffer = BytesMut::from(&self.buffer[..]);
         }
-        self.request.poll_wait(self.buffer.len() + of_call, cx)
+        refusal
     }
 
     /// Reads the request of a unary or server-streaming call. Fails unless the body has exactly one message. To check
@@ -180,19 +174,18 @@ impl MessageReader {
         let none = "cardinality violation: received no request message from non-client-streaming RPC";
         let several = "cardinality violation: received multiple request messages for non-client-streaming RPC";
         self.single_message_bytes = Some(0);
-        self.request.join(self.body.connection_requests());
-        self.body.fix_window();
+        self.request.join(self.body.window().fix());
         Box::pin(async move {
             let received = poll_fn(|cx| self.poll_received(cx)).await;
             let received = received.unwrap_or_else(|| Err(Error::Protocol(none.into())))?;
             self.single_message_bytes = Some(received.bytes.len());
-            if self.request.deserves_advance() {
-                self.body.advance_windows(PREFIX_BYTES + received.bytes.len(), || self.request.grant_advance());
+            if let Some(advances) = self.request.deserved_advances() {
+                self.body.window().advance(PREFIX_BYTES + received.bytes.len(), advances);
             }
-            if PREFIX_BYTES + received.bytes.len() >= STREAM_WINDOW_BYTES as usize {
-                // The message has used up the window. Some clients, such as grpc-js, then hold back even the empty
+            if !self.body.is_end_stream() {
+                // The message may have used up the window. Some clients, such as grpc-js, then hold back even the empty
                 // frame that ends the body.
-                self.body.open_window(1);
+                self.body.window().open(1);
             }
             let mut rest = !self.buffer.is_empty();
             while !rest && !self.body.is_end_stream() {
@@ -243,10 +236,7 @@ impl MessageReader {
         self.buffer.advance(PREFIX_BYTES);
         let bytes = self.buffer.split_to(length).freeze();
         self.is_shared = true;
-        if self.single_message_bytes.is_none() {
-            // A streaming call does not wait for the end of the body.
-            self.request.end();
-        }
+        self.request.on_message();
         Ok(Some(Framed { bytes, is_compressed }))
     }
 

@@ -12,18 +12,34 @@ use bytes::Bytes;
 use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{Stream, StreamExt};
 use http_body_util::BodyStream;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
-/// A request body, as a stream of the pieces in which it arrives. An error means that the client has disconnected.
-pub(crate) type RequestBody = LocalBoxStream<'static, Result<Bytes, Error>>;
+use crate::http2::RecvWindow;
+
+/// The body of a request.
+pub(crate) struct RequestBody {
+    /// The pieces in which it arrives. An error means that the client has disconnected.
+    pub pieces: LocalBoxStream<'static, Result<Bytes, Error>>,
+    /// The length that the client has announced.
+    pub length: Option<u64>,
+    /// Only HTTP/2 has one. Other clients are held back by not reading.
+    pub window: Option<RecvWindow>,
+}
+
+impl RequestBody {
+    pub fn new(pieces: impl Stream<Item = Result<Bytes, Error>> + 'static, length: Option<u64>) -> Self {
+        Self { pieces: pieces.boxed_local(), length, window: None }
+    }
+}
 
 /// Converts the body of an HTTP/1 request from hyper's type to a [`RequestBody`]. Trailers are discarded. The flag
 /// tells whether hyper has read the body to its end.
 pub(crate) fn pieces(body: Incoming) -> (RequestBody, Rc<Cell<bool>>) {
     let has_ended = Rc::new(Cell::new(body.is_end_stream()));
+    let length = body.size_hint().exact();
     let (flag, mut frames) = (has_ended.clone(), BodyStream::new(body));
     let pieces = stream::poll_fn(move |cx| {
         loop {
@@ -37,7 +53,7 @@ pub(crate) fn pieces(body: Incoming) -> (RequestBody, Rc<Cell<bool>>) {
             });
         }
     });
-    (pieces.boxed_local(), flag)
+    (RequestBody::new(pieces, length), flag)
 }
 
 /// The largest piece of a response body. Over HTTP/1, the lines of a stream are not cut into pieces.

@@ -14,10 +14,10 @@ use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{Method, Request, Response, Uri};
 use bytes::Bytes;
 use daymark_core::limits;
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use tokio::time::timeout;
 
-use super::body::ResponseBody;
+use super::body::{RequestBody, ResponseBody};
 use super::routes;
 use crate::handler::Handler;
 use crate::http2::{Body, Head, Reason, RecvStream, SendStream, put_field};
@@ -63,14 +63,16 @@ async fn serve<D: Handler>(
     // The client waits for `100 Continue` before it sends the body.
     let waits = Rc::new(Cell::new(is_expected));
     let reader_waits = waits.clone();
+    let length = request.headers().get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
     let request = request.map(|mut body| {
+        let window = body.window();
         let pieces = stream::poll_fn(move |cx| {
             if reader_waits.take() {
                 body.send_continue();
             }
             body.poll_data(cx)
         });
-        pieces.boxed_local()
+        RequestBody { window: Some(window), ..RequestBody::new(pieces, length) }
     });
     let mut response = pin!(routes::respond(&thread, &caller, None, request));
     let response = poll_fn(|cx| match response.as_mut().poll(cx) {

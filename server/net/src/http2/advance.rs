@@ -6,7 +6,9 @@
 //!
 //! The opposite is a window below the usual size, see the module `pacing`.
 
-use tokio::sync::OwnedSemaphorePermit;
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::frame;
 use crate::partial_requests::SMALL_BYTES_MAX;
@@ -51,18 +53,12 @@ impl Advance {
         self.unacknowledged = self.unacknowledged.saturating_sub(1);
     }
 
-    /// Makes room for requests of `body_bytes`, if the connection has a permit or `grant` gives one. Returns whether
-    /// so.
-    pub fn grow(
-        &mut self,
-        body_bytes: usize,
-        grant: impl FnOnce() -> Option<OwnedSemaphorePermit>,
-        out: &mut Vec<u8>,
-    ) -> bool {
+    /// Makes room for requests of `body_bytes`, if the connection has a permit or can take one. Returns whether so.
+    pub fn grow(&mut self, body_bytes: usize, advances: &Arc<Semaphore>, out: &mut Vec<u8>) -> bool {
         if self.is_paced() {
             return false;
         }
-        self.permit = self.permit.take().or_else(grant);
+        self.permit = self.permit.take().or_else(|| advances.clone().try_acquire_owned().ok());
         if self.permit.is_some() {
             // One more byte, for clients that do not send the end of a body into a window that is used up.
             let window = (body_bytes + 1).next_power_of_two().min(WINDOW_BYTES_MAX) as u32;

@@ -34,7 +34,7 @@ pub(crate) use pings::PingPolicy;
 pub(crate) use receive::PREFACE;
 pub(crate) use send::Rest;
 pub(crate) use service::{Answer, Body, Service};
-pub(crate) use stream::{RecvStream, SendStream};
+pub(crate) use stream::{RecvStream, RecvWindow, SendStream};
 pub(crate) use streams::STREAM_WINDOW_BYTES;
 
 #[cfg(test)]

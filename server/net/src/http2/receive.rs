@@ -12,7 +12,7 @@ use super::frame::{
 };
 use super::head::Head;
 use super::hpack::{self, Decoder};
-use super::streams::{Event, Owner, Streams};
+use super::streams::{Event, Owner, PACE_CUT_BYTES, Pace, Streams};
 pub(crate) use crate::listen::socket::PREFACE;
 
 // A client that exceeds one of the limits below loses its connection. Each is far above what official clients do.
@@ -230,7 +230,8 @@ impl Receiver {
             streams.release_connection(length);
             return self.on_closed(streams, head.stream);
         };
-        if length > stream.receive_window + streams.advance.overdraft_max {
+        let excess = length - stream.receive_window - streams.advance.overdraft_max;
+        if excess > 0 && (stream.pace != Pace::Compensated || excess > i64::from(PACE_CUT_BYTES)) {
             streams.release_connection(length);
             return self.fail_stream(streams, head.stream, Reason::FLOW_CONTROL_ERROR);
         }

@@ -111,7 +111,6 @@ impl Body<'_> {
     /// their whole request.
     pub fn open(self, receives_after_response: bool) -> (RecvStream, SendStream) {
         let pipe = self.pipe();
-        super::pacing::exempt(&mut self.connection.streams.borrow_mut(), self.stream);
         if receives_after_response {
             self.connection.streams.borrow_mut().receive_to_end(self.stream);
         }

@@ -8,21 +8,22 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
 use futures_util::future::AbortHandle;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
 use super::frame::Reason;
 use super::head::Head;
 use super::hpack::put_field;
-use super::streams::{Owner, Streams};
+use super::streams::{Owner, STREAM_WINDOW_BYTES, Streams, exempt_from_pace};
 use crate::listen::socket::REFUSED_BODY_BYTES_MAX;
-use crate::partial_requests::{ADVANCE_BYTES, ConnectionRequests};
+use crate::partial_requests::{ALLOWANCE_BYTES_MAX, ConnectionRequests};
 
 /// After a request has been answered, its stream is reset if the client sends nothing for this long.
 const REFUSED_BODY_SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -234,39 +235,8 @@ impl RecvStream {
         self.0.send(|streams| streams.send_head(self.0.stream, &fields, false));
     }
 
-    /// Changes flow control so that reading the body does not reopen this stream's receive window. From now on, only
-    /// [`Self::open_window`] lets the client send more.
-    pub fn fix_window(&self) {
-        self.0.connection.streams.borrow_mut().fix_window(self.0.stream);
-    }
-
-    /// Lets the client send `bytes` more bytes.
-    pub fn open_window(&self, bytes: usize) {
-        self.0.send(|streams| streams.open_window(self.0.stream, bytes));
-    }
-
-    /// Lets later requests of the connection send a body of `body_bytes` without waiting for [`Self::open_window`].
-    pub fn advance_windows(&self, body_bytes: usize, grant: impl FnOnce() -> Option<OwnedSemaphorePermit>) {
-        self.0.send(|streams| {
-            if streams.advance.grow(body_bytes, grant, &mut streams.out.bytes) {
-                streams.widen_connection(ADVANCE_BYTES as u32);
-            }
-        });
-    }
-
-    /// Undoes [`Self::advance_windows`].
-    pub fn withdraw_advance(&self) {
-        self.0.send(|streams| streams.advance.withdraw(&mut streams.out.bytes));
-    }
-
-    /// Lets the client use the whole initial window of this stream, even if the connection is paced.
-    pub fn exempt_from_pace(&self) {
-        self.0.change_windows(|streams| super::pacing::exempt(streams, self.0.stream));
-    }
-
-    /// The requests of this stream's connection that wait.
-    pub fn connection_requests(&self) -> Rc<ConnectionRequests> {
-        self.0.connection.requests.clone()
+    pub fn window(&self) -> RecvWindow {
+        RecvWindow(self.0.clone())
     }
 
     /// Whether the service has read the whole body.
@@ -283,6 +253,54 @@ impl Drop for RecvStream {
         state.unreleased_bytes += std::mem::take(&mut state.received).len();
         drop(state);
         self.0.release();
+    }
+}
+
+/// The receive window of a stream, with which a reader holds its client back until the request has a grant.
+pub(crate) struct RecvWindow(Rc<Pipe>);
+
+impl RecvWindow {
+    /// From now on, reading the body does not reopen the window. Returns the requests of the stream's connection.
+    pub fn fix(&self) -> Rc<ConnectionRequests> {
+        self.0.change_windows(|streams| streams.fix_window(self.0.stream));
+        self.0.connection.requests.clone()
+    }
+
+    /// Undoes [`Self::fix`].
+    pub fn unfix(&self) {
+        self.0.change_windows(|streams| {
+            let Some(state) = streams.open.get_mut(&self.0.stream).filter(|state| state.window_bytes == 0) else {
+                return;
+            };
+            state.window_bytes = i64::from(STREAM_WINDOW_BYTES);
+            state.released = (state.window_bytes - state.receive_window - state.held).max(0);
+            streams.release(self.0.stream, 0);
+        });
+    }
+
+    /// Lets the client send at least `bytes` beyond what has arrived, even if the connection is paced.
+    pub fn open(&self, bytes: usize) {
+        self.0.change_windows(|streams| {
+            exempt_from_pace(streams, self.0.stream);
+            let missing = streams.open.get(&self.0.stream).map_or(0, |state| bytes as i64 - state.receive_window);
+            if missing > 0 {
+                streams.open_window(self.0.stream, missing as usize);
+            }
+        });
+    }
+
+    /// Lets later requests of the connection send a body of `body_bytes` without waiting for [`Self::open`].
+    pub fn advance(&self, body_bytes: usize, advances: &Arc<Semaphore>) {
+        self.0.change_windows(|streams| {
+            if streams.advance.grow(body_bytes, advances, &mut streams.out.bytes) {
+                streams.widen_connection(ALLOWANCE_BYTES_MAX as u32);
+            }
+        });
+    }
+
+    /// Undoes [`Self::advance`].
+    pub fn withdraw_advance(&self) {
+        self.0.change_windows(|streams| streams.advance.withdraw(&mut streams.out.bytes));
     }
 }
 

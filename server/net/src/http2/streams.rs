@@ -15,9 +15,10 @@ use super::advance::Advance;
 use super::frame::{self, ConnectionError, PAYLOAD_BYTES_MAX, Reason, WINDOW_DEFAULT, WINDOW_MAX, WINDOW_TOO_LARGE};
 use super::head::{HEADER_LIST_BYTES_MAX, Head};
 use super::send::{FrameWriter, Queue};
+use crate::partial_requests::{SMALL_BYTES_MAX, UNASKED_BYTES_MAX};
 
 /// The initial receive window of a stream: how many bytes a client may send before the service reads any.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+pub(crate) const STREAM_WINDOW_BYTES: u32 = UNASKED_BYTES_MAX as u32;
 /// The receive window of a stream once the service is reading the body. This window is large enough for distant
 /// clients: with a round trip of 100 ms, they can send 80 Mbit/s.
 pub(super) const READ_WINDOW_BYTES: u32 = 1 << 20;
@@ -26,6 +27,9 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// The receive window of a proxy's connection. Streams that wait, as those of a tenant at its rate do, must never fill it.
 /// Their own windows, which do not grow, and the thread's limit on unread requests bound what they hold.
 pub(super) const SHARED_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
+/// What a pace takes from the window of a stream.
+pub(super) const PACE_CUT_BYTES: u32 = STREAM_WINDOW_BYTES - SMALL_BYTES_MAX as u32;
 
 /// The server remembers the ids of the streams that it has reset, up to this many. It ignores frames for these streams,
 /// because the client may have sent them before it saw the reset.
@@ -78,13 +82,11 @@ pub(super) struct Stream<T> {
     /// The send window minus the client's initial window size. Storing the difference lets a new initial size apply to
     /// all streams at once.
     pub send_credit: i64,
-    /// How many bytes the client may still send.
+    /// How many bytes the client may still send, apart from an advance, a pace and its compensation.
     pub receive_window: i64,
     /// The full size of the receive window. Releasing data refills the window up to this size. The value 0 means that
     /// only [`Streams::open_window`] opens the window.
     pub window_bytes: i64,
-    /// Half of the first window has been read.
-    has_read_half_window: bool,
     pub pace: Pace,
     /// Bytes that were received and not released. They count against the connection's window until they are released or
     /// the stream is closed.
@@ -300,7 +302,6 @@ impl<T: Owner> Streams<T> {
             send_credit: 0,
             receive_window: i64::from(STREAM_WINDOW_BYTES),
             window_bytes: i64::from(STREAM_WINDOW_BYTES),
-            has_read_half_window: false,
             pace: Pace::Applies,
             held: 0,
             released: 0,
@@ -349,17 +350,17 @@ impl<T: Owner> Streams<T> {
         state.held -= bytes;
         if state.receives && state.window_bytes > 0 {
             state.released += bytes;
+            let is_first = state.pace == Pace::Applies;
             if state.released >= state.window_bytes / 2 {
-                // The service reads the body, so the window grows. A reader of plain HTTP may pause after the first
-                // window until there is memory. With a larger window, its data would block the other streams of the
-                // connection. So its window grows only when the reader continues after that.
-                let goes_on =
-                    std::mem::replace(&mut state.has_read_half_window, true) || !state.receives_after_response;
-                let grows = goes_on && self.window_bytes < SHARED_CONNECTION_WINDOW_BYTES;
+                // The service reads the body, so the window grows.
+                let grows = self.window_bytes < SHARED_CONNECTION_WINDOW_BYTES;
                 let window = if grows { i64::from(READ_WINDOW_BYTES) } else { state.window_bytes };
                 let larger_by = window - std::mem::replace(&mut state.window_bytes, window);
                 let more = std::mem::take(&mut state.released) + larger_by;
                 self.open_window(stream, more as usize);
+            }
+            if is_first {
+                exempt_from_pace(self, stream);
             }
         }
         self.release_connection(bytes);
@@ -460,5 +461,16 @@ impl<T: Owner> Streams<T> {
     /// Whether the final GOAWAY was sent and all open streams are answered.
     pub fn is_drained(&self) -> bool {
         self.shutdown == Shutdown::Closing && self.open.values().all(|stream| stream.is_answered)
+    }
+}
+
+/// Lets `stream` keep its usual window whenever the connection is paced.
+#[inline(never)]
+pub(super) fn exempt_from_pace(streams: &mut Streams<impl Owner>, stream: u32) {
+    let Some(state) = streams.open.get_mut(&stream).filter(|state| state.pace != Pace::Compensated) else { return };
+    state.pace = Pace::Exempt;
+    if streams.advance.is_paced() && state.receives {
+        state.pace = Pace::Compensated;
+        frame::put_number(&mut streams.out.bytes, frame::WINDOW_UPDATE, stream, PACE_CUT_BYTES);
     }
 }

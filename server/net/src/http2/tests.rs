@@ -403,24 +403,6 @@ fn what_is_received_counts_until_it_is_released() {
     assert_eq!(fault.reason, Reason::FLOW_CONTROL_ERROR);
 }
 
-/// The reader of a plain HTTP request may have to wait for memory after the first window.
-#[test]
-fn the_window_of_plain_http_grows_after_the_first_one_is_read() {
-    let mut server = Server::new();
-    server.says(&post(1)).expect("good");
-    server.streams.receive_to_end(1);
-    let half = STREAM_WINDOW_BYTES / 2;
-    let chunk = vec![1; 16_384];
-    for more in [half, READ_WINDOW_BYTES - half] {
-        for _ in 0..half as usize / chunk.len() {
-            assert!(server.out().is_empty());
-            server.says(&data(1, &chunk, false)).expect("good");
-            server.streams.release(1, chunk.len());
-        }
-        assert_eq!(server.out()[0].1, more.to_be_bytes());
-    }
-}
-
 #[test]
 fn a_closed_stream_returns_its_part_of_the_window() {
     let chunk = vec![1; 16_384];

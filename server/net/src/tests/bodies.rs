@@ -45,11 +45,11 @@ fn partial_compressed_messages_block_nobody() {
 /// A client sends its streams in turns, so that all of its large requests are on their way at the same time.
 #[test]
 fn more_large_requests_than_there_is_room_for_are_all_served() {
-    const REQUESTS: usize = 150;
+    const REQUESTS: usize = 200;
     with_server(async |server| {
         let client = server.connect().await;
         let value = Bytes::from(vec![7; 1_400_000]);
-        assert!(REQUESTS * value.len() > Use::LargeRequests.bytes_of_threads(2));
+        assert!(REQUESTS * value.len() > 2 * Use::LargeRequests.bytes_of_threads(2));
         let put = frame(&pb::PutRequest { value, ..put_request("k") });
         let answers = join_all((0..REQUESTS).map(|_| client.raw("/etcdserverpb.KV/Put", &[], put.clone()))).await;
         assert!(answers.iter().all(|answer| answer.as_ref().is_ok_and(|answer| answer.code == 0)), "{answers:?}");

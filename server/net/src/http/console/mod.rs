@@ -215,7 +215,7 @@ async fn call<D: Handler>(
         ("/api/events", _) => document(objects.events(&read_request(body, bytes_max).await?).await?),
         (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
             let is_duplex = rpc == Rpc::Watch;
-            let body = if is_duplex { body.chain(progress_requests()).boxed_local() } else { body };
+            let body = if is_duplex { RequestBody::new(body.pieces.chain(progress_requests()), None) } else { body };
             let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_duplex };
             Ok(gateway::serve(thread, request, body).await)
         }
@@ -262,7 +262,7 @@ async fn may_list_tenants<D: Handler>(handler: &Rc<D>, user: &Context) -> bool {
 /// Reads the JSON object of a request to `/api/`.
 async fn read_request(mut body: RequestBody, bytes_max: usize) -> Result<Value, Status> {
     let mut text = Vec::new();
-    while let Some(piece) = body.next().await {
+    while let Some(piece) = body.pieces.next().await {
         text.extend_from_slice(&piece?);
         if text.len() > bytes_max {
             return Err(Status::new(Code::InvalidArgument, "the request is too large"));

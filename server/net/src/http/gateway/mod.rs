@@ -84,7 +84,7 @@ pub(crate) async fn serve<D: Handler>(
     };
     let (is_post, body) = match overriding_method(&request) {
         // As in etcd, the body has been read as a form, so the call gets an empty one.
-        Some(method) => (method.eq_ignore_ascii_case("POST"), stream::empty().boxed_local()),
+        Some(method) => (method.eq_ignore_ascii_case("POST"), RequestBody::new(stream::empty(), None)),
         None => (request.method == Method::POST, body),
     };
     if !is_post {

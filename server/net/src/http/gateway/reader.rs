@@ -7,7 +7,7 @@
 
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use daymark_core::error::{Code, Error};
@@ -19,8 +19,10 @@ use super::document::Documents;
 use super::parse::parse;
 use crate::grpc::status::Status;
 use crate::http::body::RequestBody;
-use crate::http2::STREAM_WINDOW_BYTES;
-use crate::partial_requests::{PARTIAL_REQUEST_OVERHEAD_BYTES, PartialRequest, PartialRequests, Received};
+use crate::http2::RecvWindow;
+use crate::partial_requests::{
+    PARTIAL_REQUEST_OVERHEAD_BYTES, PartialRequest, PartialRequests, Received, SMALL_BYTES_MAX, UNASKED_BYTES_MAX,
+};
 
 /// How many bytes a document may have for each byte of its message. Base64 takes four thirds of a byte, names and
 /// quotes take the rest.
@@ -35,6 +37,8 @@ pub(crate) struct Reader {
     request: PartialRequest,
     /// For a call with one message, the memory that it takes in addition to the buffered body. `None` for a stream.
     own_bytes: Option<usize>,
+    /// How much of the body has arrived, while such a call may still need a grant.
+    received_bytes: Option<usize>,
     waits_for_end: bool,
     has_ended: bool,
 }
@@ -53,14 +57,29 @@ impl Reader {
     ) -> Self {
         let documents = Documents::new(document_bytes_max(message_bytes_max));
         let request = PartialRequest::new(all);
-        Self { body, documents, message, message_bytes_max, request, own_bytes: None, waits_for_end, has_ended: false }
+        Self {
+            body,
+            documents,
+            message,
+            message_bytes_max,
+            request,
+            own_bytes: None,
+            received_bytes: None,
+            waits_for_end,
+            has_ended: false,
+        }
     }
 
     /// Reads the request of a call that takes one message. A body without a document yields the empty message.
     /// Documents after the first are ignored.
     pub async fn only(mut self) -> Result<Received, Status> {
         self.own_bytes = Some(PARTIAL_REQUEST_OVERHEAD_BYTES);
-        let message = self.next().await?.unwrap_or_default();
+        self.received_bytes = Some(0);
+        self.request.join(self.body.window.as_ref().map(RecvWindow::fix).unwrap_or_default());
+        let message = self.next().await;
+        // Also after an error, because some clients read no refusal before they have sent their whole request.
+        self.let_in();
+        let message = message?.unwrap_or_default();
         // The message takes memory until the end of the body.
         self.own_bytes = Some(PARTIAL_REQUEST_OVERHEAD_BYTES + message.len());
         // The rest is ignored, but the connection can only be used again once it has been read.
@@ -70,6 +89,8 @@ impl Reader {
                 break;
             }
         }
+        // The bytes are counted as a request now, and must not also hold the window of the connection.
+        drop(self.body);
         Ok(self.request.admit(message).await?)
     }
 
@@ -95,10 +116,7 @@ impl Reader {
         loop {
             if let Some(document) = self.documents.next()? {
                 let message = self.parse(document).await;
-                if self.own_bytes.is_none() {
-                    // A stream does not wait for the end of its body.
-                    self.request.end();
-                }
+                self.request.on_message();
                 return message.map(Some);
             }
             match self.has_ended {
@@ -114,24 +132,43 @@ impl Reader {
     /// Receives the next piece of the body.
     async fn receive(&mut self) -> Result<(), Status> {
         let waiting = self.own_bytes.unwrap_or(0) + self.documents.held_bytes();
-        // A large request must first reserve memory. Nothing is read while it waits, so flow control stops the client.
-        if self.own_bytes.is_some() && waiting > STREAM_WINDOW_BYTES as usize && !self.request.has_memory() {
-            let bytes_max = document_bytes_max(self.message_bytes_max);
-            let memory = poll_fn(|cx| match self.request.poll_memory(bytes_max, cx) {
-                Poll::Ready(()) => Poll::Ready(Ok(())),
-                Poll::Pending => self.request.poll_wait(waiting, cx).map(Err),
-            });
-            memory.await?;
-        }
-        let chunk = poll_fn(|cx| match self.body.poll_next_unpin(cx) {
-            Poll::Pending => self.request.poll_wait(waiting, cx).map(|error| Some(Err(error))),
-            chunk => chunk,
+        let chunk = poll_fn(|cx| {
+            // Over HTTP/2, what arrives without a grant has to be read, or it would fill the window of the connection.
+            let may_read = self.poll_grant(cx).is_ready() || self.body.window.is_some();
+            match if may_read { self.body.pieces.poll_next_unpin(cx) } else { Poll::Pending } {
+                Poll::Pending => self.request.poll_wait(waiting, cx).map(|error| Some(Err(error))),
+                chunk => chunk,
+            }
         });
         match chunk.await.transpose()? {
-            Some(chunk) => self.documents.push(&chunk),
+            Some(chunk) => {
+                self.received_bytes = self.received_bytes.map(|bytes| bytes + chunk.len());
+                self.documents.push(&chunk);
+            }
             None => self.has_ended = true,
         }
         Ok(())
+    }
+
+    /// Ready if the client may send more. It needs a grant only once it has sent what it may send unasked.
+    fn poll_grant(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(received @ SMALL_BYTES_MAX..) = self.received_bytes else { return Poll::Ready(()) };
+        match (&self.body.window, self.body.length) {
+            (None, _) if received < UNASKED_BYTES_MAX => {}
+            (Some(window), None) if received < UNASKED_BYTES_MAX => window.open(0),
+            (_, length) => {
+                let bytes = length.unwrap_or(u64::MAX).min(document_bytes_max(self.message_bytes_max) as u64);
+                ready!(self.request.poll_grant(bytes as usize, cx));
+                self.let_in();
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Lets the client send the rest as fast as it is read.
+    fn let_in(&mut self) {
+        self.received_bytes = None;
+        self.body.window.iter().for_each(RecvWindow::unfix);
     }
 
     async fn parse(&self, document: Bytes) -> Result<Bytes, Status> {
@@ -152,7 +189,7 @@ fn document_bytes_max(message_bytes_max: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::task::{Context, Waker};
+    use std::task::Waker;
 
     use futures_util::{FutureExt, poll};
 
@@ -165,7 +202,7 @@ mod tests {
     }
 
     fn reader(pieces: Vec<Result<&'static str, Error>>, all: &Rc<PartialRequests>) -> Reader {
-        let body = stream::iter(pieces).map(|piece| piece.map(Bytes::from)).boxed_local();
+        let body = RequestBody::new(stream::iter(pieces).map(|piece| piece.map(Bytes::from)), None);
         Reader::new(body, message("LeaseKeepAliveRequest"), 100, all.clone(), true)
     }
 
@@ -208,7 +245,7 @@ mod tests {
     #[test]
     fn one_message_waits_for_the_end_of_its_body_where_there_is_one() {
         let framed = |waits| {
-            let body = stream::iter([Ok(Bytes::from("{}"))]).chain(stream::pending()).boxed_local();
+            let body = RequestBody::new(stream::iter([Ok(Bytes::from("{}"))]).chain(stream::pending()), None);
             Reader::new(body, message("LeaseKeepAliveRequest"), 100, Rc::default(), waits)
         };
         let message = run(async { framed(false).only().now_or_never() });
@@ -220,7 +257,7 @@ mod tests {
     fn who_says_nothing_gives_way_to_others() {
         run(async {
             let all = Rc::<PartialRequests>::default();
-            let body = stream::iter([Ok(Bytes::from("{"))]).chain(stream::pending()).boxed_local();
+            let body = RequestBody::new(stream::iter([Ok(Bytes::from("{"))]).chain(stream::pending()), None);
             let mut slow =
                 Reader::new(body, message("LeaseKeepAliveRequest"), 100, all.clone(), true).only().boxed_local();
             assert!(poll!(&mut slow).is_pending());
@@ -237,11 +274,10 @@ mod tests {
     fn a_large_document_waits_for_memory() {
         run(async {
             let all = Rc::<PartialRequests>::default();
-            let mut others = PartialRequest::new(all.clone());
-            poll_fn(|cx| others.poll_memory(Use::LargeRequests.bytes(), cx)).await;
-            let value = "A".repeat(STREAM_WINDOW_BYTES as usize);
+            let others = all.try_admit(usize::MAX / 32).expect("all of it");
+            let value = "A".repeat(UNASKED_BYTES_MAX);
             let pieces = [format!("{{\"value\":\"{value}"), "\"}".to_owned()].map(|piece| Ok(Bytes::from(piece)));
-            let body = stream::iter(pieces).boxed_local();
+            let body = RequestBody::new(stream::iter(pieces), None);
             let mut large = Reader::new(body, message("PutRequest"), 1 << 20, all, true).only().boxed_local();
             assert!(poll!(&mut large).is_pending());
             drop(others);
@@ -253,7 +289,7 @@ mod tests {
     fn a_message_counts_until_its_body_has_ended() {
         run(async {
             let all = Rc::<PartialRequests>::default();
-            let body = stream::iter([Ok(Bytes::from("{\"ID\":5}"))]).chain(stream::pending()).boxed_local();
+            let body = RequestBody::new(stream::iter([Ok(Bytes::from("{\"ID\":5}"))]).chain(stream::pending()), None);
             let mut waiting = Reader { body, ..reader(vec![], &all) }.only().boxed_local();
             assert!(poll!(&mut waiting).is_pending());
             assert_eq!(all.bytes(), PARTIAL_REQUEST_OVERHEAD_BYTES + 2);

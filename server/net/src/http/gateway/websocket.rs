@@ -29,7 +29,7 @@ use tokio_tungstenite::tungstenite::{Error as SocketError, Message, Utf8Bytes};
 use super::GatewayRequest;
 use super::pieces::MessageSplitter;
 use crate::handler::Handler;
-use crate::http::body::{ResponseBody, next_piece};
+use crate::http::body::{RequestBody, ResponseBody, next_piece};
 use crate::listen::socket::drain;
 use crate::thread::NetThread;
 
@@ -152,7 +152,7 @@ pub(crate) async fn run<D: Handler>(
         let Upgrade { path, headers, context } = upgrade;
         let request =
             GatewayRequest { method: &Method::POST, path: &path, headers: &headers, context, is_duplex: true };
-        let response = super::serve(thread, request, body.boxed_local()).await;
+        let response = super::serve(thread, request, RequestBody::new(body, None)).await;
         // This fails if the client has disconnected.
         let _ = send_lines(&mut out, response.into_body()).await;
     };

@@ -72,7 +72,7 @@ async fn drive(
 ) {
     type Streams = ClientStreams<FakeHandler>;
     let caller =
-        Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None, routes: Default::default() };
+        Caller { peer: None, role: Role::Client, is_secure: true, certificate_name: None, routes: Default::default() };
     let (context, caller) = (thread.http2.clone(), Rc::new(caller));
     let streams = ClientStreams::new(thread, caller);
     let mut connection = Connection::new(streams, context.clone(), Box::new(socket), PREFACE.to_vec(), None);
@@ -459,35 +459,27 @@ async fn connect(net: &Net) -> h2::client::SendRequest<Bytes> {
     send
 }
 
-/// Whether a put of so many bytes is served.
-async fn is_served(send: &h2::client::SendRequest<Bytes>, bytes: usize) -> bool {
-    let head = ::http::Request::post("http://x/etcdserverpb.KV/Put").header("content-type", "application/grpc");
-    let mut send = send.clone().ready().await.expect("ready");
-    let (response, mut body) = send.send_request(head.body(()).expect("a head"), false).expect("sent");
-    let put = pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
-    body.send_data(framing::encode(&put), true).expect("sent");
-    !response.await.expect("a response").headers().contains_key("grpc-status")
-}
-
 #[test]
 fn a_burst_waits_at_its_clients_while_memory_is_in_use() {
     for (connections, puts, bytes) in [(1, 200, 60_000), (1, 500, 15_000), (1, 200, 70_000), (8, 30, 60_000)] {
         run(async |_| {
-            let net = Net::with(Server::options(Server::transport()), PartialRequests::new(6 << 20, 1 << 18, 1 << 18));
+            let net = Net::with(Server::options(Server::transport()), PartialRequests::new(2 << 20, 1 << 18));
             let all = &net.thread.partial_requests;
-            let mut large = PartialRequest::new(all.clone());
-            poll_fn(|cx| large.poll_memory(1 << 18, cx)).await;
-            let medium = all.try_admit(1 << 18).expect("all of it");
+            let memory = all.try_admit(1 << 18).expect("all of it");
             let clients = futures_util::future::join_all((0..connections).map(|_| connect(&net))).await;
-            let burst = clients.iter().cycle().take(connections * puts).map(|client| is_served(client, bytes));
+            let burst = clients
+                .iter()
+                .cycle()
+                .take(connections * puts)
+                .map(|client| Upload::Grpc.is_served(client.clone(), bytes, 0));
             let release = async {
                 // Waits until the clients get no further.
                 let mut before = 0;
                 while !all.is_short() || std::mem::replace(&mut before, all.bytes()) != all.bytes() {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                assert!(is_served(&connect(&net).await, 100).await, "small requests pass");
-                drop((large, medium));
+                assert!(Upload::Grpc.is_served(connect(&net).await, 100, 0).await, "small requests pass");
+                drop(memory);
             };
             let (served, ()) = tokio::join!(futures_util::future::join_all(burst), release);
             assert!(!served.contains(&false), "{connections} times {puts} of {bytes} bytes");
@@ -496,14 +488,77 @@ fn a_burst_waits_at_its_clients_while_memory_is_in_use() {
     }
 }
 
+/// The ways to send a put.
+#[derive(Copy, Clone, Debug, PartialEq)]
+enum Upload {
+    Grpc,
+    Json,
+    JsonWithoutLength,
+}
+
+impl Upload {
+    const ALL: [Self; 3] = [Self::Grpc, Self::Json, Self::JsonWithoutLength];
+
+    /// Whether a put of about so many bytes is served, if its client holds back the last `missing` ones.
+    async fn is_served(self, send: h2::client::SendRequest<Bytes>, bytes: usize, missing: usize) -> bool {
+        let (mut head, body) = if self == Self::Grpc {
+            let put = pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() };
+            let head = ::http::Request::post("http://x/etcdserverpb.KV/Put");
+            (head.header("content-type", "application/grpc"), framing::encode(&put))
+        } else {
+            let put = format!(r#"{{"key":"aw==","value":"{}"}}"#, "A".repeat(bytes));
+            (::http::Request::post("http://x/v3/kv/put"), put.into())
+        };
+        if self == Self::Json {
+            head = head.header("content-length", body.len());
+        }
+        let mut send = send.ready().await.expect("ready");
+        let (response, mut stream) = send.send_request(head.body(()).expect("a head"), false).expect("sent");
+        stream.send_data(body.slice(..body.len() - missing), missing == 0).expect("sent");
+        let response = response.await.expect("a response");
+        response.status().is_success() && !response.headers().contains_key("grpc-status")
+    }
+}
+
+#[test]
+fn frozen_uploaders_keep_no_large_request_out() {
+    for upload in Upload::ALL {
+        run(async |_| {
+            let net = Net::with(Server::options(Server::transport()), PartialRequests::new(32 << 20, 10 << 20));
+            let mut frozen = Vec::new();
+            for _ in 0..if upload == Upload::JsonWithoutLength { 3 } else { 8 } {
+                let client = connect(&net).await;
+                frozen.extend((0..4).map(|_| spawn_local(upload.is_served(client.clone(), 1_500_000, 1_400_000))));
+            }
+            while net.thread.partial_requests.bytes() < frozen.len() * 40_000 {
+                tokio::task::yield_now().await;
+            }
+            assert!(upload.is_served(connect(&net).await, 1_500_000, 0).await, "{upload:?}");
+            assert!(!frozen.iter().any(|call| call.is_finished()), "{upload:?} has waited until others failed");
+        });
+    }
+}
+
+#[test]
+fn waiting_uploads_leave_the_connection_its_window() {
+    for upload in Upload::ALL {
+        run(async |_| {
+            let net = Net::with(Server::options(Server::transport()), PartialRequests::new(4 << 20, 1 << 18));
+            let client = connect(&net).await;
+            let burst = (0..80).map(|_| upload.is_served(client.clone(), 150_000, 0));
+            assert!(!futures_util::future::join_all(burst).await.contains(&false), "{upload:?}");
+        });
+    }
+}
+
 #[test]
 fn a_pace_leaves_streaming_calls_their_windows() {
     let mut streams = Streams::<()>::new(10);
     [1, 3].into_iter().for_each(|stream| streams.open_stream(stream, false, None));
-    pacing::exempt(&mut streams, 1);
+    streams.release(1, 0);
     streams.out.bytes.clear();
     [true, false, true].into_iter().for_each(|is_paced| pacing::set_paced(&mut streams, is_paced));
-    pacing::exempt(&mut streams, 3);
+    streams.release(3, 0);
     let setting = |window: u32| frame(frame::SETTINGS, 0, 0, &[&[0, 4][..], &window.to_be_bytes()].concat());
     let update = |stream| frame(frame::WINDOW_UPDATE, 0, stream, &(62_u32 << 10).to_be_bytes());
     assert_eq!(streams.out.bytes, [setting(2048), update(1), setting(65_536), setting(2048), update(3)].concat());
@@ -562,7 +617,7 @@ fn check_longest_turn(responses: usize) {
 #[test]
 fn calls_that_wait_for_their_rate_leave_the_memory_to_others() {
     run(async |_| {
-        let net = Net::with(Server::options(Server::transport()), PartialRequests::new(1 << 20, 10_000, 1 << 20));
+        let net = Net::with(Server::options(Server::transport()), PartialRequests::new(1 << 20, 10_000));
         let put = |stream, key: &'static str| {
             let put = pb::PutRequest { key: key.into(), value: vec![7; 5000].into(), ..Default::default() };
             call(stream, "/etcdserverpb.KV/Put", &put)
