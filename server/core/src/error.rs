@@ -348,6 +348,11 @@ impl Error {
         Self::Internal(Box::new(failure.into()))
     }
 
+    /// What the client gets if its response fails with this error. Most errors would invite it to repeat a write.
+    pub fn of_unsent_response(self, only_reads: bool) -> Self {
+        if only_reads { self } else { Self::AnswerLost }
+    }
+
     /// How `daymark status` counts a call with this error. `None` if the request itself is the cause.
     pub fn outcome(&self) -> Option<Outcome> {
         match self {

@@ -26,6 +26,7 @@ pub mod parts;
 #[cfg(feature = "replication")]
 mod replication_errors;
 pub mod request;
+pub mod response;
 pub mod rpc;
 pub mod subject;
 pub mod tenant_settings;

@@ -89,6 +89,8 @@ pub const TXN_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 // Responses.
 
+/// A response of up to this size is built at once, however tight memory is. A long message would take as much.
+pub const SMALL_RESPONSE_BYTES: usize = 2 << 10;
 /// The memory of a pair in addition to its key and value, while a response is built.
 pub const PAIR_OVERHEAD_BYTES: usize = 256;
 /// The interval at which a connection checks the responses that wait for their client. The responses are dropped if the
@@ -96,20 +98,10 @@ pub const PAIR_OVERHEAD_BYTES: usize = 256;
 /// Every client reads at least that much at once.
 pub const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub const ANSWER_PROGRESS_BYTES: usize = 16 << 10;
-/// The most memory for all responses to reads.
-pub const ANSWERS_BYTES_MAX: usize = 16 << 30;
-
-/// Returns the memory for all responses to reads, and the memory for one response. All get [`large_work_memory`], up
-/// to `ANSWERS_BYTES_MAX`, and one gets a quarter of the machine's memory. So a list of several hundred megabytes is
-/// served on every machine that has the memory.
-pub fn answer_budget(machine_bytes: u64) -> (usize, usize) {
-    let all = large_work_memory(machine_bytes).min(ANSWERS_BYTES_MAX as u64);
-    (all as usize, (machine_bytes / 4).min(all).min(ANSWERS_BYTES_MAX as u64 / 2) as usize)
-}
 
 // Small machines.
 
-/// The memory for responses, and also that for one delete of many keys: half of the machine's. Below 480 MiB it is
+/// The memory for one delete of many keys, or for a proxy's responses: half of the machine's. Below 480 MiB it is
 /// less, because the program and its least caches need their part first.
 pub fn large_work_memory(machine_bytes: u64) -> u64 {
     (machine_bytes.saturating_sub(MEMORY_BUDGET_BYTES_MIN) / 8 * 5).clamp(machine_bytes / 8, machine_bytes / 2)
@@ -117,9 +109,6 @@ pub fn large_work_memory(machine_bytes: u64) -> u64 {
 
 // Long reads and the pool.
 
-/// The size of the pieces in which long ranges are read. After each piece, the read ends if its client has
-/// disconnected.
-pub const RANGE_PIECE_BYTES: usize = 256 << 10;
 /// Threads in the pool of one net thread.
 pub const POOL_THREADS: usize = 5;
 /// Reads that run at the same time on the pool of one net thread. One thread of the pool is left for watchers that
@@ -291,11 +280,9 @@ mod tests {
     #[test]
     fn no_bound_outgrows_a_small_machine() {
         for machine in [64, 128, 192, 256, 512, 1024, 1 << 20].map(|mebibytes: u64| mebibytes << 20) {
-            let (all, one) = answer_budget(machine);
-            assert!(memory_budget(0, machine) + all as u64 <= machine / 16 * 13, "{machine}");
-            assert!(0 < one && one <= all, "{machine}");
+            assert!(memory_budget(0, machine) + large_work_memory(machine) <= machine / 16 * 13, "{machine}");
         }
-        assert_eq!(answer_budget(2 << 30), (1 << 30, 512 << 20));
+        assert_eq!(large_work_memory(2 << 30), 1 << 30);
     }
 
     #[test]

@@ -2,15 +2,14 @@
 //! value to write it, and so allocates twice for each pair.
 
 use daymark_api::{etcdserverpb as pb, mvccpb};
-use prost::Message;
 use prost::encoding::{WireType, encoded_len_varint};
 
 /// The number of the field `kvs`.
-const PAIRS_TAG: u32 = 2;
+pub const PAIRS_TAG: u32 = 2;
 
 /// The length of a pair without its own tag and length. Each tag is one byte, and protobuf leaves out empty fields.
 #[inline]
-fn content_len(key_len: usize, [create, modified, version, lease]: [i64; 4], value_len: usize) -> usize {
+pub fn content_len(key_len: usize, [create, modified, version, lease]: [i64; 4], value_len: usize) -> usize {
     let number = |number: i64| if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) };
     let string = |len: usize| number(len as i64) + len;
     string(key_len) + number(create) + number(modified) + number(version) + string(value_len) + number(lease)
@@ -41,24 +40,29 @@ fn put_number(tag: u32, number: i64, out: &mut Vec<u8>) {
 }
 
 #[inline]
-fn put_string(tag: u32, string: &[u8], out: &mut Vec<u8>) {
-    if !string.is_empty() {
-        put_field(tag, WireType::LengthDelimited, string.len() as u64, out);
+fn put_string(tag: u32, string: &[u8], len: usize, out: &mut Vec<u8>) {
+    if len > 0 {
+        put_field(tag, WireType::LengthDelimited, len as u64, out);
         out.extend_from_slice(string);
     }
 }
 
-/// Appends `pair` as an element of the field `kvs`.
-pub fn put_pair(pair: &mvccpb::KeyValue, out: &mut Vec<u8>) {
+/// Appends `pair` as the field `tag`, with a value of `value_len` bytes. If the pair lacks its value, the caller has to
+/// insert that. Returns the positions in `out` where the key and the value end.
+#[inline]
+pub fn put_pair(tag: u32, pair: &mvccpb::KeyValue, value_len: usize, out: &mut Vec<u8>) -> [usize; 2] {
     let mvccpb::KeyValue { ref key, create_revision, mod_revision, version, ref value, lease } = *pair;
-    let len = content_len(key.len(), [create_revision, mod_revision, version, lease], value.len());
-    put_field(PAIRS_TAG, WireType::LengthDelimited, len as u64, out);
-    put_string(1, key, out);
+    let len = content_len(key.len(), [create_revision, mod_revision, version, lease], value_len);
+    put_field(tag, WireType::LengthDelimited, len as u64, out);
+    put_string(1, key, key.len(), out);
+    let key_end = out.len();
     put_number(2, create_revision, out);
     put_number(3, mod_revision, out);
     put_number(4, version, out);
-    put_string(5, value, out);
+    put_string(5, value, value_len, out);
+    let value_end = out.len();
     put_number(6, lease, out);
+    [key_end, value_end]
 }
 
 /// Appends `list` as a whole message.
@@ -67,22 +71,15 @@ pub fn put_list(list: &pb::RangeResponse, out: &mut Vec<u8>) {
     if let Some(header) = header {
         prost::encoding::message::encode(1, header, out);
     }
-    kvs.iter().for_each(|pair| put_pair(pair, out));
+    kvs.iter().for_each(|pair| _ = put_pair(PAIRS_TAG, pair, pair.value.len(), out));
     put_number(3, i64::from(*more), out);
     put_number(4, *count, out);
 }
 
-/// Encodes the `RangeStreamResponse` that holds `list`.
-pub fn stream_response(list: &pb::RangeResponse) -> Vec<u8> {
-    let len = list.encoded_len();
-    let mut out = Vec::with_capacity(1 + encoded_len_varint(len as u64) + len);
-    put_field(1, WireType::LengthDelimited, len as u64, &mut out);
-    put_list(list, &mut out);
-    out
-}
-
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
 
     #[test]
@@ -98,8 +95,9 @@ mod tests {
             assert_eq!(pair_len(pair.key.len(), numbers, pair.value.len()), expected_len);
             let header = (case % 5 > 0).then(|| pb::ResponseHeader { revision: version, ..Default::default() });
             let list = pb::RangeResponse { header, kvs: vec![pair; case % 3], more: case % 7 > 2, count: lease };
-            let encoded = stream_response(&list);
-            assert!(encoded == pb::RangeStreamResponse { range_response: Some(list) }.encode_to_vec(), "{case}");
+            let mut encoded = Vec::new();
+            put_list(&list, &mut encoded);
+            assert!(encoded == list.encode_to_vec(), "{case}");
         }
     }
 }

@@ -208,8 +208,8 @@ pub enum Use {
     WriteBatch,
     /// The previous values that apply reads for the events of one write batch.
     PreviousValues,
-    /// Large replies to writes, until the transport takes them. Further ones wait without their values.
-    WriteReplies,
+    /// See [`ResponseMemory`](crate::response::ResponseMemory).
+    Responses,
     /// Events that wait for the net threads. The tenants together have as much again.
     AppliedEvents,
     /// Encoded events that wait for their clients.
@@ -218,9 +218,6 @@ pub enum Use {
     ProxyBacklog,
     /// Events that were read from history by key.
     HistoryChunk,
-    /// The previous values of large revisions, from their read until the watchers have received them. Further ones
-    /// are read while they are sent.
-    LargeRevisions,
     /// Watchers. Most take a fifth of what they are counted as.
     Watchers,
     /// Candidates for locks and elections that are being withdrawn.
@@ -244,12 +241,11 @@ impl Use {
             Self::WaitingWrites => (8, 192),
             Self::RaftQueue => (16, 64),
             Self::WriteBatch | Self::PreviousValues => (128, 8),
-            Self::WriteReplies => (8, 256),
+            Self::Responses => (4, 16_384),
             Self::AppliedEvents => (32, 32),
             Self::UnreadEvents => (16, 64),
             Self::ProxyBacklog => (2, 512),
             Self::HistoryChunk => (64, 16),
-            Self::LargeRevisions => (16, 64),
             Self::Watchers => (3, 65_536),
             Self::Withdrawals => (64, 32),
             Self::SnapshotSort => (32, 32),

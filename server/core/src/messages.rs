@@ -1,12 +1,8 @@
-//! Questions about API messages that need no keyspace: what a transaction contains, how much memory the pairs of a
-//! response take, and what a member is called.
+//! Questions about API messages that need no keyspace: what a transaction contains, and what a member is called.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
-use daymark_api::mvccpb;
 use smallvec::{SmallVec, smallvec};
-
-use crate::limits;
 
 /// The member id in the alarm CORRUPT with which `daymark migrate` stops a cluster that has no fence, such as etcd. It
 /// spells "migrated", and tells the switch from damage.
@@ -46,22 +42,6 @@ pub fn contains_put(txn: &pb::TxnRequest) -> bool {
 /// Whether a transaction may put or delete a key.
 pub fn contains_write(txn: &pb::TxnRequest) -> bool {
     all_ops(txn).any(|op| matches!(op, Op::RequestPut(_) | Op::RequestDeleteRange(_)))
-}
-
-/// Estimates the bytes of memory that a pair of size `bytes` takes until its response is sent. The pair exists twice:
-/// as it was read, and encoded.
-pub fn memory(bytes: usize) -> usize {
-    2 * bytes + limits::PAIR_OVERHEAD_BYTES
-}
-
-/// The most pairs of one list that [`memory_of`] looks at.
-const WEIGHED_PAIRS_MAX: usize = 4096;
-
-/// Estimates the sum of [`memory`] over a list of pairs. This function runs on a thread that serves clients and must be
-/// quick, so it looks only at a sample of a long list.
-pub fn memory_of(kvs: &[mvccpb::KeyValue]) -> usize {
-    let step = kvs.len() / WEIGHED_PAIRS_MAX + 1;
-    step * kvs.iter().step_by(step).map(|kv| memory(kv.key.len() + kv.value.len())).sum::<usize>()
 }
 
 /// Returns the name of a member. A member that has never started has no name, so the result is then its id in

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 
 use crate::error::Error;
 use crate::limits;
+use crate::response::{LongMessage, PieceReader};
 pub use crate::rpc::{Reply, Request};
 use crate::subject::Client;
 
@@ -162,14 +163,6 @@ pub type RequestStream<T> = LocalBoxStream<'static, Result<T, Error>>;
 /// may receive the same event. The message is the concatenation of the parts. The transport adds its own framing.
 pub type MessageParts = SmallVec<[Bytes; 3]>;
 
-/// A message that is too large to be kept in memory. It is produced while the client reads it.
-pub struct LongMessage {
-    /// The length of all pieces.
-    pub bytes: usize,
-    /// Each piece consists of whole protobuf fields, and none is empty. An error ends the call.
-    pub pieces: LocalBoxStream<'static, Result<Bytes, Error>>,
-}
-
 /// Counts the bytes that wait in a set of [`Sink`]s, to limit the memory that slow clients take together. A buffer that
 /// several sinks share counts once, until the last of them drops it.
 pub struct Backlog {
@@ -271,6 +264,8 @@ struct SinkState {
     awaits_credit: bool,
     /// Who reads the responses, for `daymark top`.
     client: Client,
+    /// Reads the long messages.
+    piece_reader: Option<Arc<dyn PieceReader>>,
     /// The sum of the sizes of all messages so far.
     pushed_bytes: usize,
     /// See [`Sink::set_meter`].
@@ -323,7 +318,7 @@ impl Drop for SinkState {
 pub enum NextMessage {
     /// The next message.
     Message(MessageParts),
-    /// The next message, of a watch with `prev_kv`.
+    /// The next message, which the transport reads as it sends it.
     Long(LongMessage),
     /// The queue is empty and the call has ended with this status.
     End(Result<(), Error>),
@@ -349,6 +344,7 @@ impl Sink {
                 on_credit: None,
                 awaits_credit: false,
                 client: Client::default(),
+                piece_reader: None,
                 pushed_bytes: 0,
                 meter: None,
             })),
@@ -358,6 +354,11 @@ impl Sink {
     /// Notes who reads the responses.
     pub fn set_client(&self, client: Client) {
         self.shared.borrow_mut().client = client;
+    }
+
+    /// Sets the [`LongMessage::reader`] of all long messages.
+    pub fn set_piece_reader(&self, reader: Arc<dyn PieceReader>) {
+        self.shared.borrow_mut().piece_reader = Some(reader);
     }
 
     /// What was passed to [`Sink::set_client`].
@@ -385,11 +386,15 @@ impl Sink {
         self.shared.borrow_mut().backlog = Some(backlog.clone());
     }
 
-    /// Like [`Sink::wait_for_credit`], but ends the call with [`Sink::give_up`] after [`Sink::read_timeout`]. Use this
-    /// method for a stream that holds memory or disk space that other calls need.
+    /// Like [`Sink::wait_for_credit`], but ends the call with [`Sink::give_up`] if the client reads nothing for a
+    /// [`Sink::read_timeout`]. Use this method for a stream that holds memory or disk space that other calls need.
     pub async fn wait_for_reader(&self) {
-        if tokio::time::timeout(self.read_timeout(), self.wait_for_credit()).await.is_err() {
-            self.give_up();
+        let mut progress = self.shared.borrow().progress;
+        while tokio::time::timeout(self.read_timeout(), self.wait_for_credit()).await.is_err() {
+            let before = std::mem::replace(&mut progress, self.shared.borrow().progress);
+            if before == progress {
+                self.give_up();
+            }
         }
     }
 
@@ -428,15 +433,16 @@ impl Sink {
         }
     }
 
-    /// Queues a long message. The producer must not push messages without parts.
-    pub fn push_long(&self, message: LongMessage) {
+    /// Queues a long message, which uses up the credit. The producer must not push messages without parts.
+    pub fn push_long(&self, mut message: LongMessage) {
         if self.is_closed() {
             return;
         }
         {
             let mut state = self.shared.borrow_mut();
-            state.queued_bytes += message.bytes;
-            state.pushed_bytes += message.bytes;
+            message.reader.clone_from(&state.piece_reader);
+            state.queued_bytes += limits::STREAM_QUEUE_BYTES_MAX;
+            state.pushed_bytes += message.byte_len();
             state.long.push_back(message);
         }
         self.push(MessageParts::new());
@@ -504,12 +510,19 @@ impl Sink {
     /// Discards the queued messages and ends the call with [`Error::AnswerUnread`], because the client has stopped
     /// reading. The transport aborts the stream at once, because an orderly end would require the client to read.
     pub fn give_up(&self) {
+        self.abort(Error::AnswerUnread);
+    }
+
+    /// As [`Sink::give_up`], with any error. It replaces the status of a call that has ended with messages in its queue.
+    pub fn abort(&self, error: Error) {
         {
             let mut state = self.shared.borrow_mut();
             state.clear();
-            state.is_given_up = true;
+            (state.is_given_up, state.end) = (true, None);
         }
-        self.finish(Err(Error::AnswerUnread));
+        self.finish(Err(error));
+        let producer = self.shared.borrow().on_credit.clone();
+        producer.into_iter().for_each(|call| call());
     }
 
     /// For the transport: whether [`Sink::give_up`] was called.
@@ -538,7 +551,7 @@ impl Sink {
                     let message = if parts.is_empty()
                         && let Some(long) = state.long.pop_front()
                     {
-                        state.queued_bytes -= long.bytes;
+                        state.queued_bytes -= limits::STREAM_QUEUE_BYTES_MAX;
                         NextMessage::Long(long)
                     } else {
                         NextMessage::Message(parts)

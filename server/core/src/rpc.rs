@@ -12,6 +12,8 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::{v3electionpb, v3lockpb};
 use prost::{DecodeError, Message};
 
+use crate::response::LongReply;
+
 /// Whether a method has one response, a stream of responses, or streams in both directions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum RpcKind {
@@ -150,7 +152,7 @@ macro_rules! rpcs {
         /// The response to the [`Request`] variant of the same name.
         #[derive(Clone, Debug)]
         #[allow(missing_docs)]
-        pub enum Reply { $($unary($reply),)* }
+        pub enum Reply { $($unary($reply),)* Long(Box<LongReply>) }
 
         impl Request {
             /// The method of this request.
@@ -187,19 +189,24 @@ macro_rules! rpcs {
                 }
             }
 
-            /// The response header.
-            pub fn header_mut(&mut self) -> &mut Option<pb::ResponseHeader> {
-                match self { $(Self::$unary(reply) => &mut reply.header,)* }
+            /// The method of this reply.
+            pub fn rpc(&self) -> Rpc {
+                match self { $(Self::$unary(_) => Rpc::$unary,)* Self::Long(long) => long.outline.rpc() }
             }
 
-            /// The length of the encoded protobuf message in bytes.
+            /// The response header.
+            pub fn header_mut(&mut self) -> &mut Option<pb::ResponseHeader> {
+                match self { $(Self::$unary(reply) => &mut reply.header,)* Self::Long(long) => long.outline.header_mut() }
+            }
+
+            /// The length of the encoded protobuf message in bytes. That of a long reply lacks its header.
             pub fn encoded_len(&self) -> usize {
-                match self { $(Self::$unary(reply) => reply.encoded_len(),)* }
+                match self { $(Self::$unary(reply) => reply.encoded_len(),)* Self::Long(long) => long.body.byte_len() }
             }
 
             /// Appends the encoded protobuf message to `bytes`.
             pub fn encode(&self, bytes: &mut Vec<u8>) {
-                match self { $(Self::$unary(reply) => reply.encode_raw(bytes),)* }
+                match self { $(Self::$unary(reply) => reply.encode_raw(bytes),)* Self::Long(_) => panic!("a long reply") }
             }
         }
     };

@@ -198,9 +198,8 @@ fn a_range_stream_ends_if_permissions_change_meanwhile() {
         let mut messages = 0;
         let end = loop {
             match sink.take(Waker::noop()) {
-                NextMessage::Message(_) => messages += 1,
+                NextMessage::Message(_) | NextMessage::Long(_) => messages += 1,
                 NextMessage::End(end) => break end,
-                NextMessage::Long(_) => unreachable!("no large previous values are watched"),
                 NextMessage::Pending => assert!((&mut stream).now_or_never().is_some() || messages < 100),
             }
             tokio::task::yield_now().await;

@@ -1,17 +1,18 @@
 //! Requests through the front end that need concurrency, disconnecting callers, or time. Scripts cover the rest.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
-use daymark_core::budget::Budget;
 use daymark_core::command::Kind;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
+use daymark_core::response::ResponseMemory;
 use daymark_member::config::requests::Settings;
 use daymark_member::frontend::Frontend;
 use daymark_member::read::READ_TRIES_MAX;
@@ -528,8 +529,7 @@ fn a_transaction_with_many_ranges_does_not_block_others() {
 
 #[test]
 fn a_transaction_with_many_large_keys_does_not_block_others() {
-    const ANSWER_BYTES_MAX: usize = 30 << 20;
-    let member = TestMember::with_answers(Budget::new(1 << 30, ANSWER_BYTES_MAX));
+    let member = TestMember::with_answers(Arc::new(ResponseMemory::new(1 << 20)));
     member.wait(async |frontend| {
         for n in 0..20 {
             let value = vec![b'v'; 1 << 20].into();
@@ -547,15 +547,12 @@ fn a_transaction_with_many_large_keys_does_not_block_others() {
         let (answer, turns) = read(10).await;
         assert_eq!(answer, Ok(()));
         assert!(turns > 1, "they are read on the pool");
-        // Their memory counts like that of a list.
-        assert_eq!(read(20).await.0, Err(Error::AnswerTooLarge(ANSWER_BYTES_MAX)));
     });
     member.stop();
 }
 
-/// Apply builds these replies, and they stay in memory until their callers take them.
 #[test]
-fn large_replies_to_writes_share_a_budget() {
+fn large_replies_to_writes_keep_only_their_keys() {
     let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let value = || vec![b'v'; 1 << 20].into();
@@ -567,15 +564,13 @@ fn large_replies_to_writes_share_a_budget() {
         let ops = [pb::request_op::Request::RequestPut(small), pb::request_op::Request::RequestRange(all)];
         let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let context = Context::default();
         let before = frontend.shared.published.keyspace.current_revision();
         // They are proposed in one turn and share a log entry, so no reply is taken before the last one is built.
         let answers = join_all((0..10).map(|_| frontend.proposer.propose(Kind::Txn, None, &txn))).await;
         assert_eq!(frontend.shared.published.keyspace.current_revision(), before + 10, "all writes have succeeded");
-        let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
-        assert_eq!(errors, vec![Error::AnswerLost; 9], "one reply of 60 MiB keeps its values");
-        for reply in join_all((0..3).map(|_| frontend.call(&context, Request::Txn(txn.clone())))).await {
-            assert!(reply.expect("clients get the values from history").encoded_len() > 60 << 20);
+        assert!(frontend.shared.published.responses.used() < 1 << 20);
+        for reply in answers {
+            assert!(reply.expect("a reply").into_whole().await.expect("its values").encoded_len() > 60 << 20);
         }
     });
     member.stop();

@@ -12,6 +12,7 @@ mod frontend;
 mod health;
 mod language;
 mod leases;
+mod long_replies;
 mod maintenance;
 mod member;
 mod members;

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use daymark_core::budget::Budget;
 use daymark_core::command::MemberAttributes;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
 use daymark_core::request::{Context, Reply, Request};
+use daymark_core::response::ResponseMemory;
 use daymark_member::background::lessor::Lessor;
 use daymark_member::config::requests::Settings;
 use daymark_member::frontend::{Frontend, Shared, SharedWork};
@@ -102,7 +102,7 @@ impl TestMember {
     }
 
     /// As [`TestMember::new`], with another budget for the replies to reads.
-    pub fn with_answers(answers: Arc<Budget>) -> Self {
+    pub fn with_answers(answers: Arc<ResponseMemory>) -> Self {
         Self::start_with(SimDisk::new(1), MemBackend::new(), Settings::default(), answers, usual_tokens())
     }
 
@@ -119,7 +119,7 @@ impl TestMember {
         disk: SimDisk,
         backend: Arc<MemBackend>,
         settings: Settings,
-        answers: Arc<Budget>,
+        answers: Arc<ResponseMemory>,
         tokens: Tokens,
     ) -> Self {
         let (fatal_out, fatal) = mpsc::channel();
@@ -244,7 +244,7 @@ impl TestMember {
 
     /// As [`TestMember::call`], with a caller.
     pub fn call_as(&self, context: Context, request: Request) -> Result<Reply, Error> {
-        self.wait(async |frontend| frontend.call(&context, request).await)
+        self.wait(async |frontend| frontend.call(&context, request).await?.into_whole().await)
     }
 
     /// Runs `work` together with the loop of the net thread.

@@ -12,7 +12,7 @@ use daymark_member::frontend::Frontend;
 use crate::member::{TestMember, long_timeout};
 
 async fn call(frontend: &Rc<Frontend>, request: Request) -> Reply {
-    frontend.call(&Context::default(), request).await.expect("an answer")
+    frontend.call(&Context::default(), request).await.expect("an answer").into_whole().await.expect("its pairs")
 }
 
 fn key(number: usize) -> Bytes {

@@ -2,16 +2,17 @@
 //! the client has not read.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::mpsc;
 use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_core::budget::Budget;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink, StreamRequest};
+use daymark_core::response::ResponseMemory;
 use daymark_member::frontend::Frontend;
 use daymark_member::services::STREAM_FIRST_PAIRS;
 use daymark_storage::backend::Family;
@@ -24,7 +25,7 @@ use crate::member::{TestMember, long_timeout};
 const KEYS: usize = 400;
 
 async fn call(frontend: &Rc<Frontend>, request: Request) -> Reply {
-    frontend.call(&Context::default(), request).await.expect("an answer")
+    frontend.call(&Context::default(), request).await.expect("an answer").into_whole().await.expect("its pairs")
 }
 
 async fn fill(frontend: &Rc<Frontend>) {
@@ -53,7 +54,7 @@ async fn next(sink: &Sink) -> Result<Option<Bytes>, Error> {
     std::future::poll_fn(|context| match sink.take(context.waker()) {
         NextMessage::Message(parts) => std::task::Poll::Ready(Ok(Some(parts.concat().into()))),
         NextMessage::End(end) => std::task::Poll::Ready(end.map(|()| None)),
-        NextMessage::Long(_) => unreachable!("no large previous values are watched"),
+        NextMessage::Long(long) => std::task::Poll::Ready(long.read_blocking().map(Some)),
         NextMessage::Pending => std::task::Poll::Pending,
     })
     .await
@@ -92,7 +93,7 @@ fn the_pieces_together_equal_a_range() {
             let (last, others) = pieces.split_last().expect("at least one");
             for piece in others {
                 assert!(piece.header.is_none() && piece.count == 0 && !piece.more && !piece.kvs.is_empty());
-                assert!(piece.encoded_len() <= limits::RANGE_PIECE_BYTES + (64 << 10), "{}", piece.encoded_len());
+                assert!(piece.encoded_len() <= (256 << 10) + (64 << 10), "{}", piece.encoded_len());
             }
             assert!(pieces[0].kvs.len() <= STREAM_FIRST_PAIRS);
             assert!(last.header.as_ref().is_some_and(|header| header.member_id != 0));
@@ -179,12 +180,8 @@ fn a_stream_stops_reading_for_a_slow_client() {
         // A stream without a bound would have queued more by now.
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(sink.credit(), 0);
-        let mut queued = 0;
-        while let NextMessage::Message(parts) = sink.take(Waker::noop()) {
-            queued += parts.iter().map(Bytes::len).sum::<usize>();
-        }
-        let most = limits::STREAM_QUEUE_BYTES_MAX + limits::RANGE_PIECE_BYTES + (64 << 10);
-        assert!(queued > 0 && queued <= most, "{queued} of {} bytes", KEYS * 5200);
+        assert!(matches!(sink.take(Waker::noop()), NextMessage::Message(_)), "the first few pairs");
+        assert!(matches!(sink.take(Waker::noop()), NextMessage::Long(_)) && !sink.has_message());
         assert!(next(&sink).await.is_ok_and(|piece| piece.is_some()), "the stream continues once the client reads");
     });
     member.stop();
@@ -192,7 +189,7 @@ fn a_stream_stops_reading_for_a_slow_client() {
 
 #[test]
 fn a_stalled_stream_returns_its_memory() {
-    let budget = Budget::new(1 << 30, 1 << 30);
+    let budget = Arc::new(ResponseMemory::new(1 << 30));
     let member = TestMember::with_answers(budget.clone());
     member.wait(async |frontend| {
         fill(&frontend).await;
@@ -207,7 +204,7 @@ fn a_stalled_stream_returns_its_memory() {
             served
         })
         .await;
-        assert!(most > limits::STREAM_QUEUE_BYTES_MAX, "{most}");
+        assert!(most > 0, "{most}");
         assert_eq!(budget.used(), 0);
         assert!(matches!(sink.take(Waker::noop()), NextMessage::End(Err(Error::AnswerUnread))));
     });
@@ -336,38 +333,26 @@ fn a_writing_transaction_with_a_large_reply_is_refused() {
     member.stop();
 }
 
-/// There is a bound for one reply and for all together. The error contains a remedy, and other requests continue.
 #[test]
-fn the_memory_of_replies_is_bounded() {
-    let budget = Budget::new(6 << 20, 5 << 20);
-    let member = TestMember::with_answers(budget.clone());
+fn only_a_sorted_list_waits_for_memory() {
+    let memory = Arc::new(ResponseMemory::new(4 << 20));
+    let member = TestMember::with_answers(memory.clone());
     member.wait(async |frontend| {
         fill(&frontend).await;
-        let ask = async |request: Request| frontend.call(&Context::default(), request).await;
-        let range = |limit| pb::RangeRequest { limit, ..all() };
-        // Two megabytes of pairs count as a bit more than four, because they are in memory twice when they are encoded.
-        assert!(ask(Request::Range(all())).await.is_ok());
-        assert_eq!(budget.used(), 0);
-        // The ranges of a transaction are one reply.
-        let op = |request| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request)) };
-        let txn = pb::TxnRequest { success: vec![op(range(0)), op(range(0))], ..Default::default() };
-        let error = ask(Request::Txn(txn)).await.expect_err("it needs too much");
-        assert_eq!((&error, error.code()), (&Error::AnswerTooLarge(5 << 20), Code::ResourceExhausted));
-        assert!(error.text().contains("ask for less, with a limit or with RangeStream"), "{}", error.text());
-        assert_eq!(budget.used(), 0, "the memory was returned");
-        let mut held = budget.share();
-        held.grow(4 << 20).expect("nothing else is taken");
-        let error = ask(Request::Range(all())).await.expect_err("the others take it");
-        assert_eq!(error, Error::AnswersTooLarge(6 << 20));
-        assert!(ask(Request::Range(range(20))).await.is_ok(), "a smaller reply fits");
-        let keys = pb::RangeRequest { keys_only: true, ..all() };
-        assert!(ask(Request::Range(keys)).await.is_ok());
-        held.grow(1).expect("its holder is at work again");
+        let held = memory.kept.count(4 << 20);
+        let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(all())) };
+        let txn = pb::TxnRequest { success: vec![op; 3], ..Default::default() };
+        assert!(call(&frontend, Request::Txn(txn)).await.encoded_len() > 6_000_000);
+        assert!(pieces(&frontend, all()).await.is_ok());
         let release = async {
-            tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+            while !memory.kept.has_waiters() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
             drop(held);
         };
-        assert!(tokio::join!(ask(Request::Range(all())), release).0.is_ok(), "it waits for the memory");
+        let by_value = call(&frontend, Request::Range(pb::RangeRequest { sort_target: 4, ..all() }));
+        assert!(tokio::join!(by_value, release).0.encoded_len() > 2_000_000);
     });
     member.stop();
+    assert_eq!(memory.used(), 0);
 }

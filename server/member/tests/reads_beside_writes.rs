@@ -1,15 +1,16 @@
 //! Transactions that write, and also read ranges or earlier revisions. All other writes wait while apply runs these
 //! reads, so the front end measures them before it proposes the transaction.
 
+use std::sync::Arc;
 use std::sync::mpsc;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::CompareResult;
 use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_api::etcdserverpb::request_op::Request as Op;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Request};
+use daymark_core::response::ResponseMemory;
 use daymark_member::config::requests::Settings;
 use daymark_test_support::size;
 use futures_util::future::join_all;
@@ -126,7 +127,7 @@ fn a_transaction_with_small_reads_does_not_wait_for_long_ones() {
 /// Clients that wait for a lock send such transactions.
 #[test]
 fn a_transaction_with_small_reads_needs_no_reply_memory() {
-    let member = TestMember::with_answers(Budget::new(0, 0));
+    let member = TestMember::with_answers(Arc::new(ResponseMemory::new(0)));
     for times in [0, 10] {
         let txn = txn(times, newest(), put("k".into(), 1));
         assert_eq!(member.call(Request::Txn(txn)).map(|_| ()), Ok(()), "{times}");

@@ -53,9 +53,6 @@ pub use partial_requests::SMALL_BYTES_MAX;
 pub use thread::NetOptions;
 use thread::NetThread;
 
-/// Responses whose pairs need more memory are encoded on the pool: 2 MiB of large values, or 16,384 small pairs.
-/// Encoding them on the net thread would delay other requests by more than a millisecond.
-pub const ANSWER_MEMORY_INLINE: usize = 4 << 20;
 /// How long a stopping net thread waits for running work on the pool.
 pub const POOL_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -12,7 +12,7 @@ use ::http::HeaderMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::LockRequest;
-use daymark_core::budget::Budget;
+use daymark_core::response::ResponseMemory;
 use daymark_core::rpc::Rpc;
 use daymark_core::values::parse_url;
 use daymark_test_support::HANG_TIMEOUT;
@@ -47,7 +47,7 @@ pub(super) struct Server {
     pub threads: NetThreads,
     metrics: Arc<Metrics>,
     pub address: SocketAddr,
-    answers: Arc<Budget>,
+    answers: Arc<ResponseMemory>,
     pub seen: Arc<Seen>,
 }
 
@@ -102,7 +102,7 @@ impl Server {
 
     /// A server with a bound on the answers that wait to be read.
     fn start_within(
-        answers: Arc<Budget>,
+        answers: Arc<ResponseMemory>,
         urls: &[&str],
         transport: TransportOptions,
         cors: Vec<String>,

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use daymark_core::budget::Budget;
 use daymark_core::memory::Use;
 use daymark_core::metrics::{Metrics, NetCounters};
+use daymark_core::response::ResponseMemory;
 use tokio::sync::watch;
 
 use super::grpc::compression::Inflater;
@@ -33,7 +33,7 @@ pub struct NetOptions {
     /// The common names of the certificates that may call for others.
     pub proxy_names: Vec<String>,
     /// Limits the total memory of the responses that wait to be sent.
-    pub answers: Arc<Budget>,
+    pub answers: Arc<ResponseMemory>,
     /// The number of net threads.
     pub threads: usize,
     /// The runtime of Raft, if the first thread shares it.

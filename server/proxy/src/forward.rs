@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use daymark_client::config::Tls;
 use daymark_core::backlog::Caller;
-use daymark_core::budget::Budget;
 use daymark_core::error::{Code, Error};
 use daymark_core::messages;
 use daymark_core::request::{Context, Reply, Request};
-use daymark_core::rpc::Writes;
+use daymark_core::response::{LongMessage, LongReply, PIECE_BYTES, ResponseMemory};
+use daymark_core::rpc::{Rpc, Writes};
 use daymark_net::listen::forwarding::Forwarded;
 use hashbrown::HashMap;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -44,7 +44,7 @@ const TIMEOUT_MAX: u128 = 99_999_999;
 /// Forwards the calls of one net thread.
 pub struct Forwarder {
     pub table: Arc<Table>,
-    pub answers: Arc<Budget>,
+    pub answers: Arc<ResponseMemory>,
     tls: Option<Tls>,
     cells: RefCell<HashMap<String, Rc<Cell>>>,
     /// The streams of this thread, and what each tenant has of them.
@@ -81,7 +81,7 @@ pub fn error_of(failure: Failure) -> Error {
 }
 
 impl Forwarder {
-    pub fn new(table: Arc<Table>, tls: Option<Tls>, answers: Arc<Budget>, streams_max: usize) -> Self {
+    pub fn new(table: Arc<Table>, tls: Option<Tls>, answers: Arc<ResponseMemory>, streams_max: usize) -> Self {
         let streams = Resource::new(streams_max);
         Self { table, answers, tls, cells: RefCell::default(), streams, stream_accounts: RefCell::default() }
     }
@@ -129,7 +129,7 @@ impl Forwarder {
                 download.next(&self.answers).await.map(|_| response)
             };
             match received.await {
-                Ok(response) => Reply::decode(rpc, response).and_then(Result::ok).ok_or(Failure::Broken),
+                Ok(response) => self.reply_of(rpc, response).ok_or(Failure::Broken),
                 // The member has got an estimate of the deadline, which may be early. etcd's client repeats even a write
                 // that ends with this code while its own time runs. So the proxy's own timer has to end the call.
                 Err(Failure::Status(error)) if error.code() == Code::DeadlineExceeded && deadline.is_some() => {
@@ -146,6 +146,15 @@ impl Forwarder {
         // One connection too many is closed, but it gets this answer: a write has been applied.
         let _ = session::count(context, &entry);
         Ok(reply)
+    }
+
+    /// A long response with pairs is passed on as it is. Decoded and encoded again, it would take twice the memory.
+    fn reply_of(&self, rpc: Rpc, response: Bytes) -> Option<Reply> {
+        if response.len() <= PIECE_BYTES || !matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
+            return Reply::decode(rpc, response)?.ok();
+        }
+        let body = LongMessage::default().after(self.answers.kept.count(response.len()).attach(response));
+        Some(Reply::Long(Box::new(LongReply { outline: Reply::decode(rpc, Bytes::new())?.ok()?, body })))
     }
 
     /// Makes attempts until a store serves `call`. Returns the result, and the record by which it was routed.

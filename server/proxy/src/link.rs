@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use daymark_client::dial::{Dialer, Stream};
-use daymark_core::budget::{Budget, Share};
 use daymark_core::error::{Code, Error, Limited};
+use daymark_core::response::{self, ResponseMemory};
 use daymark_core::rpc::Rpc;
 use daymark_core::{limits, machine};
 use h2::{Reason, RecvStream, SendStream, client};
@@ -148,7 +148,7 @@ impl Link {
     /// Sizes the windows of all streams for a link with this `round_trip` time.
     pub fn fit_windows(&self, round_trip: Duration) {
         static RESPONSES_BYTES_MAX: LazyLock<usize> =
-            LazyLock::new(|| limits::answer_budget(machine::memory_bytes()).0);
+            LazyLock::new(|| limits::large_work_memory(machine::memory_bytes()) as usize);
         self.stream_window.send_replace(window_for(round_trip, *RESPONSES_BYTES_MAX));
     }
 
@@ -270,7 +270,7 @@ pub struct Download {
     chunk: Bytes,
     /// The beginning of a message that came in several chunks, with its prefix.
     partial: Vec<u8>,
-    share: Option<Share>,
+    share: Option<response::Reservation>,
     account: Option<Arc<Account>>,
     /// What `partial` has reserved in `account`.
     reservation: Option<Reservation>,
@@ -309,12 +309,16 @@ impl Download {
 
     /// The next message; `None` once the member has ended the call without an error. A long one counts in `answers`
     /// until the next call of this method.
-    pub async fn next(&mut self, answers: &Arc<Budget>) -> Result<Option<Bytes>, Failure> {
+    pub async fn next(&mut self, answers: &ResponseMemory) -> Result<Option<Bytes>, Failure> {
         poll_fn(|cx| self.poll_next(cx, answers)).await
     }
 
     /// As [`Download::next`].
-    pub fn poll_next(&mut self, cx: &mut Context<'_>, answers: &Arc<Budget>) -> Poll<Result<Option<Bytes>, Failure>> {
+    pub fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+        answers: &ResponseMemory,
+    ) -> Poll<Result<Option<Bytes>, Failure>> {
         self.share.take_if(|_| self.partial.is_empty());
         while !self.is_ended {
             if let Some(mut message) = self.take_message(answers).map_err(Failure::Status)? {
@@ -333,7 +337,7 @@ impl Download {
     }
 
     /// Returns a whole message with its prefix, or else uses up the chunk.
-    fn take_message(&mut self, answers: &Arc<Budget>) -> Result<Option<Bytes>, Error> {
+    fn take_message(&mut self, answers: &ResponseMemory) -> Result<Option<Bytes>, Error> {
         if let Some(length) = framed_length(&self.chunk).filter(|it| self.partial.is_empty() && *it <= self.chunk.len())
         {
             return Ok(Some(self.chunk.split_to(length)));
@@ -341,7 +345,7 @@ impl Download {
         while !self.chunk.is_empty() {
             let wanted = framed_length(&self.partial).unwrap_or(PREFIX_BYTES);
             if wanted > UNCOUNTED_BYTES_MAX && self.share.is_none() {
-                self.share.insert(answers.share()).grow(wanted)?;
+                self.share.insert(answers.kept.count(0)).grow_to(wanted)?;
                 if let Some(account) = &self.account {
                     self.reservation = Some(account.reserve(wanted).ok_or(Error::AnswersTooLarge(account.limit()))?);
                 }

@@ -150,7 +150,7 @@ impl Table {
         let (entries, is_following) = Default::default();
         // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
         let requests = Resource::new((machine::memory_bytes() / 8) as usize);
-        let responses = Resource::new(limits::answer_budget(machine::memory_bytes()).0);
+        let responses = Resource::new(limits::large_work_memory(machine::memory_bytes()) as usize);
         let memory = Memory { backlog, requests, responses };
         Arc::new(Self { directory, entries, memory, lookups: Semaphore::new(LOOKUPS_MAX), is_following })
     }

@@ -7,8 +7,10 @@
 pub mod apply;
 pub mod auth;
 pub mod check;
+pub mod draft;
 pub mod matcher;
 pub mod published;
 pub mod query;
+pub mod scan;
 pub mod snapshot_writer;
 pub mod watch;

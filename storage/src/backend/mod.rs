@@ -126,7 +126,7 @@ pub trait Cursor {
 
 /// A read-only view of the backend at one moment. Later writes do not affect the view, but history and tombstones that
 /// fall below the history floor may disappear from it.
-pub trait View {
+pub trait View: Send + Sync {
     /// As [`Backend::get`].
     fn get(&self, family: Family, key: &[u8], out: &mut Vec<u8>) -> Result<bool>;
     /// As [`Backend::iterate`], ascending.

@@ -58,6 +58,11 @@ pub fn in_bulk<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
+/// Whether the calling thread is in [`in_bulk`].
+pub(crate) fn is_in_bulk() -> bool {
+    std::ptr::eq(OF_THREAD.get(), &BULK)
+}
+
 /// Runs `task` on one of the threads. If the system gives none, the caller runs it. The caller bounds its tasks.
 pub fn spawn(task: impl FnOnce() + Send + 'static) {
     OF_THREAD.get().spawn(Box::new(task));

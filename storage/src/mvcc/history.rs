@@ -5,13 +5,14 @@
 //! revision of the change. A scan reads these records in order and rebuilds the [`Event`] of each change whose key is
 //! wanted.
 
+use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use super::event::{Event, EventKind, KeyValue};
 use super::layout::{self, Op, Record, UndoRecord};
-use super::range::KeyRange;
+use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::rewind::Source;
 use super::{Keyspace, ReadError, ReadResult, warm};
@@ -25,6 +26,16 @@ pub struct HistoryChunk {
     /// The first revision that was not read, where the next scan continues.
     pub next_revision: i64,
 }
+
+/// An event whose separate values have not been read.
+pub struct EventOutline {
+    pub event: Event,
+    /// What its pair and its previous pair lack.
+    pub unread: [Option<Unread>; 2],
+}
+
+/// What an event counts in the size of its revision, besides its keys and values.
+const EVENT_OVERHEAD_BYTES: usize = 32;
 
 impl Keyspace {
     /// Reads the events from `from_revision` to `to_revision_inclusive`, but not beyond the current revision. Returns
@@ -61,7 +72,7 @@ impl Keyspace {
         if from_revision < compact {
             return Err(ReadError::Compacted);
         }
-        let options = Scan { wants, with_prev, bytes_max, compact };
+        let options = Scan { wants, with_prev, bytes_max, revision_bytes_max: usize::MAX, compact };
         let source = Source::new(&shared, None);
         let chunk = scan(&source, from_revision, to_revision_inclusive.min(current), &options);
         self.history_records_read.fetch_add(source.records_read(), Ordering::Relaxed);
@@ -83,6 +94,8 @@ pub(super) struct Scan<'a> {
     pub with_prev: bool,
     /// The scan stops after the revision in which the keys and values of the events reach this size.
     pub bytes_max: usize,
+    /// It stops before a revision whose events are larger than this.
+    pub revision_bytes_max: usize,
     /// The compact revision. Events up to this revision have no previous pair, because the state before them is
     /// compacted.
     pub compact: i64,
@@ -91,62 +104,47 @@ pub(super) struct Scan<'a> {
 /// Reads the events from `from_revision` up to and including `to`. The revision `to` must already be in the backend
 /// (RocksDB). Stops early at the size limit in `options`.
 pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &Scan<'_>) -> ReadResult<HistoryChunk> {
-    let Scan { wants, with_prev, bytes_max, compact } = *options;
     // Revision 1 is the empty store: it has no events.
     let from = from_revision.max(2);
     let mut chunk = HistoryChunk { events_by_revision: Vec::new(), next_revision: from_revision.max(to + 1) };
     if from > to {
         return Ok(chunk);
     }
-    let [start, end] = [from, to + 1].map(|main| layout::revision_key(Revision::first_of(main)));
-    let span = Span { start: &start, end: Some(&end) };
-    let (shared, reader) = (source.shared, Reader { source, compact, with_prev });
-    let mut cursor = shared.backend.iterate(Family::Undo, span, Direction::Forward)?;
-    let mut expected = Revision::first_of(from);
-    let mut bytes = 0;
-    let mut read = 0;
-    let mut warmed = Revision::default();
-    while let Some((key, record)) = cursor.item() {
-        let revision = shared.decode_revision(key)?;
-        if revision.main != expected.main && expected.sub > 0 {
-            if bytes >= bytes_max || read >= bytes_max.saturating_mul(READ_PER_RETURNED) {
-                chunk.next_revision = expected.main + 1;
-                break;
+    let reader = Reader { source, compact: options.compact, with_prev: options.with_prev };
+    let (mut current, mut bytes, mut revision_bytes, mut read) = (None, 0, 0, 0);
+    reader.walk(Revision::first_of(from), to, (options.wants, options.with_prev), &mut |at, record| {
+        if current.replace(at.main).is_some_and(|before| before != at.main) {
+            revision_bytes = 0;
+            if bytes >= options.bytes_max || read >= options.bytes_max.saturating_mul(READ_PER_RETURNED) {
+                chunk.next_revision = at.main;
+                return Ok(ControlFlow::Break(()));
             }
-            expected = Revision::first_of(expected.main + 1);
         }
-        if expected.main == compact {
-            // An imported store may lack some or all changes of the compact revision.
-            expected = match revision.main {
-                main if main == compact => revision,
-                _ => Revision::first_of(compact + 1),
-            };
-        }
-        reader.check_unbroken(revision, expected)?;
-        expected.sub += 1;
         read += record.len();
         source.count_record();
-        if revision > warmed && shared.backend.are_reads_slow() {
-            warmed = warm::events(&*shared.backend, Span { start: key, ..span }, wants, with_prev);
+        let Some(outline) = reader.outline(at, record, options.wants)? else { return Ok(ControlFlow::Continue(())) };
+        let size = outline.event.byte_len() + outline.unread.iter().flatten().map(|value| value.len).sum::<usize>();
+        bytes += size;
+        revision_bytes += EVENT_OVERHEAD_BYTES + size;
+        if revision_bytes > options.revision_bytes_max {
+            chunk.events_by_revision.pop_if(|(main, _)| *main == at.main);
+            chunk.next_revision = at.main;
+            return Ok(ControlFlow::Break(()));
         }
-        if let Some(event) = reader.event(revision, record, wants)? {
-            bytes += event.byte_len();
-            match chunk.events_by_revision.last_mut() {
-                Some((main, events)) if *main == revision.main => events.push(event),
-                _ => chunk.events_by_revision.push((revision.main, vec![event])),
-            }
+        let event = reader.complete(outline)?;
+        match chunk.events_by_revision.last_mut() {
+            Some((main, events)) if *main == at.main => events.push(event),
+            _ => chunk.events_by_revision.push((at.main, vec![event])),
         }
-        cursor.advance()?;
-    }
-    let ended = cursor.item().is_none();
-    let has_all = (expected.main == to && expected.sub > 0) || to == compact;
-    if ended && !has_all {
-        shared.check_floor(from)?;
-        return Err(reader.source.broken(format!("history ends at revision {} before {to}", expected.main)));
-    }
-    shared.check_floor(from)?;
+        Ok(ControlFlow::Continue(()))
+    })?;
     Ok(chunk)
 }
+
+/// Whether the events of a key are wanted.
+pub(super) type Wants<'a> = dyn Fn(&[u8]) -> bool + 'a;
+/// Gets a change and its encoded undo record.
+type VisitChange<'a> = dyn FnMut(Revision, &[u8]) -> ReadResult<ControlFlow<()>> + 'a;
 
 /// How many bytes a scan may read for each byte that it may return.
 const READ_PER_RETURNED: usize = 8;
@@ -162,6 +160,46 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Calls `visit` for the changes from `from` to the end of the revision `to`, until it breaks. On a slow disk, it
+    /// warms the events of the keys that `wants` accepts.
+    pub fn walk(
+        &self,
+        from: Revision,
+        to: i64,
+        (wants, warms_previous): (&Wants<'_>, bool),
+        visit: &mut VisitChange<'_>,
+    ) -> ReadResult<()> {
+        let (shared, compact) = (self.source.shared, self.compact);
+        let [start, end] = [from, Revision::first_of(to + 1)].map(layout::revision_key);
+        let span = Span { start: &start, end: Some(&end) };
+        let mut cursor = shared.backend.iterate(Family::Undo, span, Direction::Forward)?;
+        let (mut expected, mut warmed) = (from, Revision::default());
+        while let Some((key, record)) = cursor.item() {
+            let revision = shared.decode_revision(key)?;
+            if revision.main != expected.main && expected.sub > 0 {
+                expected = Revision::first_of(expected.main + 1);
+            }
+            if expected.main == compact {
+                // An imported store may lack some or all changes of the compact revision.
+                expected = if revision.main == compact { revision } else { Revision::first_of(compact + 1) };
+            }
+            self.check_unbroken(revision, expected)?;
+            expected.sub += 1;
+            if revision > warmed && shared.backend.are_reads_slow() {
+                warmed = warm::events(&*shared.backend, Span { start: key, ..span }, wants, warms_previous);
+            }
+            if visit(revision, record)?.is_break() {
+                return shared.check_floor(from.main);
+            }
+            cursor.advance()?;
+        }
+        shared.check_floor(from.main)?;
+        if (expected.main == to && expected.sub > 0) || to == compact {
+            return Ok(());
+        }
+        Err(self.source.broken(format!("history ends at revision {} before {to}", expected.main)))
+    }
+
     /// Every change has a record. A hole is lost data, unless history was dropped just now.
     fn check_unbroken(&self, found: Revision, expected: Revision) -> ReadResult<()> {
         if found == expected {
@@ -171,7 +209,8 @@ impl Reader<'_> {
         Err(self.source.broken(format!("history has no record of revision {expected}, the next is {found}")))
     }
 
-    fn event(&self, at: Revision, record: &[u8], wants: &dyn Fn(&[u8]) -> bool) -> ReadResult<Option<Event>> {
+    /// The event of the change `at` with this undo `record`, if its key is wanted.
+    pub fn outline(&self, at: Revision, record: &[u8], wants: &Wants<'_>) -> ReadResult<Option<EventOutline>> {
         let undo = self.source.shared.decode_undo(at, record)?;
         if !wants(undo.key) {
             return Ok(None);
@@ -181,42 +220,58 @@ impl Reader<'_> {
             Op::Put(_) => self.source.record_written_by(at, undo.key, at.main, &mut scratch)?,
             Op::Delete => Record::Tombstone(at),
         };
-        self.event_with_record(at, &undo, &written).map(Some)
+        self.outline_with_record(at, &undo, &written).map(Some)
     }
 
     /// Builds the event of the change at revision `at` from its undo record and the record that it has `written`.
     pub fn event_with_record(&self, at: Revision, undo: &UndoRecord<'_>, written: &Record<'_>) -> ReadResult<Event> {
-        let key = Bytes::copy_from_slice(undo.key);
-        let (kind, kv) = match *written {
-            Record::Live(meta, value) => {
-                (EventKind::Put, meta.pair(key.clone(), self.source.owned_value(&meta, value, at.main)?))
-            }
-            Record::Tombstone(_) | Record::None => {
-                (EventKind::Delete, KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() })
-            }
+        self.complete(self.outline_with_record(at, undo, written)?)
+    }
+
+    fn outline_with_record(
+        &self,
+        at: Revision,
+        undo: &UndoRecord<'_>,
+        written: &Record<'_>,
+    ) -> ReadResult<EventOutline> {
+        let (key, mut unread) = (Bytes::copy_from_slice(undo.key), [None; 2]);
+        let mut pair = |record: Record<'_>, place: usize| {
+            let (meta, value) = record.live()?;
+            unread[place] = Unread::of(&meta, value, place);
+            Some(meta.pair(key.clone(), Bytes::copy_from_slice(value.inline())))
+        };
+        let (kind, kv) = match pair(*written, 0) {
+            Some(kv) => (EventKind::Put, kv),
+            None => (EventKind::Delete, KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() }),
         };
         let mut event = Event { kind, kv, prev: None, sub: at.sub };
         if self.with_prev && !event.is_create() && at.main > self.compact {
-            event.prev = self.previous(key, at, undo)?;
+            // It is the pair before the transaction that made the change.
+            event.prev = match undo.previous.modified().filter(|modified| modified.main == at.main) {
+                Some(modified) => pair(self.source.rewind(&key, modified, at.main - 1, &mut Vec::new())?, 1),
+                None => pair(undo.previous, 1),
+            };
         }
-        Ok(event)
+        Ok(EventOutline { event, unread })
     }
 
-    /// The pair before the transaction that made the change.
-    fn previous(&self, key: Bytes, at: Revision, undo: &UndoRecord<'_>) -> ReadResult<Option<KeyValue>> {
-        let mut scratch = Vec::new();
-        let mut previous = undo.previous;
-        if let Some(modified) = previous.modified().filter(|modified| modified.main == at.main) {
-            previous = self.source.rewind(&key, modified, at.main - 1, &mut scratch)?;
+    fn complete(&self, EventOutline { mut event, unread: [own, previous] }: EventOutline) -> ReadResult<Event> {
+        let read = |value: Unread, revision| {
+            let mut bytes = Vec::new();
+            self.source.read_separate(value.put, revision, &mut bytes)?;
+            if bytes.len() == value.len { Ok(Bytes::from(bytes)) } else { Err(self.source.other_length(value.put)) }
+        };
+        if let Some(value) = own {
+            event.kv.value = read(value, event.kv.mod_revision)?;
         }
-        Ok(match previous {
-            Record::Live(meta, value) => match self.source.owned_value(&meta, value, at.main - 1) {
+        if let Some((value, pair)) = previous.zip(event.prev.as_mut()) {
+            match read(value, event.kv.mod_revision - 1) {
                 // A compaction at this very revision has come in between. The event stays, without its previous pair.
-                Err(ReadError::Compacted) => None,
-                value => Some(meta.pair(key, value?)),
-            },
-            Record::Tombstone(_) | Record::None => None,
-        })
+                Err(ReadError::Compacted) => event.prev = None,
+                value => pair.value = value?,
+            }
+        }
+        Ok(event)
     }
 }
 
@@ -242,7 +297,8 @@ mod tests {
         writer.publish();
         keyspace.drop_history().unwrap();
         // As asked for before the compaction.
-        let options = Scan { wants: &|_| true, with_prev: false, bytes_max: 1 << 20, compact: -1 };
+        let options =
+            Scan { wants: &|_| true, with_prev: false, bytes_max: 1 << 20, revision_bytes_max: 1 << 20, compact: -1 };
         let overtaken = scan(&Source::new(&keyspace.shared(), None), 2, 3, &options);
         assert!(matches!(overtaken, Err(ReadError::Compacted)), "{overtaken:?}");
     }

@@ -49,10 +49,10 @@ use crate::log_id::LogId;
 
 pub use event::{Event, EventKind, KeyValue};
 pub use garbage::{Merge, Merges};
-pub use history::HistoryChunk;
+pub use history::{EventOutline, HistoryChunk};
 pub use key_history::KeyHistoryBounds;
 pub use large::{are_all_separate, note_all_separate};
-pub use pin::{Pin, PinnedTables, VisitVersion};
+pub use pin::{OwnedTables, Pin, PinnedTables, VisitVersion};
 pub use range::{KeyRange, RangeEnd, RangeOptions, RangeResult, Unread};
 pub use read::{KvRef, ReadTxn};
 pub use revision::Revision;

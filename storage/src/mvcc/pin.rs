@@ -11,14 +11,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::event::KeyValue;
-use super::history::{self, HistoryChunk};
+use super::history::{self, EventOutline, HistoryChunk};
 use super::layout::{self, Op, Position, Record};
-use super::range::KeyRange;
+use super::range::{KeyRange, Unread};
 use super::read::{KvRef, ReadTxn};
 use super::revision::Revision;
 use super::rewind::{self, Source};
 use super::{Keyspace, KeyspaceState, ReadError, ReadResult};
-use crate::backend::{Direction, Family, Span, View, VisitRow};
+use crate::backend::{Direction, Family, Span, View, VisitRow, readers};
 use crate::error::Result;
 use crate::log_id::LogId;
 
@@ -37,6 +37,15 @@ pub struct PinnedTables<'a> {
     position: Position,
 }
 
+self_cell::self_cell!(
+    /// A [`Pin`] together with its [`PinnedTables`].
+    pub struct OwnedTables {
+        owner: Pin,
+        #[covariant]
+        dependent: PinnedTables,
+    }
+);
+
 /// The callback of [`Pin::for_each_version`]. It gets the revision and the key of a change, and the pair of a put.
 pub type VisitVersion<'a> = dyn FnMut(Revision, &[u8], Option<KvRef<'_>>) -> ControlFlow<()> + 'a;
 
@@ -54,13 +63,65 @@ impl Keyspace {
     }
 }
 
+impl ReadTxn {
+    /// Keeps the revision of this transaction readable. Fails if its history has already been dropped.
+    pub fn pin(&self) -> ReadResult<Pin> {
+        let mut pins = self.shared.pins.lock();
+        self.shared.check_floor(self.revision())?;
+        let floor = self.shared.compact_revision.load(Ordering::Acquire).clamp(0, self.revision());
+        *pins.entry(floor).or_insert(0) += 1;
+        Ok(Pin { shared: self.shared.clone(), floor })
+    }
+}
+
 impl Pin {
+    /// Passes the place and the content of each of `values` to `found`, in any order. `key_of` returns the key of a
+    /// place. Each value must have existed at a revision that the pin protects.
+    pub fn read_values<'k>(
+        &self,
+        values: impl Iterator<Item = Unread>,
+        key_of: impl Fn(usize) -> &'k [u8],
+        found: &mut dyn FnMut(usize, &[u8]),
+    ) -> ReadResult<()> {
+        let source = Source::new(&self.shared, None);
+        let (by_key, mut separate): (Vec<_>, Vec<_>) = values.partition(|value| value.is_by_key);
+        let get = |number: usize, key| self.read(by_key[number].put.main.max(self.floor)).get(key);
+        let keys: Vec<_> = by_key.iter().map(|value| key_of(value.place)).collect();
+        let pairs = match readers::is_in_bulk() && self.shared.backend.are_reads_slow() {
+            true => readers::map(keys.len(), |number| get(number, keys[number])),
+            false => keys.iter().enumerate().map(|(number, key)| get(number, key)).collect(),
+        };
+        for (value, pair) in by_key.iter().zip(pairs) {
+            let pair = pair?.filter(|pair| (pair.mod_revision, pair.value.len()) == (value.put.main, value.len));
+            found(value.place, &pair.ok_or_else(|| source.other_length(value.put))?.value);
+        }
+        separate.sort_unstable_by_key(|value| value.put);
+        source.read_sorted_values(&separate, self.floor, found)
+    }
+
+    /// Calls `visit` with the events of `revision` whose positions are in `subs`, and whose keys `wants` accepts.
+    pub fn for_each_event(
+        &self,
+        revision: i64,
+        subs: RangeInclusive<i64>,
+        wants: &dyn Fn(&[u8]) -> bool,
+        with_prev: bool,
+        visit: &mut dyn FnMut(EventOutline),
+    ) -> ReadResult<()> {
+        let reader = history::Reader { source: &Source::new(&self.shared, None), compact: self.floor, with_prev };
+        reader.walk(Revision { main: revision, sub: *subs.start() }, revision, (wants, false), &mut |at, record| {
+            reader.outline(at, record, wants)?.into_iter().for_each(&mut *visit);
+            Ok(if at.sub < *subs.end() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })
+    }
+
     /// Whether `keyspace` still has the state that this pin protects. A snapshot replaces it.
     pub fn is_of(&self, keyspace: &Keyspace) -> bool {
         Arc::ptr_eq(&self.shared, &keyspace.shared())
     }
 
-    /// As [`Keyspace::history_where`], as if there had been no compaction since the pin was created.
+    /// As [`Keyspace::history_where`], as if there had been no compaction since the pin was created. The chunk also ends
+    /// before a revision that exceeds `revision_bytes_max`, even if that is the first.
     pub fn history_where(
         &self,
         keyspace: &Keyspace,
@@ -68,12 +129,13 @@ impl Pin {
         wants: &dyn Fn(&[u8]) -> bool,
         with_prev: bool,
         bytes_max: usize,
+        revision_bytes_max: usize,
     ) -> ReadResult<HistoryChunk> {
         let (from, to) = revisions.into_inner();
         if from < self.floor {
             return Err(ReadError::Compacted);
         }
-        let options = history::Scan { wants, with_prev, bytes_max, compact: self.floor };
+        let options = history::Scan { wants, with_prev, bytes_max, revision_bytes_max, compact: self.floor };
         let source = Source::new(&self.shared, None);
         let chunk = history::scan(&source, from, to.min(self.shared.revisions().0), &options);
         keyspace.history_records_read.fetch_add(source.records_read(), Ordering::Relaxed);
@@ -126,7 +188,13 @@ impl Pin {
         bytes_max: usize,
     ) -> ReadResult<HistoryChunk> {
         assert!(from_revision >= self.floor, "a pin holds what is above {}", self.floor);
-        let options = history::Scan { wants: &|_| true, with_prev: false, bytes_max, compact: self.floor };
+        let options = history::Scan {
+            wants: &|_| true,
+            with_prev: false,
+            bytes_max,
+            revision_bytes_max: usize::MAX,
+            compact: self.floor,
+        };
         history::scan(&Source::new(&self.shared, None), from_revision, to_revision_inclusive, &options)
     }
 

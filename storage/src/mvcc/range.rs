@@ -5,6 +5,7 @@
 use bytes::Bytes;
 
 use super::event::KeyValue;
+use super::layout::{Meta, Value};
 use super::revision::Revision;
 use crate::backend::Span;
 
@@ -112,13 +113,13 @@ pub struct RangeOptions {
     /// [`RangeResult::count`] is then only the number of keys that were read.
     pub without_count: bool,
     /// Leave values empty if reading them takes another lookup, and list them in [`RangeResult::unread`]. The caller then
-    /// reads only those of the pairs that it keeps.
+    /// reads only those of the pairs that it keeps. The value of a single key is read unless it exceeds `bytes_max`.
     pub defers_values: bool,
 }
 
 impl RangeOptions {
     /// Whether a key with these revisions passes the four revision filters.
-    pub(super) fn admits(&self, create_revision: i64, mod_revision: i64) -> bool {
+    pub fn admits(&self, create_revision: i64, mod_revision: i64) -> bool {
         let at_least = |bound: i64, revision: i64| bound == 0 || revision >= bound;
         let at_most = |bound: i64, revision: i64| bound == 0 || revision <= bound;
         at_least(self.min_mod, mod_revision)
@@ -144,13 +145,32 @@ pub struct RangeResult {
     pub unread: Vec<Unread>,
 }
 
-/// A separate value that a list still has to read.
+/// A value that a list still has to read.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Unread {
     pub put: Revision,
     pub len: usize,
     /// The index of its pair in the list.
     pub place: usize,
+    /// Whether it has to be found through its key, which only a [`Pin`](super::Pin) does. Otherwise it is separate.
+    pub is_by_key: bool,
+}
+
+impl Unread {
+    /// The separate value of a record, if it has one.
+    pub(super) fn of(meta: &Meta, value: Value<'_>, place: usize) -> Option<Self> {
+        let Value::Separate(_) = value else { return None };
+        Some(Self { put: meta.modified, len: value.byte_len(), place, is_by_key: false })
+    }
+
+    /// Drops `value`, which its key has had since `mod_revision`, unless that would save nothing.
+    pub fn instead_of(value: &mut Bytes, mod_revision: i64) -> Option<Self> {
+        let (put, len) = (Revision::first_of(mod_revision), value.len());
+        (len > 2 * size_of::<Self>()).then(|| {
+            *value = Bytes::new();
+            Self { put, len, place: 0, is_by_key: true }
+        })
+    }
 }
 
 #[cfg(test)]

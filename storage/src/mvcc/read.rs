@@ -28,7 +28,7 @@ use crate::backend::Direction;
 /// [`Keyspace::read_current`](super::Keyspace::read_current).
 #[derive(Clone)]
 pub struct ReadTxn {
-    shared: Arc<KeyspaceState>,
+    pub(super) shared: Arc<KeyspaceState>,
     revision: i64,
     /// Steps that one read may take before `is_wanted` is asked.
     steps_max: usize,
@@ -228,7 +228,10 @@ pub(super) fn read_range(
     }
     let mut result = RangeResult::default();
     let (mut bytes, mut unread) = (0, Vec::new());
-    let is_stored = |meta: &Meta| source.overlay.is_none_or(|overlay| overlay.separate(meta.modified).is_none());
+    let is_deferred = |meta: &Meta, size: usize| match range.end {
+        RangeEnd::Point => options.defers_values && size > options.bytes_max,
+        _ => options.defers_values || source.overlay.is_none_or(|overlay| overlay.separate(meta.modified).is_none()),
+    };
     let direction = if options.descending { Direction::Backward } else { Direction::Forward };
     scan(source, range, direction, revision, &mut |key, meta, value| {
         result.count += 1;
@@ -244,9 +247,9 @@ pub(super) fn read_range(
         if !result.more {
             bytes += size;
             let value = match value {
-                Value::Separate(_) if range.end != RangeEnd::Point && is_stored(meta) => {
+                Value::Separate(_) if is_deferred(meta, size) => {
                     source.pass_value(value.byte_len())?;
-                    unread.push(Unread { put: meta.modified, len: value.byte_len(), place: result.kvs.len() });
+                    unread.extend(Unread::of(meta, value, result.kvs.len()));
                     Bytes::new()
                 }
                 value => source.owned_value(meta, value, revision)?,

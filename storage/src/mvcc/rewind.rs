@@ -19,7 +19,7 @@ use super::overlay::Overlay;
 use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::{KeyspaceState, ReadError, ReadResult};
-use crate::backend::{Cursor, Direction, Family, Span};
+use crate::backend::{Cursor, Direction, Family, Span, readers};
 use crate::error::{Result, StorageError};
 
 /// A cancellation check that a long read calls regularly. It returns false if nobody waits for the result any more.
@@ -262,7 +262,7 @@ impl<'a> Source<'a> {
         self.step(STEPS_PER_VALUE.max(len / self.bytes_per_step))
     }
 
-    fn other_length(&self, put: Revision) -> ReadError {
+    pub fn other_length(&self, put: Revision) -> ReadError {
         self.broken(format!("the value of the put {put} has another length than its record says"))
     }
 
@@ -283,7 +283,9 @@ impl<'a> Source<'a> {
             };
             let piece;
             (piece, rest) = rest.split_at(rest.iter().take_while(fits).count().max(1));
-            self.read_sorted_values(piece, revision, pairs)?;
+            self.read_sorted_values(piece, revision, &mut |place, value| {
+                pairs[place].value = Bytes::copy_from_slice(value)
+            })?;
             if !rest.is_empty() && self.uses_notes && self.is_wanted.is_some_and(|is_wanted| !is_wanted()) {
                 return Err(ReadError::TooLong);
             }
@@ -291,20 +293,25 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    fn read_sorted_values(&self, wanted: &[Unread], revision: i64, pairs: &mut [KeyValue]) -> ReadResult<()> {
+    /// Passes the place and the content of each separate value to `found`.
+    pub fn read_sorted_values(
+        &self,
+        wanted: &[Unread],
+        revision: i64,
+        found: &mut dyn FnMut(usize, &[u8]),
+    ) -> ReadResult<()> {
         let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
         let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
         let mut visit = |number: usize, value: Option<&[u8]>| {
-            let Unread { put, len, place } = wanted[number];
+            let Unread { put, len, place, .. } = wanted[number];
             self.count_record();
             match value {
-                Some(value) if value.len() == len => pairs[place].value = Bytes::copy_from_slice(value),
+                Some(value) if value.len() == len => found(place, value),
                 Some(_) => failure = Some(self.other_length(put)),
                 None => failure = Some(self.missing_value(put, revision)),
             }
         };
-        // Only long reads can be cancelled. One without notes is made as the writer would, which repeats it soon.
-        match self.is_wanted.is_none() || !self.uses_notes || is_piece_cached() {
+        match !readers::is_in_bulk() || is_piece_cached() {
             true => self.shared.backend.get_many(Family::Large, &keys, &mut visit)?,
             false => self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?,
         }

@@ -21,7 +21,7 @@ use super::event::{Event, EventKind, KeyValue};
 use super::layout::{self, Meta, Op, Position, Record, Value};
 use super::live_cursor::LiveCursor;
 use super::overlay::{Overlay, TxnMark};
-use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult};
+use super::range::{KeyRange, RangeEnd, RangeOptions, RangeResult, Unread};
 use super::revision::Revision;
 use super::rewind::{self, Source};
 use super::usage::{Meter, Usage};
@@ -138,6 +138,7 @@ pub struct WriteTxn<'a> {
     /// See [`WriteTxn::limit_previous`].
     wants_previous: &'a dyn Fn(&[u8]) -> bool,
     previous_bytes_left: usize,
+    last_unread: Option<Unread>,
     /// Size of the largest record that the changes have written.
     largest_record_bytes: u64,
     /// One event for each change, or none at all.
@@ -302,6 +303,7 @@ impl Writer {
         WriteTxn {
             meter: self.meter,
             unread: Vec::new(),
+            last_unread: None,
             wants_previous: &|_| true,
             previous_bytes_left: usize::MAX,
             writer: self,
@@ -632,9 +634,9 @@ impl<'a> WriteTxn<'a> {
         read::read_range(&self.writer.source(), range, options, revision)
     }
 
-    /// As [`ReadTxn::read_values`](super::ReadTxn::read_values).
-    pub fn read_values(&self, unread: &mut [super::Unread], pairs: &mut [KeyValue]) -> ReadResult<()> {
-        self.writer.source().read_values(unread, self.main, pairs)
+    /// The separate value that the pair of the last put or delete lacks, if that has returned a pair.
+    pub fn unread_value(&self) -> Option<Unread> {
+        self.last_unread
     }
 
     /// Number of keys of `range`: the count of the committed ones, and the changes of the batch.
@@ -699,26 +701,23 @@ impl<'a> WriteTxn<'a> {
 
     /// Deletes every key of `range`, in key order; returns the deleted pairs.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<Vec<KeyValue>> {
-        let mut deleted = Vec::new();
-        self.delete_each(range, true, &mut |kv| {
-            deleted.push(kv);
-            true
-        })?;
+        let deleted = self.range(range, &RangeOptions::default(), 0)?.kvs;
+        self.delete_each(range, false, &mut |_, _| {})?;
         Ok(deleted)
     }
 
-    /// Deletes every key of `range`, in key order, and passes each deleted pair to `visit`. If `want_values` is false,
-    /// the values may be missing. `visit` returns whether it wants further values. Returns the number of deleted keys. The method builds no list of the deleted pairs,
-    /// so a large range needs little memory besides the batch and the events.
+    /// Deletes every key of `range`, in key order, and passes each deleted pair to `visit`. With `want_values`, a pair
+    /// has its value, or comes with a reference to it. Returns the number of deleted keys. The method builds no list of
+    /// the deleted pairs, so a large range needs little memory besides the batch and the events.
     pub fn delete_each(
         &mut self,
         range: &KeyRange,
-        mut want_values: bool,
-        visit: &mut dyn FnMut(KeyValue) -> bool,
+        want_values: bool,
+        visit: &mut dyn FnMut(KeyValue, Option<Unread>),
     ) -> Result<i64> {
         let before = self.changes;
         let Some(span) = range.span() else {
-            self.delete_with(&range.start, want_values)?.map(visit);
+            self.delete_with(&range.start, false)?.into_iter().for_each(|deleted| visit(deleted, self.last_unread));
             return Ok(self.changes - before);
         };
         if span.is_empty() {
@@ -734,15 +733,15 @@ impl<'a> WriteTxn<'a> {
         let cursor = LiveCursor::open(&source, span, Direction::Forward, self.main)?;
         let mut ahead = warm::Ahead::default();
         rewind::merge(cursor, own, Direction::Forward, &mut |key, stored| {
-            if layout::referenced_hash(stored).is_some() && (want_values || self.reads_previous(key)) {
+            if layout::referenced_hash(stored).is_some() && self.reads_previous(key) {
                 ahead.reach(&source, range, key);
             }
             // For a key in the batch `stored` is empty or an older record.
             let own = if has_own { self.writer.overlay.newest(key).map(<[u8]>::to_vec) } else { None };
             let has_values = want_values || !self.options.without_events;
             let own_value = |inline: &[u8]| if has_values { Bytes::copy_from_slice(inline) } else { Bytes::new() };
-            if let Some(deleted) = self.delete_stored(key, own.as_deref().unwrap_or(stored), want_values, own_value)? {
-                want_values &= visit(deleted);
+            if let Some(deleted) = self.delete_stored(key, own.as_deref().unwrap_or(stored), false, own_value)? {
+                visit(deleted, self.last_unread);
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -803,6 +802,7 @@ impl<'a> WriteTxn<'a> {
         wants_value: bool,
         own_value: impl FnOnce(&[u8]) -> Bytes,
     ) -> Result<KeyValue> {
+        self.last_unread = None;
         if let Value::Inline(inline) = value {
             return Ok(meta.pair(key.clone(), own_value(inline)));
         }
@@ -817,6 +817,7 @@ impl<'a> WriteTxn<'a> {
         if wants_value || is_for_event {
             return Ok(meta.pair(key.clone(), self.writer.source().owned_value(&meta, value, self.main)?));
         }
+        self.last_unread = Unread::of(&meta, value, 0);
         Ok(meta.pair(key.clone(), Bytes::new()))
     }
 

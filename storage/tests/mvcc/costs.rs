@@ -202,12 +202,12 @@ fn a_large_value_is_neither_read_nor_copied_without_need() {
     assert_eq!(store.cost(|store| assert_eq!(store.keys(&KeyRange::all(), false, 0).len(), 20)), 20);
     let unwatched = store.cost(|store| {
         let mut txn = store.writer.begin_with(TxnOptions { without_events: true });
-        assert_eq!(txn.delete_each(&KeyRange::all(), false, &mut |_| false).unwrap(), 20);
+        assert_eq!(txn.delete_each(&KeyRange::all(), false, &mut |_, _| {}).unwrap(), 20);
     });
     assert_eq!(unwatched, 20);
     let mut txn = store.writer.begin();
     txn.limit_previous(&|_| true, 8 << 20);
-    assert_eq!(txn.delete_each(&KeyRange::all(), false, &mut |_| false).unwrap(), 20);
+    assert_eq!(txn.delete_each(&KeyRange::all(), false, &mut |_, _| {}).unwrap(), 20);
     let mut changes = txn.finish();
     assert!(store.writer.batch_bytes() < 10_000);
     assert_eq!(changes.unread.len(), 12, "8 MiB are read for watchers");

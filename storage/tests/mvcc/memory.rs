@@ -70,7 +70,7 @@ fn delete_everything(dir: &Path, keys: usize) {
     let before = status_bytes("VmRSS:");
     let began = std::time::Instant::now();
     let mut txn = writer.begin_with(TxnOptions { without_events: true });
-    let deleted = txn.delete_each(&KeyRange::all(), false, &mut |_| false).unwrap();
+    let deleted = txn.delete_each(&KeyRange::all(), false, &mut |_, _| {}).unwrap();
     assert!(txn.finish().events.is_empty());
     println!("prepared after {:?}, peak {} MB", began.elapsed(), status_bytes("VmHWM:") >> 20);
     commit(&mut writer);

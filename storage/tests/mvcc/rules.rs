@@ -238,15 +238,12 @@ fn a_transaction_without_events_writes_the_same() {
         txn.put(b("d"), b("own again"), 0).unwrap();
         assert!(txn.changed());
         let mut gone = Vec::new();
-        let mut keep = |kv: daymark_storage::mvcc::KeyValue| {
-            gone.push((kv.key, kv.value));
-            true
-        };
+        let mut keep = |kv: daymark_storage::mvcc::KeyValue, _| gone.push((kv.key, kv.value));
         assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut keep).unwrap(), 3);
         assert_eq!(gone, [(b("b"), b("in the batch")), (b("c"), b("in the batch")), (b("d"), b("own again"))]);
-        assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut |kv| panic!("{kv:?} is there again")).unwrap(), 0);
+        assert_eq!(txn.delete_each(&KeyRange::all(), true, &mut |kv, _| panic!("{kv:?} is there again")).unwrap(), 0);
         assert_eq!(
-            txn.delete_each(&KeyRange::point(b("c")), true, &mut |kv| panic!("{kv:?} is there again")).unwrap(),
+            txn.delete_each(&KeyRange::point(b("c")), true, &mut |kv, _| panic!("{kv:?} is there again")).unwrap(),
             0
         );
         txn.put(b("f"), b("own"), 0).unwrap();

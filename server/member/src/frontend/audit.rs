@@ -176,7 +176,7 @@ impl Audit<'_> {
         };
         self.has_ended = true;
         let revision = reply.header_mut().map_or(0, |header| header.revision);
-        let count = match &*reply {
+        let count = match reply.outline() {
             Reply::Compact(_) => return self.log(Class::Compaction, "compacted the history", None, Some(revision)),
             Reply::DeleteRange(delete) => delete.deleted as u64,
             Reply::Txn(txn) => {

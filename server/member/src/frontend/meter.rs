@@ -85,6 +85,7 @@ impl Frontend {
     /// Notes in `sink` who reads it. That is looked up now, because a stream may outlive its token.
     pub(super) fn note_client(&self, context: &Context, sink: &Sink) {
         sink.set_client(self.access.client(context));
+        sink.set_piece_reader(self.piece_reader(context));
     }
 
     /// Counts each of the `requests` of a stream when it is read. `subject` returns the keys of one.

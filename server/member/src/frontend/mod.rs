@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use daymark_api::etcdserverpb as pb;
-use daymark_core::budget::Budget;
 use daymark_core::command::{Identity, Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::memory::Use;
 use daymark_core::parts::WireRange;
 use daymark_core::request::{Context, Reply, Request, Sink, StreamRequest};
+use daymark_core::response::ResponseMemory;
 use daymark_core::rpc::{Rpc, Scope};
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_diagnostics::load::samples::Samples;
@@ -48,6 +48,7 @@ use crate::access::Access;
 use crate::background::lessor::Lessor;
 use crate::config::requests::Settings;
 use crate::pool::long_work::LongWork;
+use crate::pool::pieces::PoolReader;
 use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
 use crate::propose::deletes::{Deletes, Reserved};
@@ -75,7 +76,7 @@ pub struct Shared {
     /// Hashes and checks passwords outside the net threads.
     pub passwords: Passwords,
     /// Limits the memory of replies to reads.
-    pub answers: Arc<Budget>,
+    pub answers: Arc<ResponseMemory>,
     /// Serves the snapshots that clients request through the maintenance API.
     pub snapshots: Arc<Snapshots>,
     pub work: SharedWork,
@@ -438,11 +439,19 @@ impl Frontend {
             Box::pin(self.quota.report_refusal(0)).await;
             return Err(Error::NoSpace);
         }
+        if let Reply::Long(long) = &mut reply {
+            long.body.reader = Some(self.piece_reader(context));
+        }
         // The revision came with the reply; ids and term are those of this member.
         if let Some(header) = reply.header_mut() {
             *header = self.reader.full_header(header.revision);
         }
         Ok(reply)
+    }
+
+    fn piece_reader(&self, context: &Context) -> Arc<PoolReader> {
+        let (payer, on_fatal) = (self.shared.payer(context), self.shared.on_fatal.clone());
+        Arc::new(PoolReader { pool: self.pool.clone(), payer, on_fatal })
     }
 
     /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
@@ -715,7 +724,11 @@ impl Frontend {
 impl Execute for Frontend {
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>> {
         Box::pin(async move {
-            self.answer(context, Box::new(request)).await.inspect_err(|error| self.stop_if_broken(error))
+            self.answer(context, Box::new(request))
+                .await
+                .inspect_err(|error| self.stop_if_broken(error))?
+                .into_whole()
+                .await
         })
     }
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
 use std::time::Duration;
 
-use daymark_core::budget::Budget;
 use daymark_core::command::{FounderName, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
@@ -109,8 +108,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     };
     let checkpoints = config.gates.is_enabled(Gate::LeaseCheckpoint).then_some(LEASE_CHECKPOINT_INTERVAL);
     let lessor = lessor::Lessor::with_checkpoints(published.clone(), config.election, checkpoints);
-    let (answers_max, answer_max) = limits::answer_budget(machine::memory_bytes());
-    let answers = Budget::new(answers_max, answer_max);
+    let answers = published.responses.clone();
     let shared = Arc::new(Shared {
         published: published.clone(),
         raft: raft.clone(),

@@ -3,6 +3,7 @@
 //! [`CancelCheck`] lets a read stop early when its client has gone. Maintenance jobs use [`long_work`] instead.
 
 pub mod long_work;
+pub mod pieces;
 mod turns;
 
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::task::futures::TaskLocalFuture;
 
-use turns::Turns;
+use turns::{Stage, Turns};
 
 tokio::task_local! {
     static PAYER: Payer;
@@ -170,12 +171,20 @@ impl Pool {
         &self,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
+        self.run_at(Stage::New, work).await
+    }
+
+    async fn run_at<T: Send + 'static>(
+        &self,
+        stage: Stage,
+        work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
         let Payer { connection, account, .. } = Payer::current();
         let pay = match account {
             Some(account) => Some(account.begin_long_read().await),
             None => None,
         };
-        let turn = self.turns.take((self.store, connection)).await;
+        let turn = self.turns.take_at(stage, (self.store, connection)).await;
         let (_waits, caller) = CancelOnDrop::begin();
         // The turn is kept and paid for until the work ends, even if the caller stops waiting: it still uses its thread.
         let job = daymark_core::threads::spawn_blocking(move || {

@@ -17,6 +17,15 @@ use tokio::time::Instant;
 /// Whose read it is: the id of a store, and the address of a connection. The member's own work has no address.
 pub(super) type Reader = (u64, Option<SocketAddr>);
 
+/// A connection's responses that are being sent go before its new reads. Under overload, all of them would otherwise
+/// advance together, and miss their deadlines together. The value is added to the tickets.
+#[derive(Copy, Clone)]
+#[repr(u64)]
+pub(super) enum Stage {
+    Sending = 0,
+    New = 1 << 63,
+}
+
 /// A flow is overdue once each of its rivals could have had two turns, and so many more have passed.
 const OVERDUE_TURNS: u64 = 8;
 
@@ -199,10 +208,15 @@ impl Turns {
 
     /// Waits for a turn of `reader`.
     pub async fn take(self: &Arc<Self>, reader: Reader) -> Turn {
+        self.take_at(Stage::New, reader).await
+    }
+
+    /// As [`Self::take`], at any stage of a read.
+    pub async fn take_at(self: &Arc<Self>, stage: Stage, reader: Reader) -> Turn {
         let mut turn = {
             let mut queue = self.0.lock();
             queue.next_ticket += 1;
-            let ticket = queue.next_ticket;
+            let ticket = queue.next_ticket + stage as u64;
             queue.stores.enqueue(reader.0).enqueue(reader.1).insert(ticket, Waker::noop().clone());
             queue.dispatch();
             Turn { turns: self.clone(), reader, ticket, begun: Instant::now() }
@@ -238,7 +252,7 @@ impl Drop for Turn {
         queue.free += usize::from(has_run);
         queue.dispatch();
         match queue.stores.flows.values().any(|store| store.waiting > 0) {
-            true if has_run => queue.pace.advance(std::time::Instant::now()),
+            true if has_run && self.ticket >= Stage::New as u64 => queue.pace.advance(std::time::Instant::now()),
             true => {}
             false => queue.pace.clear(),
         }

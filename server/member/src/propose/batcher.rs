@@ -35,7 +35,6 @@ use daymark_core::memory;
 use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
 use daymark_state::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, ReplyTo};
-use daymark_state::published::reply_memory::HeldReply;
 use prost::Message;
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio::time::Instant;
@@ -397,7 +396,7 @@ impl Batcher {
         }
         drop(guard);
         self.seal(false);
-        Ok(Submitted { result, since, held: None })
+        Ok(Submitted { result, since })
     }
 
     /// Proposes the open batch at the end of each turn that has added commands. Never returns.
@@ -573,8 +572,6 @@ impl Batches {
 pub struct Submitted {
     result: oneshot::Receiver<Answer>,
     since: Instant,
-    /// Once the future has ended: [`Answer::held`].
-    pub held: Option<Box<HeldReply>>,
 }
 
 impl Submitted {
@@ -592,7 +589,6 @@ impl Future for Submitted {
         let Ok(answer) = ready!(Pin::new(&mut self.result).poll(context)) else {
             return Poll::Ready(Err(Error::Stopped));
         };
-        self.held = answer.held;
         Poll::Ready(answer.result)
     }
 }

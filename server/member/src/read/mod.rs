@@ -3,7 +3,7 @@
 //!
 //! A linearizable read first waits for a read barrier. That means that the reader gets a read index from Raft, and
 //! waits until this member has applied that index. The read is then tried on the net thread, the thread that serves the
-//! client's connection. If the read takes too long there, or needs a file, it starts again on a [`Pool`] of threads.
+//! client's connection. If the read takes too long there, or needs a file, it continues on a [`Pool`] of threads.
 //!
 //! ```text
 //! read barrier -> view of the current revision -> scan on the net thread -> if too long or cold, scan on the pool
@@ -11,7 +11,6 @@
 
 pub mod rehearsal;
 pub mod scan;
-mod shortage;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -22,31 +21,28 @@ use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::backlog::Caller;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::memory;
 use daymark_core::request::Reply;
+use daymark_core::response::{Reservation, ResponseMemory};
 use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
-use daymark_state::published::reply_memory::HeldReply;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
 
 use crate::config::requests::Settings;
 use crate::pool::{Payer, Pool};
-use scan::{Long, Short};
-use shortage::ShortageQueue;
+use scan::{Bounds, ListRead, Read, TxnRead};
 
 /// A read barrier that takes longer is logged and counted, as in etcd.
 pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
-/// How long the reply to a write waits for memory at most. It keeps compacted history on the disk.
-const WRITE_WAIT_MAX: Duration = Duration::from_secs(300);
+/// How long a sorted list waits for memory at most.
+const SORT_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
 /// headers.
@@ -57,10 +53,7 @@ pub struct Reader {
     raft: Handle,
     settings: Arc<Settings>,
     /// The memory limit for responses, shared with the other net threads.
-    answers: Arc<Budget>,
-    shortage: ShortageQueue,
-    /// The replies to writes that wait for that memory.
-    write_shortage: ShortageQueue,
+    answers: Arc<ResponseMemory>,
     /// Where long reads run.
     pool: Pool,
     thread: usize,
@@ -74,37 +67,17 @@ impl Reader {
         published: Arc<Published>,
         raft: Handle,
         settings: Arc<Settings>,
-        answers: Arc<Budget>,
+        answers: Arc<ResponseMemory>,
         pool: Pool,
         thread: usize,
     ) -> Self {
-        Self {
-            published,
-            raft,
-            settings,
-            answers,
-            shortage: ShortageQueue::default(),
-            write_shortage: ShortageQueue::default(),
-            pool,
-            thread,
-            waiting: Rc::default(),
-        }
+        Self { published, raft, settings, answers, pool, thread, waiting: Rc::default() }
     }
 
     /// Creates the reader of the tenant of `published`, on the same thread.
-    pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<Budget>, pool: Pool) -> Self {
+    pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<ResponseMemory>, pool: Pool) -> Self {
         let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
-        Self {
-            published,
-            raft,
-            settings,
-            answers,
-            shortage: ShortageQueue::default(),
-            write_shortage: ShortageQueue::default(),
-            pool,
-            thread: self.thread,
-            waiting,
-        }
+        Self { published, raft, settings, answers, pool, thread: self.thread, waiting }
     }
 
     /// The keyspace of this member.
@@ -231,70 +204,102 @@ impl Reader {
     }
 
     /// Answers a `Range`. If the request is linearizable, the caller must have waited for [`Reader::read_barrier`].
-    pub async fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    pub async fn range(&self, request: &pb::RangeRequest) -> Result<Reply, Error> {
         self.at_current_revision(async |now| {
             // Clients that list keys go on to watch from the revision in the header + 1. If the header were newer than
             // the data, they would miss the changes in between.
             let current = now.revision();
             let view = self.view_at(now, request.revision)?;
-            let mut short = match at_once(|| scan::range(&view, request, &mut Short::new(1))) {
-                Some(result) => result,
-                None => {
-                    self.pool.admit_cold()?;
-                    let (view, request) = (view.clone(), request.clone());
-                    Box::pin(self.pool.run_cold(move || scan::range(&view, &request, &mut Short::new(1)))).await
-                }
-            };
-            if short.as_ref().is_ok_and(|response| self.has_to_wait(response)) {
-                short = Err(Error::ReadTooLong);
+            let begin = || ListRead::new(view.clone(), request, self.pairs_bytes_max());
+            let mut list = begin();
+            if let Some(is_cold) = self.advance_here(&mut list)? {
+                list = Box::pin(self.finish(list, is_cold, begin)).await?;
             }
-            let response = match short {
-                Err(Error::ReadTooLong) => {
-                    let request = request.clone();
-                    self.read_on_pool(move |bounds| scan::range(&view, &request, bounds)).await?
-                }
-                response => response?,
-            };
-            Ok(pb::RangeResponse { header: header(current), ..response })
+            Ok(list.take_reply(header(current)))
         })
         .await
     }
 
-    /// A short read returns its last value however large it is. Only on the pool can it wait for memory.
-    fn has_to_wait(&self, short: &pb::RangeResponse) -> bool {
-        let bytes = short.kvs.last().map_or(0, |kv| kv.value.len());
-        bytes > limits::ANSWER_PROGRESS_BYTES && self.answers.is_tight(bytes)
+    /// The number of keys in the range of `request`.
+    pub async fn count(&self, request: &pb::RangeRequest) -> Result<i64, Error> {
+        match self.range(request).await?.outline() {
+            Reply::Range(range) => Ok(range.count),
+            other => unreachable!("{other:?} is no range"),
+        }
     }
 
     /// Answers a read-only transaction. As for [`Reader::range`], the caller is responsible for the read barrier.
-    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let request = Arc::new(request);
+    pub async fn txn(&self, request: pb::TxnRequest) -> Result<Reply, Error> {
+        let (request, keyspace) = (Arc::new(request), &self.published.keyspace);
         self.at_current_revision(async |now| {
-            if scan::may_be_short(&request) {
-                let pieces = request.compare.len() + request.success.len().max(request.failure.len());
-                let short = match at_once(|| scan::txn(self.keyspace(), &now, &request, &mut Short::new(pieces))) {
-                    Some(result) => result,
-                    None => {
-                        self.pool.admit_cold()?;
-                        let (keyspace, now, request) = (self.published.keyspace.clone(), now.clone(), request.clone());
-                        let read = move || scan::txn(&keyspace, &now, &request, &mut Short::new(pieces));
-                        Box::pin(self.pool.run_cold(read)).await
-                    }
-                };
-                let has_to_wait = |op: &pb::ResponseOp| match &op.response {
-                    Some(pb::response_op::Response::ResponseRange(range)) => self.has_to_wait(range),
-                    _ => false,
-                };
-                match short {
-                    Err(Error::ReadTooLong) => {}
-                    Ok(response) if response.responses.iter().any(has_to_wait) => {}
-                    short => return short,
-                }
+            let begin = || TxnRead::new(keyspace.clone(), now.clone(), request.clone(), self.pairs_bytes_max());
+            let mut txn = begin();
+            if let Some(is_cold) = self.advance_here(&mut txn)? {
+                txn = Box::pin(self.finish(txn, is_cold, begin)).await?;
             }
-            let (keyspace, request) = (self.published.keyspace.clone(), request.clone());
-            self.read_on_pool(move |bounds| scan::txn(&keyspace, &now, &request, bounds)).await
+            Ok(txn.into_reply(&self.answers))
         })
         .await
+    }
+
+    /// The most that the pairs of a response may take. The rest of the message is small.
+    fn pairs_bytes_max(&self) -> usize {
+        self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES
+    }
+
+    /// Advances `read` on whichever threads it needs.
+    pub async fn advance<R: Read>(&self, mut read: R) -> Result<R, Error> {
+        match self.advance_here(&mut read)? {
+            Some(is_cold) => self.advance_elsewhere(read, is_cold).await,
+            None => Ok(read),
+        }
+    }
+
+    /// Advances `read` on this thread. If it is not done, returns whether that is because it needs the disk.
+    #[inline]
+    fn advance_here(&self, read: &mut impl Read) -> Result<Option<bool>, Error> {
+        match at_once(|| read.advance(&mut Bounds::new(&self.answers, None))) {
+            None => Ok(Some(true)),
+            Some(Err(Error::ReadTooLong)) => Ok(Some(false)),
+            Some(result) => result.map(|()| None),
+        }
+    }
+
+    async fn advance_elsewhere<R: Read>(&self, mut read: R, is_cold: bool) -> Result<R, Error> {
+        if is_cold {
+            self.pool.admit_cold()?;
+            let memory = self.answers.clone();
+            match self.pool.run_cold(move || Ok((read.advance(&mut Bounds::new(&memory, None)), read))).await? {
+                (Err(Error::ReadTooLong), unfinished) => read = unfinished,
+                (result, read) => return result.map(|()| read),
+            }
+        }
+        self.pool.admit()?;
+        self.advance_on_pool(read, None).await
+    }
+
+    async fn advance_on_pool<R: Read>(&self, mut read: R, sort_memory: Option<Reservation>) -> Result<R, Error> {
+        let memory = self.answers.clone();
+        let advancing = self.pool.run(move |caller| {
+            let mut bounds = Bounds::new(&memory, Some(caller));
+            bounds.sort_memory = sort_memory;
+            read.advance(&mut bounds).map(|()| read)
+        });
+        advancing.await
+    }
+
+    /// Takes over from [`Self::advance_here`]. A sort that runs out of memory must not wait with what it holds, or two
+    /// of them would wait for each other. It queues for all that it may need, and then has to `begin` again.
+    async fn finish<R: Read>(&self, read: R, is_cold: bool, begin: impl Fn() -> R) -> Result<R, Error> {
+        let refusal = match self.advance_elsewhere(read, is_cold).await {
+            Err(refusal @ Error::AnswersTooLarge(_)) => refusal,
+            result => return result,
+        };
+        // As in the other queues, a call waits for half of its time. So its client learns why it has failed.
+        let wait = time_left().map_or(SORT_WAIT_MAX, |left| SORT_WAIT_MAX.min(left / 2));
+        let (kept, flow) = (&self.answers.kept, (self.published.tenant_id(), Payer::current().connection));
+        let reservation = tokio::time::timeout(wait, kept.reserve(flow, kept.flow_bytes_max())).await;
+        self.advance_on_pool(begin(), Some(reservation.map_err(|_| refusal)?)).await
     }
 
     /// Runs a `read` of a few rows: on this thread if they are in memory, and otherwise again on one that may wait.
@@ -333,63 +338,6 @@ impl Reader {
             revision if revision > now.revision() => Err(Error::FutureRevision),
             revision => Ok(self.keyspace().read(revision)?),
         }
-    }
-
-    /// Runs a long read on the pool, with bounds on its answer.
-    async fn read_on_pool<T: Send + 'static>(
-        &self,
-        read: impl Fn(&mut Long<'_>) -> Result<T, Error> + Clone + Send + 'static,
-    ) -> Result<T, Error> {
-        self.pool.admit()?;
-        let budget = if Payer::current().is_host { self.answers.whole() } else { &self.answers };
-        // The rest of the message is small.
-        let bytes_max = self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES;
-        let attempt = async || {
-            let read = read.clone();
-            let share = budget.share();
-            let reading = self.pool.run(move |caller| {
-                let mut bounds = Long { caller, share, bytes: 0, bytes_max };
-                Ok((read(&mut bounds)?, bounds.share))
-            });
-            // The share ends on this thread, right before the transport takes its own.
-            let (response, share) = reading.await?;
-            // That one is half as large. Replies to writes may have overdrawn the budget since the read.
-            let all = budget.whole();
-            let bytes = share.bytes() / 2;
-            let is_overdrawn = bytes > limits::ANSWER_PROGRESS_BYTES && all.used() - bytes > all.bytes_max();
-            if is_overdrawn { Err(Error::AnswersTooLarge(all.bytes_max())) } else { Ok(response) }
-        };
-        let result = Box::pin(attempt()).await;
-        if !matches!(result, Err(Error::AnswersTooLarge(_))) {
-            return result;
-        }
-        // As in the other queues, a call waits for half of its time. So its client learns why it has failed.
-        let deadline = Instant::now() + time_left().map_or(self.settings.request_timeout(), |left| left / 2);
-        Box::pin(self.shortage.repeat(budget.whole(), deadline, attempt)).await
-    }
-
-    /// Waits until the transport has memory for the large reply to a write, and reads the values that apply has dropped.
-    pub async fn finish_write(&self, result: Result<Reply, Error>, mut held: Box<HeldReply>) -> Result<Reply, Error> {
-        let budget = self.answers.whole();
-        let bytes = held.bytes;
-        // One frame needs no memory if its own client reads, so it does not wait long for other clients.
-        let is_small = bytes <= limits::ANSWER_PROGRESS_BYTES;
-        let mut share = budget.write_share(bytes);
-        if share.is_err() {
-            let wait_max = if is_small { shortage::STUCK_AFTER_MIN } else { WRITE_WAIT_MAX };
-            let deadline = Instant::now() + time_left().map_or(wait_max, |left| wait_max.min(left / 2));
-            share = self.write_shortage.repeat(budget, deadline, async || budget.write_share(bytes)).await;
-        }
-        if share.is_err() && !is_small && memory::is_exhausted(budget.used(), budget.bytes_max(), bytes) {
-            return Err(Error::AnswerLost);
-        }
-        let Some(incomplete) = held.incomplete.take() else { return result };
-        let _share = share.or_else(|_| budget.waiting_share(if is_small { 0 } else { bytes }, false))?;
-        // No measurement shows the values until they are read.
-        let _announcement = memory::Announcement::new(2 * bytes);
-        // Most other errors would invite the client to repeat the write.
-        let completed = self.pool.run_cold(move || incomplete.complete()).await;
-        completed.map_err(|error| if let Error::Internal(_) = error { error } else { Error::AnswerLost })
     }
 }
 

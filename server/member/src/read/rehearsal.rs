@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::response::PIECE_BYTES;
 use daymark_state::query::{self, View};
-use daymark_storage::mvcc::{KeyRange, KeyValue, Keyspace, RangeOptions, RangeResult, ReadError, ReadTxn, Unread};
+use daymark_state::scan::{STEP_PAIRS_MAX, Scan};
+use daymark_storage::mvcc::{KeyRange, KeyValue, Keyspace, RangeOptions, RangeResult, ReadError, ReadTxn};
 
-use super::scan::Long;
 use crate::pool::CancelCheck;
 
 /// For `TXN_READ_STEPS_MAX`, this many bytes of pairs count as one more record, and each read counts as
@@ -38,8 +38,8 @@ fn is_long(range: &pb::RangeRequest) -> bool {
 }
 
 /// Fails with [`Error::ReadTooLong`] if the long reads of `txn` take more than `steps_max` steps. Of two branches, the
-/// more expensive one counts. A step is roughly one record visited, see `TXN_READ_STEPS_MAX`. The results count against
-/// the memory budget `answers` and are discarded.
+/// more expensive one counts. A step is roughly one record visited, see `TXN_READ_STEPS_MAX`. It also fails if apply
+/// would need more than `memory_bytes_max` for the pairs of a range.
 ///
 /// With `is_final`, deleted keys count no steps. This run makes the keyspace remember them, so that apply skips them.
 pub fn rehearse(
@@ -47,16 +47,16 @@ pub fn rehearse(
     txn: &pb::TxnRequest,
     steps_max: usize,
     is_final: bool,
-    answers: &Arc<Budget>,
+    memory_bytes_max: usize,
     caller: &CancelCheck,
 ) -> Result<(), Error> {
     let steps = Steps { taken: Arc::default(), max: steps_max };
-    Rehearsal { keyspace, answers, caller, steps, is_final, puts: Puts::of(txn) }.txn(txn)
+    Rehearsal { keyspace, memory_bytes_max, caller, steps, is_final, puts: Puts::of(txn) }.txn(txn)
 }
 
 struct Rehearsal<'a> {
     keyspace: &'a Keyspace,
-    answers: &'a Arc<Budget>,
+    memory_bytes_max: usize,
     caller: &'a CancelCheck,
     steps: Steps,
     is_final: bool,
@@ -96,13 +96,24 @@ impl Rehearsal<'_> {
         let own = self.puts.steps_in(&KeyRange::from_wire(&request.key, &request.range_end));
         self.steps.take(TXN_READ_STEPS_EACH + own)?;
         let Some(mut view) = self.view(request.revision) else { return Ok(()) };
-        let (caller, share) = (self.caller, self.answers.share());
-        let mut meter = Long { caller, share, bytes: 0, bytes_max: limits::TXN_ANSWER_BYTES_MAX };
-        match query::range_in_pieces(&mut view, request, &mut meter) {
-            // Apply will refuse these, too.
-            Ok(_) | Err(Error::Compacted | Error::ResponseTooLarge(..)) => Ok(()),
-            Err(error) => Err(error),
+        let (mut scan, mut memory_bytes) = (Scan::new(request, limits::TXN_ANSWER_BYTES_MAX), 0);
+        while !scan.is_done() {
+            self.caller.check()?;
+            match scan.step(&mut view, STEP_PAIRS_MAX, PIECE_BYTES) {
+                // Apply will refuse these, too.
+                Err(Error::Compacted | Error::ResponseTooLarge(..)) => break,
+                stepped => stepped?,
+            }
+            for (kv, unread) in std::mem::take(&mut scan.found).joined() {
+                memory_bytes += kv.key.len() + kv.value.len() + limits::PAIR_OVERHEAD_BYTES;
+                // Members of 0.5.0 read these values in apply.
+                self.steps.take(unread.map_or(0, |value| value.len) / TXN_READ_BYTES_PER_STEP)?;
+            }
+            if memory_bytes.max(scan.sorted_bytes()) > self.memory_bytes_max {
+                return Err(Error::AnswerTooLarge(self.memory_bytes_max));
+            }
         }
+        Ok(())
     }
 
     /// `None` if the revision is compacted, which apply will refuse.
@@ -181,11 +192,6 @@ impl View for Rehearsed<'_> {
         let first = piece.kvs.len().min(ReadTxn::STEPS_PER_CHECK);
         self.steps.take(first + bytes / TXN_READ_BYTES_PER_STEP)?;
         Ok(piece)
-    }
-
-    fn read_values(&mut self, unread: &mut [Unread], pairs: &mut [KeyValue]) -> Result<(), ReadError> {
-        self.steps.take(unread.iter().map(|value| value.len).sum::<usize>() / TXN_READ_BYTES_PER_STEP)?;
-        self.view.read_values(unread, pairs)
     }
 
     fn count(&mut self, range: &KeyRange) -> Result<i64, ReadError> {

@@ -1,19 +1,24 @@
-//! Runs `Range` requests and read-only transactions within bounds on time and memory.
+//! Runs `Range` requests and read-only transactions. A [`Read`] begins on the net thread, and goes on from where it is on
+//! another thread if it needs the disk or takes long. A short response has its pairs. A longer one is a [`LongMessage`].
 //!
-//! The [`Reader`](super::Reader) first calls [`range`] or [`txn`] with [`Short`] bounds on the net thread. That thread
-//! serves the client's connection and many other connections. If the read exceeds the bounds, the reader repeats the
-//! read on a thread pool with [`Long`] bounds. The functions here neither check permissions nor wait for Raft's read
-//! index.
+//! Each step of a list in key order becomes one piece of that message. While memory is ample, the piece keeps its keys.
+//! Otherwise it keeps only its first and last key, and is scanned again when it is sent. So such a list never waits for
+//! memory here. Only a list in another order has to keep all its keys.
 
-use daymark_core::budget::Share;
-use daymark_core::error::Error;
-use daymark_core::limits;
-use daymark_state::query::{self, Meter};
-use daymark_storage::mvcc::{Keyspace, ReadTxn};
+use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_api::etcdserverpb::response_op::Response;
+use daymark_core::error::Error;
+use daymark_core::limits;
+use daymark_core::lists::PAIRS_TAG;
+use daymark_core::request::Reply;
+use daymark_core::response::{LongMessage, LongReply, PIECE_BYTES, Piece, Reservation, ResponseMemory};
+use daymark_state::draft::{self, Draft};
+use daymark_state::query;
+use daymark_state::scan::{Pairs, STEP_PAIRS_MAX, Scan};
+use daymark_storage::mvcc::{Keyspace, Pin, ReadTxn};
 
 use super::header;
 use crate::pool::CancelCheck;
@@ -22,138 +27,257 @@ use crate::pool::CancelCheck;
 /// may contain many tombstones.
 const SHORT_TXN_RANGES_MAX: usize = 4;
 
-/// See [`Meter::unread_bytes_max`]. This is more than a page of 10,000 Pods.
-const UNREAD_BYTES_MAX: usize = 64 << 20;
-
-/// The bounds of one read. The [`Meter`] restricts the size of the response. The method `limit` restricts the work in
-/// the keyspace.
-pub trait Bounds: Meter {
-    /// Returns `view`, set up so that its reads stop when they exceed these bounds.
-    fn limit(&self, view: ReadTxn) -> ReadTxn;
+/// A read that can move between threads.
+pub trait Read: Send + 'static {
+    /// Reads to the end. After [`Error::ReadTooLong`], or a refusal to wait for the disk, the next call continues.
+    fn advance(&mut self, bounds: &mut Bounds<'_>) -> Result<(), Error>;
 }
 
-/// The bounds for a read on a net thread. Such a read delays all other calls on that thread. A read that takes more
-/// than about a millisecond fails with [`Error::ReadTooLong`].
-pub struct Short {
-    pieces_left: usize,
-    bytes_left: usize,
+/// What a [`Read`] may do on the calling thread.
+pub struct Bounds<'a> {
+    memory: &'a ResponseMemory,
+    /// Set on the pool, where a read goes on for as long as its caller waits. Elsewhere it has about a millisecond.
+    caller: Option<&'a CancelCheck>,
+    /// How many more bytes of pairs are returned with their values.
+    inline_bytes: usize,
+    /// For the pairs that are being sorted.
+    pub sort_memory: Option<Reservation>,
 }
 
-impl Short {
-    /// Creates bounds that allow `pieces` accesses to the keyspace. A request needs at least one access for each range
-    /// and each compare.
-    pub fn new(pieces: usize) -> Self {
-        Self { pieces_left: pieces, bytes_left: limits::RANGE_INLINE_BYTES_MAX }
+impl<'a> Bounds<'a> {
+    pub fn new(memory: &'a ResponseMemory, caller: Option<&'a CancelCheck>) -> Self {
+        let inline_bytes =
+            if memory.is_tight() { limits::SMALL_RESPONSE_BYTES } else { limits::RANGE_INLINE_BYTES_MAX };
+        Self { memory, caller, inline_bytes, sort_memory: None }
+    }
+
+    fn limit(&self, view: &ReadTxn) -> ReadTxn {
+        match self.caller {
+            Some(caller) => view.clone().while_wanted(caller.is_waiting()),
+            None => view.clone().within(limits::RANGE_INLINE_STEPS_MAX),
+        }
     }
 }
 
-impl Bounds for Short {
-    fn limit(&self, view: ReadTxn) -> ReadTxn {
-        view.within(limits::RANGE_INLINE_STEPS_MAX)
-    }
+/// One `Range` request.
+pub struct ListRead {
+    view: ReadTxn,
+    pub scan: Scan,
+    is_point: bool,
+    /// The most pairs of one step.
+    pub step_pairs_max: usize,
+    /// [`Read::advance`] pauses once the response has so many bytes.
+    pub pause_bytes: usize,
+    /// The bytes of the response that the caller has taken.
+    taken_bytes: usize,
+    /// Set once the read or its response is long.
+    pin: Option<Arc<Pin>>,
+    pub pieces: LongMessage,
 }
 
-impl Meter for Short {
-    fn charge(&mut self, bytes: usize) -> Result<(), Error> {
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+impl ListRead {
+    /// The read fails if the pairs exceed `bytes_max`.
+    pub fn new(view: ReadTxn, request: &pb::RangeRequest, bytes_max: usize) -> Self {
+        Self {
+            view,
+            scan: Scan::new(request, bytes_max),
+            is_point: request.range_end.is_empty(),
+            step_pairs_max: STEP_PAIRS_MAX,
+            pause_bytes: usize::MAX,
+            taken_bytes: 0,
+            pin: None,
+            pieces: LongMessage::default(),
+        }
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.view.revision()
+    }
+
+    /// Takes what has been read. The pairs are either in the response or in the message. Only the response at the end
+    /// has the `header`, the count and `more`.
+    fn take(&mut self, header: Option<pb::ResponseHeader>) -> (pb::RangeResponse, LongMessage) {
+        let kvs = std::mem::take(&mut self.scan.found.kvs).into_iter().map(query::pair).collect();
+        self.taken_bytes = self.scan.bytes;
+        let response = match self.scan.is_done() {
+            true => pb::RangeResponse { header, kvs, more: self.scan.more, count: self.scan.count },
+            false => pb::RangeResponse { kvs, ..Default::default() },
+        };
+        (response, std::mem::take(&mut self.pieces))
+    }
+
+    /// Takes what has been read as the reply to a `Range`, or as the next part of it.
+    pub fn take_reply(&mut self, header: Option<pb::ResponseHeader>) -> Reply {
+        let (response, mut pieces) = self.take(header);
+        if pieces.is_empty() {
+            return Reply::Range(response);
+        }
+        Reply::Long(LongReply::new(Reply::Range(response), &mut |_, _| std::mem::take(&mut pieces)))
+    }
+
+    fn pin(&mut self) -> Result<Arc<Pin>, Error> {
+        let pin = self.pin.take().map_or_else(|| self.view.pin().map(Arc::new), Ok)?;
+        Ok(self.pin.insert(pin).clone())
+    }
+
+    /// Turns the pairs that the scan has found into pieces.
+    fn store(&mut self, memory: &ResponseMemory) -> Result<(), Error> {
+        let (pin, revision, repetition) = (self.pin()?, self.revision(), self.scan.repetition());
+        let pairs = std::mem::take(&mut self.scan.found);
+        let Some(repeat) = repetition else {
+            let pairs = pairs.joined().map(|(kv, unread)| (query::pair(kv), unread));
+            self.pieces.append(draft::keep_pairs(PAIRS_TAG, pairs, &pin, memory));
+            return Ok(());
+        };
+        let draft = draft_of(pairs);
+        if memory.is_ample(draft.memory_bytes()) {
+            self.pieces.push(draft.into_piece(&pin, memory));
+            return Ok(());
+        }
+        self.pieces.push(Piece::stored(draft.byte_len(), move || {
+            let (mut scan, mut view) = (repeat(), pin.read(revision));
+            while !scan.is_done() {
+                scan.step(&mut view, STEP_PAIRS_MAX, 2 * PIECE_BYTES)?;
+            }
+            draft_of(scan.found).complete(&pin)
+        }));
         Ok(())
     }
 
-    fn give_back(&mut self, _bytes: usize) {}
+    /// Takes a step on the pool.
+    fn long_step(&mut self, view: &mut ReadTxn, bounds: &mut Bounds<'_>) -> Result<(), Error> {
+        self.pin()?;
+        let mut room = PIECE_BYTES;
+        match self.scan.bytes - self.taken_bytes {
+            short @ ..=limits::RANGE_INLINE_BYTES_MAX => room -= short,
+            _ => self.store(bounds.memory)?,
+        }
+        self.scan.step(view, self.step_pairs_max, if self.is_point { bounds.inline_bytes } else { room })?;
+        if self.scan.sorted_bytes() > PIECE_BYTES {
+            let reservation = bounds.sort_memory.get_or_insert_with(|| bounds.memory.kept.count(0));
+            reservation.grow_to(self.scan.sorted_bytes())?;
+            if !bounds.memory.is_ample(PIECE_BYTES) {
+                self.scan.sort_without_values();
+            }
+        }
+        Ok(())
+    }
+}
 
-    fn next_piece(&mut self) -> Result<usize, Error> {
-        if self.pieces_left == 0 || self.bytes_left == 0 {
+impl Read for ListRead {
+    fn advance(&mut self, bounds: &mut Bounds<'_>) -> Result<(), Error> {
+        let mut view = bounds.limit(&self.view);
+        while !self.scan.is_done() && (self.scan.bytes < self.pause_bytes || !self.scan.has_pairs_left()) {
+            match bounds.caller {
+                Some(caller) => caller.check().and_then(|()| self.long_step(&mut view, bounds))?,
+                None if self.scan.count > 0 && self.scan.has_pairs_left() => return Err(Error::ReadTooLong),
+                None => self.scan.step(&mut view, self.step_pairs_max, bounds.inline_bytes)?,
+            }
+        }
+        let (bytes, Pairs { kvs, unread }) = (self.scan.bytes - self.taken_bytes, &mut self.scan.found);
+        if bytes > bounds.inline_bytes || !self.pieces.is_empty() || unread.iter().any(|value| value.is_by_key) {
+            self.store(bounds.memory)?;
+            self.pieces.is_quick = bounds.caller.is_none();
+        } else if !unread.is_empty() {
+            // This may fail halfway, and the scan's pairs must then still lack all their values.
+            let mut complete = kvs.clone();
+            view.read_values(&mut unread.clone(), &mut complete)?;
+            self.scan.found = Pairs { kvs: complete, unread: Vec::new() };
+        }
+        bounds.inline_bytes = bounds.inline_bytes.saturating_sub(bytes);
+        Ok(())
+    }
+}
+
+fn draft_of(pairs: Pairs) -> Draft {
+    let mut draft = Draft::default();
+    pairs.joined().for_each(|(kv, unread)| draft.put_pair(PAIRS_TAG, &query::pair(kv), unread));
+    draft
+}
+
+/// A read-only transaction at the revision of `now`. Its ranges may name another revision.
+pub struct TxnRead {
+    keyspace: Arc<Keyspace>,
+    now: ReadTxn,
+    request: Arc<pb::TxnRequest>,
+    /// How many compares have held.
+    compared: usize,
+    succeeded: bool,
+    /// The ranges that are done, and the one in progress.
+    responses: Vec<(pb::RangeResponse, LongMessage)>,
+    list: Option<ListRead>,
+    /// What is left of the largest response.
+    bytes_left: usize,
+}
+
+impl TxnRead {
+    pub fn new(keyspace: Arc<Keyspace>, now: ReadTxn, request: Arc<pb::TxnRequest>, bytes_left: usize) -> Self {
+        Self { keyspace, now, request, compared: 0, succeeded: true, responses: Vec::new(), list: None, bytes_left }
+    }
+
+    /// Whether it compares only single keys, and reads only a few key ranges.
+    fn may_be_short(&self) -> bool {
+        let ranges = |ops: &[pb::RequestOp]| ranges(ops).filter(|range| !range.range_end.is_empty()).count();
+        self.request.compare.iter().all(|compare| compare.range_end.is_empty())
+            && ranges(&self.request.success).max(ranges(&self.request.failure)) <= SHORT_TXN_RANGES_MAX
+    }
+
+    pub fn into_reply(self, memory: &ResponseMemory) -> Reply {
+        let operation = |range| pb::ResponseOp { response: Some(Response::ResponseRange(range)) };
+        let (responses, lists): (Vec<_>, Vec<_>) =
+            self.responses.into_iter().map(|(range, pieces)| (operation(range), pieces)).unzip();
+        let reply =
+            Reply::Txn(pb::TxnResponse { header: header(self.now.revision()), succeeded: self.succeeded, responses });
+        if lists.iter().all(LongMessage::is_empty) {
+            return reply;
+        }
+        let is_quick = lists.iter().all(|pieces| pieces.is_empty() || pieces.is_quick);
+        let mut lists = lists.into_iter();
+        let mut long = LongReply::new(reply, &mut |_, kvs| {
+            let short = prost::Message::encode_to_vec(&pb::RangeResponse { kvs, ..Default::default() });
+            lists.next().unwrap_or_default().after(memory.kept.count(short.len()).attach(short))
+        });
+        long.body.is_quick = is_quick;
+        Reply::Long(long)
+    }
+}
+
+impl Read for TxnRead {
+    fn advance(&mut self, bounds: &mut Bounds<'_>) -> Result<(), Error> {
+        if bounds.caller.is_none() && !self.may_be_short() {
             return Err(Error::ReadTooLong);
         }
-        self.pieces_left -= 1;
-        Ok(self.bytes_left)
-    }
-}
-
-/// The bounds for a read on the thread pool. Such a read has no time limit, but it stops soon after the client has
-/// stopped waiting. The size of the response is limited.
-pub struct Long<'a> {
-    /// Tells whether the client still waits for the response.
-    pub caller: &'a CancelCheck,
-    /// The reservation for the response in the member's memory budget.
-    pub share: Share,
-    /// The encoded size of the key-value pairs in the response so far.
-    pub bytes: usize,
-    /// The limit for `bytes`. Above this limit, the read fails with [`Error::ResponseTooLarge`].
-    pub bytes_max: usize,
-}
-
-impl Bounds for Long<'_> {
-    fn limit(&self, view: ReadTxn) -> ReadTxn {
-        view.while_wanted(self.caller.is_waiting())
-    }
-}
-
-impl Meter for Long<'_> {
-    fn charge(&mut self, bytes: usize) -> Result<(), Error> {
-        self.bytes += bytes;
-        if self.bytes > self.bytes_max {
-            return Err(Error::ResponseTooLarge(self.bytes, self.bytes_max));
+        while let Some(compare) = self.request.compare.get(self.compared).filter(|_| self.succeeded) {
+            bounds.caller.map(CancelCheck::check).transpose()?;
+            self.succeeded = query::all_hold(&mut bounds.limit(&self.now), std::slice::from_ref(compare))?;
+            self.compared += 1;
         }
-        self.share.grow_for_read(query::memory(bytes))
-    }
-
-    fn give_back(&mut self, bytes: usize) {
-        self.bytes -= bytes;
-        self.share.shrink(query::memory(bytes));
-    }
-
-    fn next_piece(&mut self) -> Result<usize, Error> {
-        self.caller.check()?;
-        Ok(limits::RANGE_PIECE_BYTES)
-    }
-
-    fn unread_bytes_max(&self) -> usize {
-        // Unread values do not show in the measured memory yet, and several reads may run at once.
-        daymark_core::memory::spare_bytes().map_or(UNREAD_BYTES_MAX, |spare| UNREAD_BYTES_MAX.min(spare / 64))
-    }
-}
-
-/// Answers a Range, without the response header.
-pub fn range(view: &ReadTxn, request: &pb::RangeRequest, bounds: &mut impl Bounds) -> Result<pb::RangeResponse, Error> {
-    query::range_in_pieces(&mut bounds.limit(view.clone()), request, bounds)
-}
-
-/// Whether a read-only transaction is worth trying with [`Short`] bounds. That is the case if the transaction compares
-/// only single keys and reads only a few key ranges.
-pub fn may_be_short(request: &pb::TxnRequest) -> bool {
-    let ranges = |ops: &[pb::RequestOp]| ranges(ops).filter(|range| !range.range_end.is_empty()).count();
-    request.compare.iter().all(|compare| compare.range_end.is_empty())
-        && ranges(&request.success).max(ranges(&request.failure)) <= SHORT_TXN_RANGES_MAX
-}
-
-/// Answers a read-only transaction at the revision of `now`. Ranges may name another revision.
-pub fn txn(
-    keyspace: &Keyspace,
-    now: &ReadTxn,
-    request: &pb::TxnRequest,
-    bounds: &mut impl Bounds,
-) -> Result<pb::TxnResponse, Error> {
-    let (revision, compact_revision) = (now.revision(), keyspace.compact_revision());
-    let mut view = bounds.limit(now.clone());
-    let mut succeeded = true;
-    for compare in &request.compare {
-        bounds.next_piece()?;
-        succeeded = query::all_hold(&mut view, std::slice::from_ref(compare))?;
-        if !succeeded {
-            break;
+        let (revision, compact_revision) = (self.now.revision(), self.keyspace.compact_revision());
+        let ops = if self.succeeded { &self.request.success } else { &self.request.failure };
+        ranges(ops).try_for_each(|range| query::check_revision_in_txn(range.revision, revision, compact_revision))?;
+        for request in ranges(ops).skip(self.responses.len()) {
+            if bounds.caller.is_none() && bounds.inline_bytes == 0 {
+                return Err(Error::ReadTooLong);
+            }
+            let list = match &mut self.list {
+                Some(list) => list,
+                None => {
+                    let other = (request.revision > 0).then(|| self.keyspace.read(request.revision)).transpose()?;
+                    let view = other.unwrap_or_else(|| self.now.clone());
+                    self.list.insert(ListRead::new(view, request, self.bytes_left))
+                }
+            };
+            list.advance(bounds)?;
+            self.bytes_left -= list.scan.bytes;
+            self.responses.push(list.take(header(revision)));
+            // The keys of a sorted range now count as its pieces, so the next one has to find memory of its own.
+            if list.scan.sorted_bytes() > PIECE_BYTES {
+                bounds.sort_memory = None;
+            }
+            self.list = None;
         }
+        Ok(())
     }
-    let ops = if succeeded { &request.success } else { &request.failure };
-    ranges(ops).try_for_each(|range| query::check_revision_in_txn(range.revision, revision, compact_revision))?;
-    let mut responses = Vec::with_capacity(ops.len());
-    for request in ranges(ops) {
-        let other = if request.revision > 0 { Some(keyspace.read(request.revision)?) } else { None };
-        let mut response = range(other.as_ref().unwrap_or(now), request, bounds)?;
-        response.header = header(revision);
-        responses.push(pb::ResponseOp { response: Some(Response::ResponseRange(response)) });
-    }
-    Ok(pb::TxnResponse { header: header(revision), succeeded, responses })
 }
 
 fn ranges(ops: &[pb::RequestOp]) -> impl Iterator<Item = &pb::RangeRequest> {
@@ -161,111 +285,4 @@ fn ranges(ops: &[pb::RequestOp]) -> impl Iterator<Item = &pb::RangeRequest> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use daymark_core::budget::Budget;
-    use daymark_storage::LogId;
-    use daymark_storage::backend::MemBackend;
-    use daymark_storage::mvcc::ReadError;
-    use prost::Message;
-
-    use super::*;
-
-    const KEYS: i64 = 40;
-
-    /// A keyspace that is read in several pieces. All keys have version 1, but different revisions and value lengths.
-    fn keyspace() -> Arc<Keyspace> {
-        let (keyspace, mut writer) = Keyspace::open(MemBackend::new()).expect("an empty keyspace");
-        for n in 0..KEYS {
-            let mut txn = writer.begin();
-            let value = vec![b'v'; limits::RANGE_PIECE_BYTES / 8 + (n as usize * 7) % 5];
-            txn.put(format!("k{:02}", (n * 11) % KEYS).into(), value.into(), 0).expect("put");
-            let _changes = txn.finish();
-        }
-        writer.commit(LogId { term: 1, index: 1 }).expect("committed");
-        writer.publish();
-        keyspace
-    }
-
-    fn all() -> pb::RangeRequest {
-        pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
-    }
-
-    fn scan(keyspace: &Keyspace, request: &pb::RangeRequest, bytes_max: usize) -> Result<pb::RangeResponse, Error> {
-        let (view, share) = (keyspace.read(0).expect("the current revision"), Arc::<Budget>::default().share());
-        range(&view, request, &mut Long { caller: &CancelCheck::waits(), share, bytes: 0, bytes_max })
-    }
-
-    /// The keyspace can also read everything at once, as it does in transactions.
-    fn at_once(keyspace: &Keyspace, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ReadError> {
-        query::range(&mut keyspace.read(0).expect("the current revision"), request)
-    }
-
-    #[test]
-    fn in_pieces_the_answer_is_what_it_is_at_once() {
-        let keyspace = keyspace();
-        for limit in [0, 1, 7, 8, 9, 39, 40, 41, i64::MAX] {
-            for (sort_order, sort_target) in [(0, 0), (1, 0), (2, 0), (0, 3), (1, 3), (2, 4), (2, 2)] {
-                for (min_mod_revision, max_mod_revision) in [(0, 0), (20, 0), (0, 9), (12, 15), (99, 0)] {
-                    for (keys_only, count_only) in [(false, false), (true, false), (false, true)] {
-                        let request = pb::RangeRequest {
-                            limit,
-                            sort_order,
-                            sort_target,
-                            min_mod_revision,
-                            max_mod_revision,
-                            keys_only,
-                            count_only,
-                            ..all()
-                        };
-                        let expected = at_once(&keyspace, &request).expect("an answer");
-                        assert_eq!(scan(&keyspace, &request, usize::MAX), Ok(expected), "{request:?}");
-                    }
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn an_answer_that_cannot_be_sent_is_refused_while_it_is_built() {
-        let keyspace = keyspace();
-        let length = at_once(&keyspace, &all()).expect("an answer").encoded_len();
-        // The rest is the number of keys.
-        let pairs = length - pb::RangeResponse { count: KEYS, ..Default::default() }.encoded_len();
-        assert!(scan(&keyspace, &all(), pairs).is_ok());
-        let error = scan(&keyspace, &all(), pairs - 1).expect_err("too large");
-        assert_eq!(error, Error::ResponseTooLarge(pairs, pairs - 1));
-        assert_eq!(error.code(), daymark_core::error::Code::ResourceExhausted);
-        let words = format!("grpc: trying to send message larger than max ({pairs} vs. {})", pairs - 1);
-        assert_eq!(error.text(), words);
-        assert!(scan(&keyspace, &pb::RangeRequest { keys_only: true, ..all() }, 2000).is_ok());
-        // For a sorted answer, only the requested pairs and one more count.
-        let oldest = |limit| pb::RangeRequest { limit, sort_order: 1, sort_target: 3, ..all() };
-        let room = 3 * limits::RANGE_PIECE_BYTES / 8 + 1000;
-        assert_eq!(scan(&keyspace, &oldest(2), room).map(|answer| answer.kvs.len()), Ok(2));
-        assert!(matches!(scan(&keyspace, &oldest(3), room), Err(Error::ResponseTooLarge(..))));
-    }
-
-    #[test]
-    fn nothing_more_is_read_for_a_caller_that_has_gone() {
-        let keyspace = keyspace();
-        let (view, share) = (keyspace.read(0).expect("the current revision"), Arc::<Budget>::default().share());
-        let mut bounds = Long { caller: &CancelCheck::gone(), share, bytes: 0, bytes_max: usize::MAX };
-        assert_eq!(range(&view, &all(), &mut bounds), Err(Error::Canceled));
-    }
-
-    #[test]
-    fn an_answer_that_needs_too_much_memory_is_refused() {
-        let keyspace = keyspace();
-        let view = keyspace.read(0).expect("the current revision");
-        let budget = Budget::new(1 << 30, 4 * limits::RANGE_PIECE_BYTES);
-        let read = |request| {
-            let share = budget.share();
-            range(&view, &request, &mut Long { caller: &CancelCheck::waits(), share, bytes: 0, bytes_max: usize::MAX })
-        };
-        assert_eq!(read(all()), Err(Error::AnswerTooLarge(4 * limits::RANGE_PIECE_BYTES)));
-        assert!(read(pb::RangeRequest { keys_only: true, ..all() }).is_ok());
-        assert_eq!(budget.used(), 0);
-    }
-}
+mod tests;

@@ -18,24 +18,25 @@
 
 use std::cell::RefCell;
 use std::future::pending;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use daymark_api::daymark::v1::{self as pb, watch_request::Request as Message};
 use daymark_api::etcdserverpb::WatchResponse;
 use daymark_core::error::Error;
 use daymark_core::request::{Backlog, Context, Reply, Request, RequestStream, Sink};
+use daymark_core::response::Piece;
 use daymark_state::apply::state::bookmarks::live;
-use daymark_state::apply::state::bookmarks::rows::{self, Oversize, Page};
+use daymark_state::apply::state::bookmarks::rows::{self, Page};
 use daymark_state::published::Published;
 use daymark_state::watch::bookmark::{BookmarkWatcher, share_backlog};
 use daymark_state::watch::catch_up::BlockingPool;
+use daymark_state::watch::large_revision::EventSpan;
 use daymark_state::watch::{Engine, encode};
-use daymark_storage::mvcc::{KeyRange, Keyspace, layout};
+use daymark_storage::mvcc::{KeyRange, Keyspace, OwnedTables, Pin, PinnedTables, layout};
 use futures_util::StreamExt;
-use prost::encoding::decode_varint;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::queue::Execute;
@@ -125,7 +126,7 @@ impl BookmarkWatches {
         let mut ended = self.published.bookmark_ended.subscribe();
         self.load_small_page(&position).await?;
         // A bookmark that cannot be resumed gets no first response.
-        position.read(keyspace, position.next_revision - 1, 0, Oversize::Omit)?;
+        position.read(keyspace, position.next_revision - 1, 0)?;
         sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
         let mut has_caught_up = false;
         loop {
@@ -135,7 +136,7 @@ impl BookmarkWatches {
             }
             self.load_small_page(&position).await?;
             let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv, position.start.fragment);
-            let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES, Oversize::Omit)?;
+            let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES)?;
             self.send(page, &mut position, sink, &backlog);
             if position.next_revision <= watcher.after {
                 drop(watcher);
@@ -174,7 +175,7 @@ impl BookmarkWatches {
             keyspace.meta(layout::POSITION_KEY)?;
             if let Some(record) = rows::record(keyspace, &name)? {
                 let revisions = next_revision.max(record.bookmark.revision + 1)..=keyspace.current_revision();
-                Page::read(keyspace, record.journal, revisions, SMALL_PAGE_BYTES, Oversize::Omit)?;
+                Page::read(keyspace, record.journal, revisions, SMALL_PAGE_BYTES)?;
             }
             Ok(())
         };
@@ -193,13 +194,19 @@ impl BookmarkWatches {
             if sink.is_closed() {
                 return Ok(());
             }
-            let _turn = self.reads.acquire().await.map_err(|_| Error::Stopped)?;
+            let turn = self.reads.acquire().await.map_err(|_| Error::Stopped)?;
             let (keyspace, from, (answer, answered)) =
                 (self.published.keyspace.clone(), position.clone(), oneshot::channel());
             let (to, bytes_max) = (keyspace.current_revision(), backlog.room().clamp(SMALL_PAGE_BYTES, PAGE_BYTES));
             // The call may have ended meanwhile.
-            self.pool.run(Box::new(move || drop(answer.send(from.read(&keyspace, to, bytes_max, Oversize::Include)))));
-            self.send(answered.await.map_err(|_| Error::Stopped)??, position, sink, backlog);
+            self.pool.run(Box::new(move || drop(answer.send(from.read_any(&keyspace, to, bytes_max)))));
+            let (page, large) = answered.await.map_err(|_| Error::Stopped)??;
+            drop(turn);
+            self.send(page, position, sink, backlog);
+            if !large.is_empty() {
+                self.send_large(large, position, sink);
+                sink.wait_for_reader().await;
+            }
             if position.next_revision > to {
                 return Ok(());
             }
@@ -213,12 +220,20 @@ impl BookmarkWatches {
         }
         let (mut response, events) = (encode::message(&self.progress(page.last_revision)), backlog.count(page.events));
         (self.engine.borrow().on_events)(sink, events.len(), false, &|| position.range.clone());
-        let fragment_bytes = self.engine.borrow().options.fragment_bytes;
-        if position.start.fragment && response[0].len() + events.len() >= fragment_bytes {
-            return each_event(events).fragments(response.remove(0), fragment_bytes, |parts| sink.push(parts));
-        }
         response.push(events);
         sink.push(response);
+    }
+
+    /// Sends the `events` of the next revision.
+    fn send_large(&self, events: Vec<Piece>, position: &mut Position, sink: &Sink) {
+        let (engine, prefix) =
+            (self.engine.borrow(), encode::message(&self.progress(position.next_revision)).remove(0));
+        let bytes_max = if position.start.fragment { engine.options.fragment_bytes } else { usize::MAX };
+        for message in encode::long_fragments(prefix, &events, bytes_max) {
+            (engine.on_events)(sink, message.byte_len(), false, &|| position.range.clone());
+            sink.push_long(message);
+        }
+        position.next_revision += 1;
     }
 
     /// A response that says that all events up to `revision` have been sent.
@@ -238,30 +253,47 @@ impl Position {
 
     /// Reads the next page, up to the published revision `to`. It reads the bookmark and its events at one moment, so a
     /// page never lacks events that were deleted meanwhile.
-    fn read(&self, keyspace: &Keyspace, to: i64, bytes_max: usize, oversize: Oversize) -> Result<Page, Error> {
-        let pin = keyspace.pin();
-        let tables = pin.tables()?;
-        let record = rows::record(&tables, &self.start.name)?;
+    fn read(&self, keyspace: &Keyspace, to: i64, bytes_max: usize) -> Result<Page, Error> {
+        Ok(self.read_from(&keyspace.pin().tables()?, to, bytes_max)?.0)
+    }
+
+    /// As [`Self::read`]. If the page is empty because the revision after it is too large, also returns the events of
+    /// that revision. They stay readable even if they are acknowledged while they are sent.
+    fn read_any(&self, keyspace: &Keyspace, to: i64, bytes_max: usize) -> Result<(Page, Vec<Piece>), Error> {
+        let tables = Arc::new(OwnedTables::try_new(keyspace.pin(), Pin::tables)?);
+        let (page, journal) = self.read_from(tables.borrow_dependent(), to, bytes_max)?;
+        let (revision, mut spans) = (page.last_revision + 1, Vec::new());
+        if page.events.is_empty() && revision <= to {
+            rows::for_each_event(tables.borrow_dependent(), journal, [(revision, 0), (revision + 1, 0)], |row| {
+                EventSpan::add(&mut spans, row.sub, row.event.len());
+                ControlFlow::Continue(())
+            })?;
+        }
+        let piece = |span: EventSpan| {
+            let (tables, positions) = (tables.clone(), [(revision, span.first_sub), (revision, span.last_sub + 1)]);
+            Piece::stored(span.bytes, move || {
+                let mut events = Vec::with_capacity(span.bytes);
+                rows::for_each_event(tables.borrow_dependent(), journal, positions, |row| {
+                    events.extend_from_slice(row.event);
+                    ControlFlow::Continue(())
+                })?;
+                Ok(events.into())
+            })
+        };
+        Ok((page, spans.into_iter().map(piece).collect()))
+    }
+
+    /// Also returns the id of the journal.
+    fn read_from(&self, tables: &PinnedTables<'_>, to: i64, bytes_max: usize) -> Result<(Page, i64), Error> {
+        let record = rows::record(tables, &self.start.name)?;
         let record = live(record.as_ref(), self.start.id)?;
         // A watch without a start revision skips acknowledged events. A watch with one must not skip any.
         if record.bookmark.revision >= self.next_revision && self.start.start_revision != 0 {
             return Err(Error::BookmarkAhead);
         }
         let from = self.next_revision.max(record.bookmark.revision + 1);
-        Ok(Page::read(&tables, record.journal, from..=to, bytes_max, oversize)?)
+        Ok((Page::read(tables, record.journal, from..=to, bytes_max)?, record.journal))
     }
-}
-
-/// Splits the events of a page. Each one is a tag of one byte, a length, and that many bytes.
-fn each_event(mut events: Bytes) -> encode::Payload {
-    let mut payload = encode::Payload::default();
-    while !events.is_empty() {
-        let mut rest = &events[1..];
-        let length = decode_varint(&mut rest).expect("apply has encoded it") as usize;
-        let end = events.len() - rest.len() + length;
-        payload.push(events.split_to(end));
-    }
-    payload
 }
 
 /// Passes on the highest acknowledged revision. Returns only if a request is wrong.

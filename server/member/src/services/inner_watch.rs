@@ -54,13 +54,15 @@ impl InnerWatch {
     }
 
     async fn take(&self) -> Option<Bytes> {
-        poll_fn(|context| match self.sink.take(context.waker()) {
-            NextMessage::Message(parts) => Poll::Ready(Some(parts.concat().into())),
-            NextMessage::End(_) => Poll::Ready(None),
-            NextMessage::Long(_) => unreachable!("no large previous values are watched"),
+        let next = poll_fn(|context| match self.sink.take(context.waker()) {
             NextMessage::Pending => Poll::Pending,
-        })
-        .await
+            next => Poll::Ready(next),
+        });
+        match next.await {
+            NextMessage::Message(parts) => Some(parts.concat().into()),
+            NextMessage::Long(long) => long.read_whole().await.ok(),
+            NextMessage::End(_) | NextMessage::Pending => None,
+        }
     }
 }
 

@@ -11,11 +11,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
-use daymark_core::budget::Budget;
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Reply, Request};
+use daymark_core::response::ResponseMemory;
 use daymark_core::timeline::Timeline;
 use daymark_state::published::Published;
 use daymark_storage::StorageError;
@@ -44,7 +44,7 @@ const TENANT_TXN_READ_STEPS_MAX: usize = 1 << 17;
 pub struct Kv {
     pub reader: Rc<Reader>,
     pub published: Arc<Published>,
-    pub answers: Arc<Budget>,
+    pub answers: Arc<ResponseMemory>,
     pub pool: Pool,
     pub proposer: Rc<Proposer>,
     /// Checks after a read that the permissions which allowed the read have not changed meanwhile.
@@ -61,17 +61,17 @@ impl Kv {
     /// authorized, because the data may then be newer than the permissions that allowed the read.
     pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
         let _step = Timeline::step("read");
-        let response = self.reader.range(request).await?;
+        let reply = self.reader.range(request).await?;
         self.access.confirm(caller.as_ref())?;
-        Ok(Reply::Range(response))
+        Ok(reply)
     }
 
     /// Answers a transaction that only reads. The read barrier and `caller` are handled as in [`Kv::range`].
     pub async fn read_only_txn(&self, caller: Option<Identity>, request: pb::TxnRequest) -> Result<Reply, Error> {
         let _step = Timeline::step("read");
-        let response = self.reader.txn(request).await?;
+        let reply = self.reader.txn(request).await?;
         self.access.confirm(caller.as_ref())?;
-        Ok(Reply::Txn(response))
+        Ok(reply)
     }
 
     /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
@@ -99,14 +99,7 @@ impl Kv {
             Request::Txn(txn) => self.proposer.submit(Kind::Txn, weight, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
-        let mut submitted = submitted?;
-        let result = self.proposer.answer(&mut submitted).await;
-        match submitted.held.take() {
-            Some(held) if held.incomplete.is_some() || self.answers.is_tight(held.bytes) => {
-                Box::pin(self.reader.finish_write(result, held)).await
-            }
-            _ => result,
-        }
+        self.proposer.answer(&mut submitted?).await
     }
 
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,
@@ -115,9 +108,8 @@ impl Kv {
     async fn check_reads(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
         let (_waits, caller) = CancelOnDrop::begin();
         let steps_max = limits::RANGE_INLINE_STEPS_MAX;
-        // Short reads do not count against the memory for answers, because all of that may be in use.
         let short = move |keyspace: &Keyspace, txn: &pb::TxnRequest| {
-            rehearsal::rehearse(keyspace, txn, steps_max, false, &Arc::default(), &caller)
+            rehearsal::rehearse(keyspace, txn, steps_max, false, usize::MAX, &caller)
         };
         let rehearsed = match at_once(|| short(self.reader.keyspace(), txn)) {
             Some(result) => result,
@@ -129,12 +121,12 @@ impl Kv {
         if rehearsed.is_ok() {
             return Ok(());
         }
-        let (keyspace, answers) = (self.published.keyspace.clone(), self.answers.clone());
+        let (keyspace, bytes_max) = (self.published.keyspace.clone(), self.answers.kept.bytes_max());
         let is_guest = self.published.tenant.is_some() && !Payer::current().is_host;
         let steps_max = if is_guest { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
         let txn = txn.clone();
         self.pool
-            .run_for_write(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, &answers, caller))
+            .run_for_write(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, bytes_max, caller))
             .await
     }
 

@@ -109,7 +109,7 @@ impl Kamaji<'_> {
         let Some(name) = self.granted(user).filter(|name| was_client && self.slot(name).is_none()) else {
             return Ok(false);
         };
-        Ok(self.0.zero.reader.range(&count_of(&name)).await?.count == 0)
+        Ok(self.0.zero.reader.count(&count_of(&name)).await? == 0)
     }
 
     /// Refuses to grant a second prefix to a user that has a tenant. Its certificate reaches only one.
@@ -166,7 +166,7 @@ impl Kamaji<'_> {
     /// Creates the tenant `name`, unless it exists or its prefix has keys in tenant zero.
     async fn create(self, context: &Context, name: &str, client_names: Vec<String>) -> Result<(), Error> {
         let is_taken = self.0.tenants.registry.index().by_name.contains_key(name);
-        if is_taken || self.0.zero.reader.range(&count_of(name)).await?.count > 0 {
+        if is_taken || self.0.zero.reader.count(&count_of(name)).await? > 0 {
             return Ok(());
         }
         let defaults = self.0.tenants.registry.index().defaults.clone().unwrap_or_default();

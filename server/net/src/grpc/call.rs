@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_core::backlog::Caller;
-use daymark_core::budget::Budget;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
 use daymark_core::messages;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
+use daymark_core::response::{LongMessage, ResponseMemory, Window};
 use daymark_core::rpc::{Rpc, RpcKind};
 use daymark_core::subject::{self, Subject, address_text};
 use daymark_core::text;
@@ -27,12 +27,12 @@ use futures_util::stream::LocalBoxStream;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep_until, timeout_at};
 
-use super::framing::PREFIX_BYTES;
+use super::framing::{self, PREFIX_BYTES};
 use super::kept_keys::KeptKeys;
 use super::status::Status;
 use super::{health, methods, txn_size};
 use crate::handler::{Handler, IS_THROTTLED, Served};
-use crate::http2::{Rest, STREAM_WINDOW_BYTES};
+use crate::http2::STREAM_WINDOW_BYTES;
 use crate::partial_requests::Received;
 use crate::thread::NetThread;
 use crate::traces::{EndedCall, Trace};
@@ -69,9 +69,8 @@ pub(crate) struct Call<D: Handler> {
     /// How many keys a range has found or deleted.
     response_count: u32,
     trace: Option<Box<Trace>>,
-    /// Whether [`Call::unary`] may return only the beginning of a response, and leave the `rest` here.
-    pub(super) sends_pieces: bool,
-    pub(super) rest: Option<Box<Rest>>,
+    /// A long response. [`Call::unary`] then returns only its prefix.
+    pub rest: Option<Window>,
 }
 
 impl<D: Handler> Drop for Call<D> {
@@ -118,13 +117,12 @@ impl<D: Handler> Call<D> {
             request_bytes: 0,
             response_count: 0,
             trace,
-            sends_pieces: false,
             rest: None,
         }
     }
 
     /// The member's limit on the memory of responses that are being built or wait to be sent.
-    pub fn reply_budget(&self) -> &Arc<Budget> {
+    pub fn response_memory(&self) -> &Arc<ResponseMemory> {
         &self.thread.options.answers
     }
 
@@ -232,7 +230,7 @@ impl<D: Handler> Call<D> {
 
     /// The length of the response that begins with `message`, without its prefix.
     fn response_bytes(&self, message: &Bytes) -> usize {
-        message.len() - PREFIX_BYTES + self.rest.as_ref().map_or(0, |rest| rest.bytes)
+        message.len() - PREFIX_BYTES + self.rest.as_ref().map_or(0, Window::bytes_left)
     }
 
     fn count_answer(&mut self, result: &Result<Bytes, Status>) {
@@ -326,7 +324,7 @@ impl<D: Handler> Call<D> {
         // for a lock does.
         let mut memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
-        let mut reply = if self.waits_for_others {
+        let reply = if self.waits_for_others {
             until_stopped(&self.thread, Box::pin(call)).await?
         } else if D::REQUEST_MEMORY_HOLD_MAX.is_some() && memory.is_some() {
             Box::pin(release_if_slow::<D>(memory.take(), call)).await?
@@ -335,23 +333,48 @@ impl<D: Handler> Call<D> {
         } else {
             call.await?
         };
-        match &reply {
+        match reply.outline() {
             Reply::Txn(txn) if self.is_read_only_txn => self.thread.counters.read_only_txn(txn.responses.len()),
             Reply::Range(range) => self.response_count = range.count as u32,
             Reply::DeleteRange(delete) => self.response_count = delete.deleted as u32,
             _ => {}
         }
-        let message = if self.sends_pieces
-            && let Reply::Range(list) = &mut reply
-            && let Some((first, rest)) = super::long_list::split(list)
-        {
-            self.rest = Some(rest);
-            first
-        } else {
-            methods::encode(reply, self.reply_budget()).await?
-        };
+        if let Reply::Long(long) = reply {
+            // Other clients' requests must not wait until this one's response has its turn.
+            drop(memory);
+            return Ok(Box::pin(self.begin_long(long.into_message())).await?);
+        }
+        let message = methods::encode(&reply);
         check_sendable(self.response_bytes(&message), limits::RESPONSE_BYTES_MAX)?;
         Ok(message)
+    }
+
+    /// Waits until the beginning of `message` has been read, and returns its prefix.
+    async fn begin_long(&mut self, message: LongMessage) -> Result<Bytes, Error> {
+        check_sendable(message.byte_len(), limits::RESPONSE_BYTES_MAX)?;
+        // Even their plans would exhaust the memory if there were no end to unread responses.
+        self.response_memory().keep(limits::SMALL_RESPONSE_BYTES, false).map_err(|lost| match self.only_reads() {
+            true => Error::AnswersTooLarge(self.response_memory().kept.bytes_max()),
+            false => lost,
+        })?;
+        let mut prefix = Vec::new();
+        framing::put_prefix(&mut prefix, message.byte_len());
+        let window = Window::open(message, self.response_memory(), None);
+        window.next(0).await.map_err(|error| error.of_unsent_response(self.only_reads()))?;
+        self.rest = Some(window);
+        Ok(prefix.into())
+    }
+
+    /// Appends a long response of up to `bytes_max` to its prefix in `framed`, if memory is ample.
+    pub async fn join_rest(&mut self, framed: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+        let fits = |bytes| bytes <= bytes_max && self.thread.options.answers.is_ample(bytes);
+        let Some(rest) = self.rest.take_if(|rest| fits(rest.bytes_left())) else { return Ok(framed) };
+        let mut whole = Vec::from(framed);
+        while rest.bytes_left() > 0 {
+            whole
+                .extend_from_slice(&rest.next(bytes_max).await.map_err(|it| it.of_unsent_response(self.only_reads()))?);
+        }
+        Ok(whole.into())
     }
 
     fn request(&mut self, message: Bytes) -> Result<Request, Error> {
@@ -467,7 +490,7 @@ impl<D: Handler> StreamingCall<D> {
         let taken = self.sink.take(cx.waker());
         match &taken {
             NextMessage::Message(parts) => self.call.count_sent(parts.iter().map(Bytes::len).sum()),
-            NextMessage::Long(long) => self.call.count_sent(long.bytes),
+            NextMessage::Long(long) => self.call.count_sent(long.byte_len()),
             NextMessage::End(_) | NextMessage::Pending => {}
         }
         taken
@@ -478,9 +501,14 @@ impl<D: Handler> StreamingCall<D> {
         &self.sink
     }
 
-    /// See [`Call::reply_budget`].
-    pub fn reply_budget(&self) -> &Arc<Budget> {
-        self.call.reply_budget()
+    /// See [`Call::response_memory`].
+    pub fn response_memory(&self) -> &Arc<ResponseMemory> {
+        self.call.response_memory()
+    }
+
+    /// Begins to send one of its long messages.
+    pub fn open(&self, message: LongMessage) -> Window {
+        Window::open(message, self.response_memory(), Some(self.sink.clone()))
     }
 
     /// Counts the call as handled in the metrics, and returns its status. `end` is the result from [`Self::take`].

@@ -6,14 +6,9 @@
 //! streaming method also needs an arm in [`serve_stream`].
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb as pb;
-use daymark_api::etcdserverpb::response_op::Response;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
-use daymark_core::messages;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
 use futures_util::StreamExt;
@@ -22,7 +17,6 @@ use prost::Message;
 
 use super::call::MessageStream;
 use super::{framing, health, reflection};
-use crate::ANSWER_MEMORY_INLINE;
 use crate::handler::Handler;
 
 /// Returns the error for a method that the API declares but Daymark does not serve.
@@ -41,53 +35,12 @@ pub(super) fn decode(rpc: Rpc, message: Bytes) -> Result<Request, Error> {
     decoded.ok_or_else(|| not_served(rpc))?.map_err(|error| framing::malformed(&error))
 }
 
-/// Encodes a reply as protobuf, with gRPC's five-byte message prefix. A large reply is encoded and freed on Tokio's
-/// blocking pool, because both steps are slow. Meanwhile the reply's memory counts against `answers`, the budget for
-/// all replies.
-pub(super) async fn encode(reply: Reply, answers: &Arc<Budget>) -> Result<Bytes, Error> {
-    let memory = memory(&reply);
-    if memory <= ANSWER_MEMORY_INLINE {
-        return Ok(framed(&reply));
-    }
-    // Counts the reply and its encoded form. This may exceed the budget, because the reply is already in memory.
-    let mut share = answers.share();
-    share.grow_unchecked(memory);
-    let encoding = daymark_core::threads::spawn_blocking(move || {
-        let message = framed(&reply);
-        drop(reply);
-        (message, share)
-    });
-    // This fails only when the runtime ends.
-    let (message, _share) = encoding.await.map_err(|_| Error::Stopped)?;
-    Ok(message)
-}
-
-fn framed(reply: &Reply) -> Bytes {
+/// Encodes a reply as protobuf, with gRPC's five-byte message prefix.
+pub(super) fn encode(reply: &Reply) -> Bytes {
     framing::encode_with(reply.encoded_len(), |bytes| match reply {
         Reply::Range(list) => daymark_core::lists::put_list(list, bytes),
         _ => reply.encode(bytes),
     })
-}
-
-/// The memory of the key-value pairs in a reply. Replies without pairs are small.
-fn memory(reply: &Reply) -> usize {
-    match reply {
-        Reply::Range(range) => messages::memory_of(&range.kvs),
-        Reply::DeleteRange(delete) => messages::memory_of(&delete.prev_kvs),
-        Reply::Txn(txn) => memory_of_txn(txn),
-        _ => 0,
-    }
-}
-
-fn memory_of_txn(txn: &pb::TxnResponse) -> usize {
-    let memory = |response: &pb::ResponseOp| match &response.response {
-        Some(Response::ResponseRange(range)) => messages::memory_of(&range.kvs),
-        Some(Response::ResponsePut(put)) => messages::memory_of(put.prev_kv.as_slice()),
-        Some(Response::ResponseDeleteRange(delete)) => messages::memory_of(&delete.prev_kvs),
-        Some(Response::ResponseTxn(txn)) => memory_of_txn(txn),
-        None => 0,
-    };
-    txn.responses.iter().map(memory).sum()
 }
 
 /// Returns the future that serves a call of the streaming method `rpc`. The future decodes the client's `messages` and

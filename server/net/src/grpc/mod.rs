@@ -12,7 +12,6 @@ pub(crate) mod framing;
 pub(crate) mod headers;
 mod health;
 pub(crate) mod kept_keys;
-mod long_list;
 pub(crate) mod methods;
 mod reflection;
 pub(crate) mod schema;
@@ -121,8 +120,11 @@ fn messages(rpc: Rpc, mut body: MessageReader) -> MessageStream {
 #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
 fn unary<D: Handler>(mut call: Call<D>, message: UnaryMessage, is_gzip: bool) -> impl Future<Output = Answer> {
     async move {
-        call.sends_pieces = !is_gzip;
-        match call.unary(message).await {
+        let mut answer = call.unary(message).await;
+        if is_gzip && let Ok(framed) = answer {
+            answer = Box::pin(call.join_rest(framed, compression::DEFLATE_BYTES_MAX)).await;
+        }
+        match answer {
             Ok(framed) => Answer::Message {
                 head: message_head(is_gzip),
                 data: if is_gzip { framing::compressed(&framed) } else { framed },

@@ -9,13 +9,13 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
-use daymark_core::request::{LongMessage, NextMessage};
-use futures_util::StreamExt;
+use daymark_core::request::{MessageParts, NextMessage};
+use daymark_core::response::Window;
 
 use super::call::{Call, MessageStream, StreamingCall};
 use super::compression::DEFLATE_BYTES_MAX;
 use super::framing::{self, PREFIX_BYTES};
-use super::status::message_head;
+use super::status::{Status, message_head};
 use crate::handler::Handler;
 use crate::http2::SendStream;
 
@@ -34,7 +34,8 @@ pub(super) async fn serve<D: Handler>(call: Call<D>, messages: MessageStream, is
         Err(status) => return send.send_head(&status.head(), true),
     };
     send.send_head(message_head(is_gzip), false);
-    StreamSender { call, send, is_gzip, chunks: VecDeque::new(), chunk_bytes: 0, long: None, end: None }.run().await;
+    let (chunks, parts) = (VecDeque::new(), MessageParts::new().into_iter());
+    StreamSender { call, send, is_gzip, chunks, chunk_bytes: 0, long: None, parts, end: None }.run().await;
 }
 
 struct StreamSender<D: Handler> {
@@ -45,8 +46,10 @@ struct StreamSender<D: Handler> {
     chunks: VecDeque<Bytes>,
     /// The sum of the lengths in `chunks`.
     chunk_bytes: usize,
-    /// The rest of the message that has begun in `chunks`.
-    long: Option<LongMessage>,
+    /// The long message that follows `chunks`.
+    long: Option<Window>,
+    /// The rest of the message that has begun. Many streams share its parts, so each copies only a few.
+    parts: <MessageParts as IntoIterator>::IntoIter,
     end: Option<Result<(), Error>>,
 }
 
@@ -70,25 +73,35 @@ impl<D: Handler> StreamSender<D> {
             if self.send.poll_cancelled(cx) {
                 return Poll::Ready(None);
             }
-            if self.call.is_given_up() {
-                return Poll::Ready(Some(Err(Error::AnswerUnread)));
+            if self.call.is_given_up()
+                && let NextMessage::End(end) = self.call.take(cx)
+            {
+                return Poll::Ready(Some(end));
             }
-            if let Some(long) = self.long.as_mut().filter(|_| self.chunks.is_empty()) {
-                match ready!(long.pieces.poll_next_unpin(cx)) {
-                    Some(Ok(piece)) => {
-                        self.call.sink().note_progress();
-                        self.chunk_bytes = piece.len();
-                        self.chunks.push_back(piece);
-                    }
-                    Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                    None => self.long = None,
+            // A message that cannot be read at all does not begin.
+            if let Some(long) = &self.long
+                && self.chunks.is_empty()
+            {
+                if ready!(self.send.poll_room(cx)).is_none() {
+                    return Poll::Ready(None);
                 }
+                if let Err(error) = ready!(long.poll_take(cx, 0)) {
+                    return Poll::Ready(Some(Err(error)));
+                }
+                let mut prefix = Vec::new();
+                framing::put_prefix(&mut prefix, long.bytes_left());
+                self.send
+                    .send_long(prefix.into(), self.long.take().expect("it is ready"), |it| Status::from(it).trailers());
             }
             if self.chunks.is_empty() {
                 // Unread messages stay in the queue of the call, where they are counted.
-                let room = if self.call.has_message() { ready!(self.send.poll_room(cx)) } else { Some(1) };
+                let has_more = self.call.has_message() || self.parts.len() > 0;
+                let room = if has_more { ready!(self.send.poll_room(cx)) } else { Some(1) };
                 let Some(room) = room else { return Poll::Ready(None) };
                 self.gather(cx, room);
+            }
+            if self.chunks.is_empty() && self.long.is_some() {
+                continue;
             }
             if self.chunks.is_empty() {
                 return self.end.take().map_or(Poll::Pending, |end| Poll::Ready(Some(end)));
@@ -126,12 +139,18 @@ impl<D: Handler> StreamSender<D> {
     fn gather(&mut self, cx: &mut Context<'_>, room: usize) {
         let mut small = BytesMut::new();
         while self.end.is_none() && self.chunk_bytes < room.min(GATHER_BYTES) {
+            if let Some(part) = self.parts.next() {
+                self.call.sink().note_progress();
+                self.add_part(part, &mut small);
+                if self.parts.len() == 0 {
+                    self.parts = MessageParts::new().into_iter();
+                }
+                continue;
+            }
             let parts = match self.call.take(cx) {
                 NextMessage::Message(parts) => parts,
                 NextMessage::Long(long) => {
-                    framing::put_prefix(&mut small, long.bytes);
-                    self.chunk_bytes += PREFIX_BYTES;
-                    self.long = Some(long);
+                    self.long = Some(self.call.open(long));
                     break;
                 }
                 NextMessage::End(end) => {
@@ -153,23 +172,29 @@ impl<D: Handler> StreamSender<D> {
                 continue;
             }
             let copied = parts.iter().map(Bytes::len).filter(|bytes| *bytes < COPIED_BYTES_MAX).sum::<usize>();
-            small.reserve(PREFIX_BYTES + copied);
+            small.reserve(PREFIX_BYTES + copied.min(GATHER_BYTES));
             framing::put_prefix(&mut small, length);
-            for part in parts {
-                if part.len() < COPIED_BYTES_MAX {
-                    small.extend_from_slice(&part);
-                } else {
-                    // An empty chunk would be sent as an empty frame.
-                    if !small.is_empty() {
-                        self.chunks.push_back(small.split().freeze());
-                    }
-                    self.chunks.push_back(part);
-                }
+            self.chunk_bytes += PREFIX_BYTES;
+            match copied {
+                ..=GATHER_BYTES => parts.into_iter().for_each(|part| self.add_part(part, &mut small)),
+                _ => self.parts = parts.into_iter(),
             }
-            self.chunk_bytes += PREFIX_BYTES + length;
         }
         if !small.is_empty() {
             self.chunks.push_back(small.freeze());
         }
+    }
+
+    #[inline]
+    fn add_part(&mut self, part: Bytes, small: &mut BytesMut) {
+        self.chunk_bytes += part.len();
+        if part.len() < COPIED_BYTES_MAX {
+            return small.extend_from_slice(&part);
+        }
+        // An empty chunk would be sent as an empty frame.
+        if !small.is_empty() {
+            self.chunks.push_back(small.split().freeze());
+        }
+        self.chunks.push_back(part);
     }
 }

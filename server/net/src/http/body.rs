@@ -3,13 +3,11 @@
 //! same code serves both HTTP/1 and HTTP/2.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use futures_util::stream::{self, LocalBoxStream};
@@ -63,53 +61,53 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 pub(crate) enum ResponseBody {
     /// A short body, such as an error message. Its memory is not counted against any limit.
     Whole(Bytes),
-    /// The JSON response to a unary call, which may be large. The member has one memory budget for all responses.
-    /// `share` counts `text` against that budget until the body is dropped. If the client stops reading, the response
-    /// is aborted.
-    Answer { text: Bytes, share: Share },
-    /// The response to a streaming call, with one message on each line. `lines` produces the next line only when the
-    /// client reads. `line` is the unsent rest of the current line.
-    Lines { line: Bytes, lines: LocalBoxStream<'static, Bytes> },
+    /// The JSON response to a unary call. It counts as response memory, so it is aborted if the client stops reading.
+    Answer(Bytes),
+    /// A long response, or that to a streaming call, with one message on each line. `rest` goes on only when the client
+    /// reads. `text` is what is left of its last item.
+    Stream { text: Bytes, rest: TextStream },
 }
+
+/// Pieces of text. None is empty or goes beyond the end of a line. After an error, the response must look broken.
+pub(crate) type TextStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 
 impl ResponseBody {
     /// Takes the next piece to send. Returns `None` at the end of the body.
-    pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
         let (text, bytes_max) = match self {
             Self::Whole(text) => (text, PIECE_BYTES_MAX),
-            Self::Answer { text, .. } => (text, limits::ANSWER_PROGRESS_BYTES),
-            Self::Lines { line, lines } => {
-                if line.is_empty() {
-                    *line = ready!(lines.poll_next_unpin(cx)).unwrap_or_default();
+            Self::Answer(text) => (text, limits::ANSWER_PROGRESS_BYTES),
+            Self::Stream { text, rest } => {
+                if text.is_empty() {
+                    *text = ready!(rest.poll_next_unpin(cx)).transpose()?.unwrap_or_default();
                 }
-                (line, PIECE_BYTES_MAX)
+                (text, PIECE_BYTES_MAX)
             }
         };
-        Poll::Ready(next_piece(text, bytes_max))
+        Poll::Ready(Ok(next_piece(text, bytes_max)))
     }
 
     /// The number of bytes that are left to send; `None` for a stream.
     pub fn length(&self) -> Option<u64> {
         match self {
-            Self::Whole(bytes) | Self::Answer { text: bytes, .. } => Some(bytes.len() as u64),
-            Self::Lines { .. } => None,
+            Self::Whole(bytes) | Self::Answer(bytes) => Some(bytes.len() as u64),
+            Self::Stream { .. } => None,
         }
     }
 }
 
-/// The body as `hyper` sends it over HTTP/1. Each frame of a stream becomes one HTTP chunk.
+/// The body as `hyper` sends it over HTTP/1. Each item of a stream becomes one HTTP chunk.
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let data = match &mut *self {
-            // As in etcd, a message is one chunk, however long it is. Clients such as etcd3gw parse each chunk as JSON.
-            Self::Lines { line, lines } if line.is_empty() => ready!(lines.poll_next_unpin(cx)),
-            Self::Lines { line, .. } => Some(std::mem::take(line)),
-            body => ready!(body.poll_piece(cx)),
+            Self::Stream { text, rest } if text.is_empty() => ready!(rest.poll_next_unpin(cx)),
+            Self::Stream { text, .. } => Some(Ok(std::mem::take(text))),
+            body => ready!(body.poll_piece(cx)).transpose(),
         };
-        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+        Poll::Ready(data.map(|data| data.map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -139,10 +137,10 @@ mod tests {
     #[test]
     fn long_bodies_are_written_in_pieces() {
         let text: Bytes = (0..250_000_u32).flat_map(u32::to_le_bytes).collect();
-        let lines = stream::iter([text.slice(..900_000), text.slice(900_000..)]).boxed_local();
-        for mut body in [ResponseBody::Whole(text.clone()), ResponseBody::Lines { line: Bytes::new(), lines }] {
+        let rest = stream::iter([text.slice(..900_000), text.slice(900_000..)].map(Ok)).boxed_local();
+        for mut body in [ResponseBody::Whole(text.clone()), ResponseBody::Stream { text: Bytes::new(), rest }] {
             let (mut cx, mut written) = (Context::from_waker(Waker::noop()), Vec::new());
-            while let Poll::Ready(Some(piece)) = body.poll_piece(&mut cx) {
+            while let Poll::Ready(Ok(Some(piece))) = body.poll_piece(&mut cx) {
                 assert!(piece.len() <= PIECE_BYTES_MAX, "{} bytes", piece.len());
                 written.extend_from_slice(&piece);
             }

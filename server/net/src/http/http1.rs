@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use ::http::header::CONNECTION;
 use ::http::{HeaderValue, Request};
 use bytes::Bytes;
 use daymark_core::limits;
+use daymark_core::response::ResponseMemory;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, Connection};
@@ -54,7 +56,8 @@ pub(crate) struct Http1Exchange {
 /// Serves one connection until it closes or the member stops. `caller` describes the client. `received` holds the bytes
 /// that were already read from `socket` to detect the protocol.
 pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
-    let (socket, hang_up) = (Http1Socket::new(socket, received), caller.routes.hang_up.clone());
+    let (socket, hang_up) =
+        (Http1Socket::new(socket, received, thread.options.answers.clone()), caller.routes.hang_up.clone());
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
     let service = {
         let (thread, socket, exchange, has_request) =
@@ -73,7 +76,7 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
                     response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
                 }
                 // By now, the previous response has been sent.
-                socket.set_must_be_read(matches!(response.body(), ResponseBody::Answer { .. }));
+                socket.set_must_be_read(matches!(response.body(), ResponseBody::Answer(_)));
                 Ok::<_, Infallible>(response)
             };
             response.boxed_local()
@@ -155,7 +158,9 @@ struct SocketState {
     /// Bytes that were read from the socket before `hyper` asked for them.
     received: Bytes,
     must_be_read: bool,
-    /// The timer that runs while a response must be read and the client reads nothing.
+    /// While this is tight, every response must be read.
+    memory: Arc<ResponseMemory>,
+    /// The timer that runs while the client reads nothing.
     unread: Option<Pin<Box<Sleep>>>,
     unread_timeout: Duration,
     /// The bytes that were written since the connection last let others run.
@@ -163,12 +168,13 @@ struct SocketState {
 }
 
 impl Http1Socket {
-    fn new(socket: Socket, received: Bytes) -> Self {
+    fn new(socket: Socket, received: Bytes, memory: Arc<ResponseMemory>) -> Self {
         let unread_timeout = limits::ANSWER_CHECK_INTERVAL;
         Self(Rc::new(RefCell::new(SocketState {
             socket,
             received,
             must_be_read: false,
+            memory,
             unread: None,
             unread_timeout,
             turn_bytes: 0,
@@ -224,12 +230,18 @@ impl Http1Socket {
     ) -> Poll<io::Result<T>> {
         let state = &mut *self.0.borrow_mut();
         let written = write(Pin::new(&mut state.socket), cx);
-        if written.is_ready() || !state.must_be_read {
+        if written.is_ready() {
             state.unread = None;
             return written;
         }
-        let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(state.unread_timeout)));
-        timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        loop {
+            let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(state.unread_timeout)));
+            std::task::ready!(timer.as_mut().poll(cx));
+            if state.must_be_read || state.memory.is_tight() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            state.unread = None;
+        }
     }
 }
 
@@ -285,7 +297,7 @@ mod tests {
         runtime.block_on(async {
             for must_be_read in [true, false] {
                 let (_other, socket) = UnixStream::pair().expect("sockets");
-                let mut socket = Http1Socket::new(Box::new(socket), Bytes::new());
+                let mut socket = Http1Socket::new(Box::new(socket), Bytes::new(), Arc::default());
                 socket.0.borrow_mut().unread_timeout = Duration::from_millis(20);
                 socket.set_must_be_read(must_be_read);
                 let large = vec![0; 8 << 20];

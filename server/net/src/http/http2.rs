@@ -84,7 +84,7 @@ async fn serve<D: Handler>(
     waits.set(false);
     let read_timeout = match response.body() {
         // The response holds memory that other calls need, so the client must keep reading.
-        ResponseBody::Answer { .. } => limits::ANSWER_CHECK_INTERVAL,
+        ResponseBody::Answer(_) => limits::ANSWER_CHECK_INTERVAL,
         _ => Duration::MAX,
     };
     if send_response(&mut send, response, wants_body, read_timeout).await.is_some() {
@@ -125,7 +125,7 @@ async fn send_response(
             Poll::Pending if stream.poll_cancelled(cx) => Poll::Ready(None),
             other => other.map(Some),
         });
-        let Some(piece) = piece.await? else { break };
+        let Some(piece) = piece.await?.ok()? else { break };
         // Sends no faster than the client reads.
         timeout(read_timeout, poll_fn(|cx| stream.poll_room(cx))).await.ok()??;
         stream.send_data(piece, false);

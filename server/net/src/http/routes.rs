@@ -144,6 +144,7 @@ async fn route<D: Handler>(
             headers: &head.headers,
             context,
             is_duplex: false,
+            has_whole_lines: http1.is_some(),
         };
         return gateway::serve(thread, request, body).await;
     }

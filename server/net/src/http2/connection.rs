@@ -15,10 +15,11 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use daymark_core::budget::Budget;
+use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::memory;
 use daymark_core::request::HangUp;
+use daymark_core::response::ResponseMemory;
 use futures_util::future::{Abortable, LocalBoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -61,7 +62,7 @@ const KEEPALIVE_CHECKS: u32 = 4;
 pub(crate) struct ThreadContext {
     transport: TransportOptions,
     /// Bounds the memory of answers that wait to be sent.
-    answers: Arc<Budget>,
+    answers: Arc<ResponseMemory>,
     /// Turns true when the member stops.
     stopping: watch::Receiver<bool>,
     /// How often a connection checks whether its client is reading the responses that wait to be sent.
@@ -81,7 +82,7 @@ impl ThreadContext {
     /// `stopping` turns true, the connections shut down gracefully.
     pub fn new(
         transport: TransportOptions,
-        answers: Arc<Budget>,
+        answers: Arc<ResponseMemory>,
         requests: Rc<PartialRequests>,
         unread_bytes_max: usize,
         stopping: watch::Receiver<bool>,
@@ -508,14 +509,16 @@ impl<S: Service> Connection<S> {
         };
         let mut share = None;
         // An answer that cannot be sent at once takes memory until the client reads.
-        let bytes = data.len() + rest.as_ref().map_or(0, |rest| rest.bytes);
-        if !streams.goes_at_once(stream, bytes) {
-            match self.thread.answers.waiting_share(bytes, only_reads) {
-                Ok(taken) => share = Some(taken),
+        if rest.is_some() || !streams.goes_at_once(stream, data.len()) {
+            match self.thread.answers.keep(data.len(), only_reads) {
+                Ok(reservation) => share = Some((reservation, only_reads)),
                 Err(error) => return streams.send_head(stream, &S::error_head(error), true),
             }
             self.handle.answer_waits.notify_one();
         }
+        let error_trailers: fn(Error) -> Vec<u8> = S::error_trailers;
+        let error_trailers = move |error: Error| error_trailers(error.of_unsent_response(only_reads));
+        let rest = rest.map(|window| self.handle.rest(stream, window, error_trailers));
         streams.send_response(stream, head, (data, rest), Fields::Borrowed(trailers), share);
     }
 
@@ -620,7 +623,7 @@ pub(super) async fn supervise<S: Service>(
             while handle.streams.borrow().has_waiting_answers() {
                 tokio::time::sleep(thread.answer_check_interval).await;
                 let mut streams = handle.streams.borrow_mut();
-                for (stream, error) in streams.unread_answers() {
+                for (stream, error) in streams.unread_answers(thread.answers.is_tight()) {
                     streams.abort(stream, S::error_trailers(error).into());
                 }
             }

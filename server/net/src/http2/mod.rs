@@ -32,7 +32,6 @@ pub(crate) use head::Head;
 pub use hpack::{Decoder, put_field};
 pub(crate) use pings::PingPolicy;
 pub(crate) use receive::PREFACE;
-pub(crate) use send::Rest;
 pub(crate) use service::{Answer, Body, Service};
 pub(crate) use stream::{RecvStream, RecvWindow, SendStream};
 pub(crate) use streams::STREAM_WINDOW_BYTES;

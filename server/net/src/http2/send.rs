@@ -7,11 +7,12 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::task::Poll;
 
 use bytes::{Buf, Bytes};
-use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::response::{Reservation, Window};
 
 use super::frame::{self, ConnectionError, Reason, WINDOW_MAX, WINDOW_TOO_LARGE};
 use super::hpack;
@@ -32,23 +33,25 @@ pub(crate) type Fields = Cow<'static, [u8]>;
 #[derive(Default)]
 pub(super) struct Queue {
     pieces: VecDeque<Bytes>,
-    /// Gives the next piece once `pieces` are sent.
+    /// What follows `pieces`.
     rest: Option<Box<Rest>>,
     end: Option<End>,
     /// The reservation for `pieces` in the server's memory budget for responses.
-    share: Option<Share>,
+    share: Option<Charge>,
     /// The queue already existed at the last call of [`Streams::unread_answers`].
     is_old: bool,
     is_in_send_order: bool,
 }
 
-/// The end of a body, which is made piece by piece while it is sent.
+/// A long message. Each frame is copied from its window into the write buffer, so nothing of it waits in between.
 pub(crate) struct Rest {
-    /// The length of all pieces.
-    pub bytes: usize,
-    /// None of them is empty.
-    pub pieces: Box<dyn Iterator<Item = Bytes>>,
+    pub window: Window,
+    /// Makes the trailers if the message fails.
+    pub error_trailers: Box<dyn Fn(Error) -> Vec<u8>>,
 }
+
+/// The memory of a unary response that waits, and whether its call has only read.
+pub(crate) type Charge = (Reservation, bool);
 
 /// How a response ends.
 pub(super) enum End {
@@ -139,7 +142,7 @@ impl<T: Owner> Streams<T> {
         head: &[u8],
         (data, rest): (Bytes, Option<Box<Rest>>),
         trailers: Fields,
-        share: Option<Share>,
+        share: Option<Charge>,
     ) {
         if !self.is_open(stream) {
             return;
@@ -152,10 +155,7 @@ impl<T: Owner> Streams<T> {
             self.out.put_data(stream, &data);
             self.put_end(stream, End::Trailers(trailers));
         } else {
-            self.enqueue(stream, data, Some(End::Trailers(trailers)), share);
-            if let Some(queue) = self.open.get_mut(&stream).and_then(|state| state.queue.as_mut()) {
-                queue.rest = rest;
-            }
+            self.enqueue(stream, (data, rest), Some(End::Trailers(trailers)), share);
         }
     }
 
@@ -191,12 +191,12 @@ impl<T: Owner> Streams<T> {
             self.send_window -= data.len() as i64;
             return self.out.put_data(stream, &data);
         }
-        self.enqueue(stream, data, ends.then_some(End::Data), None);
+        self.enqueue(stream, (data, None), ends.then_some(End::Data), None);
     }
 
     /// Ends a response with trailers.
     pub fn send_trailers(&mut self, stream: u32, fields: Fields) {
-        self.enqueue(stream, Bytes::new(), Some(End::Trailers(fields)), None);
+        self.enqueue(stream, (Bytes::new(), None), Some(End::Trailers(fields)), None);
     }
 
     /// Discards the queued data of a response and ends it with the trailers `fields`. They are sent at once, because
@@ -226,18 +226,18 @@ impl<T: Owner> Streams<T> {
     /// ids, each with the error for the client. The connection calls this periodically.
     ///
     /// A response is chosen if three conditions hold. It was already queued at the previous call of this method. The
-    /// memory budget for responses is more than half used. The whole connection has sent hardly any queued data since
+    /// memory for responses `is_tight`. The whole connection has sent hardly any queued data since
     /// the previous call. The last condition is about the connection, because on a slow network each single response
     /// may advance very little.
-    pub fn unread_answers(&mut self) -> Vec<(u32, Error)> {
+    pub fn unread_answers(&mut self, is_tight: bool) -> Vec<(u32, Error)> {
         let is_reading = std::mem::take(&mut self.queued_bytes_sent) >= limits::ANSWER_PROGRESS_BYTES;
         let mut unread = Vec::new();
         for (id, stream) in &mut self.open {
             let Some(queue) = &mut stream.queue else { continue };
-            let was_old = std::mem::replace(&mut queue.is_old, true);
-            if let Some(share) = queue.share.as_ref().filter(|share| was_old && !is_reading && share.is_budget_tight())
-            {
-                unread.push((*id, share.error_if_lost()));
+            let waits_for_client = queue.rest.as_ref().is_none_or(|rest| !rest.window.is_behind());
+            let was_old = std::mem::replace(&mut queue.is_old, waits_for_client) && waits_for_client;
+            if let Some((_, only_reads)) = queue.share.as_ref().filter(|_| was_old && !is_reading && is_tight) {
+                unread.push((*id, Error::AnswerUnread.of_unsent_response(*only_reads)));
             }
         }
         unread.sort_unstable_by_key(|(id, _)| *id);
@@ -284,7 +284,14 @@ impl<T: Owner> Streams<T> {
         }
     }
 
-    fn enqueue(&mut self, stream: u32, data: Bytes, end: Option<End>, share: Option<Share>) {
+    /// Queues `data`. After a `rest`, no further data may follow until the stream has room again.
+    pub(super) fn enqueue(
+        &mut self,
+        stream: u32,
+        (data, rest): (Bytes, Option<Box<Rest>>),
+        end: Option<End>,
+        share: Option<Charge>,
+    ) {
         let Some(state) = self.open.get_mut(&stream) else { return };
         if data.is_empty() && state.queue.is_none() {
             if let Some(end) = end {
@@ -296,6 +303,7 @@ impl<T: Owner> Streams<T> {
         if !data.is_empty() {
             queue.pieces.push_back(data);
         }
+        queue.rest = rest.or(queue.rest.take());
         queue.end = end.or(queue.end.take());
         queue.share = share.or(queue.share.take());
         self.join_send_order(stream);
@@ -330,7 +338,6 @@ impl<T: Owner> Streams<T> {
     fn send_queued_frame(&mut self, stream: u32) -> bool {
         let Some(state) = self.open.get_mut(&stream) else { return true };
         let Some(queue) = &mut state.queue else { return true };
-        let Some(piece) = queue.pieces.front_mut() else { return true };
         let window = state.send_credit + self.peer.initial_window;
         if window <= 0 {
             // The stream joins the send order again when its window opens.
@@ -340,21 +347,35 @@ impl<T: Owner> Streams<T> {
         if self.send_window <= 0 {
             return false;
         }
-        let length = piece.len().min(self.peer.payload_max).min(WRITE_BUFFER_BYTES);
-        let length = length.min(window.min(self.send_window) as usize);
-        self.out.put_data(stream, &piece[..length]);
-        piece.advance(length);
-        if piece.is_empty() {
-            queue.pieces.pop_front();
-            if let Some(rest) = &mut queue.rest {
-                queue.pieces.extend(rest.pieces.next());
+        let mut length = self.peer.payload_max.min(WRITE_BUFFER_BYTES).min(window.min(self.send_window) as usize);
+        if let Some(piece) = queue.pieces.front_mut() {
+            length = length.min(piece.len());
+            self.out.put_data(stream, &piece[..length]);
+            piece.advance(length);
+            queue.pieces.pop_front_if(|piece| piece.is_empty());
+        } else if let Some(rest) = &queue.rest {
+            match rest.window.take(length) {
+                Poll::Ready(Ok(data)) => {
+                    length = data.len();
+                    self.out.put_data(stream, &data);
+                    queue.rest.take_if(|rest| rest.window.bytes_left() == 0);
+                }
+                Poll::Ready(Err(error)) => {
+                    let trailers = (rest.error_trailers)(error);
+                    self.abort(stream, trailers.into());
+                    return true;
+                }
+                Poll::Pending => {
+                    // The stream joins the send order again when the next piece has been read.
+                    queue.is_in_send_order = false;
+                    return true;
+                }
             }
         }
         state.send_credit -= length as i64;
         self.send_window -= length as i64;
         self.queued_bytes_sent += length;
-        queue.share.iter().for_each(Share::note_sent);
-        if !queue.pieces.is_empty() {
+        if !queue.pieces.is_empty() || queue.rest.is_some() {
             self.send_order.push_back(stream);
             return true;
         }

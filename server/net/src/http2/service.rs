@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use daymark_core::error::Error;
 use daymark_core::request::HangUp;
+use daymark_core::response::Window;
 
 use super::head::Head;
-use super::send::Rest;
 use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};
 
 /// Serves the streams of one connection.
@@ -59,7 +59,7 @@ pub(crate) enum Answer {
         head: &'static [u8],
         data: Bytes,
         /// What follows `data` in the body.
-        rest: Option<Box<Rest>>,
+        rest: Option<Window>,
         trailers: &'static [u8],
         /// Whether the call has changed no stored data. When memory is short, an error may replace this response. That
         /// error invites the client to retry only if this flag is set.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
+use daymark_core::response::Window;
 use futures_util::future::AbortHandle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 use super::frame::Reason;
 use super::head::Head;
 use super::hpack::put_field;
+use super::send::Rest;
 use super::streams::{Owner, STREAM_WINDOW_BYTES, Streams, exempt_from_pace};
 use crate::listen::socket::REFUSED_BODY_BYTES_MAX;
 use crate::partial_requests::{ALLOWANCE_BYTES_MAX, ConnectionRequests};
@@ -100,6 +102,23 @@ pub(crate) struct ConnectionHandle {
 }
 
 impl ConnectionHandle {
+    /// Makes `window` resume `stream` whenever it has read what that waits for.
+    pub fn rest(
+        self: &Rc<Self>,
+        stream: u32,
+        window: Window,
+        error_trailers: impl Fn(Error) -> Vec<u8> + 'static,
+    ) -> Box<Rest> {
+        let connection = Rc::downgrade(self);
+        window.on_ready(move || {
+            if let Some(connection) = connection.upgrade() {
+                connection.streams.borrow_mut().on_window(stream);
+                connection.task.borrow().wake_by_ref();
+            }
+        });
+        Box::new(Rest { window, error_trailers: Box::new(error_trailers) })
+    }
+
     pub fn new(streams: Streams<ServedBy>) -> Rc<Self> {
         Rc::new(Self {
             streams: RefCell::new(streams),
@@ -349,6 +368,12 @@ impl SendStream {
     pub fn send_data(&mut self, data: Bytes, ends: bool) {
         self.pipe.send(|streams| streams.send_data(self.pipe.stream, data, ends));
         self.has_ended |= ends;
+    }
+
+    /// Sends a long message after its `prefix`. Wait for [`Self::poll_room`] before and after this.
+    pub fn send_long(&mut self, prefix: Bytes, window: Window, error_trailers: fn(Error) -> Vec<u8>) {
+        let rest = self.pipe.connection.rest(self.pipe.stream, window, error_trailers);
+        self.pipe.send(|streams| streams.enqueue(self.pipe.stream, (prefix, Some(rest)), None, None));
     }
 
     /// Ends the response with trailers.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use daymark_core::limits;
 use daymark_core::machine;
-use daymark_core::memory::{self, Pressure};
+use daymark_core::memory;
 use daymark_core::metrics::Metrics;
 use daymark_core::metrics::admission::{Admission, OpenConnection, Stage};
 use daymark_core::threads::yield_turn;
@@ -188,9 +188,9 @@ impl Distributor {
         let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let limit = limits::connections_max(files_max, self.machine_bytes);
         self.metrics.admission.set_limit(limit);
-        match memory::draw(limits::CONNECTION_BYTES as usize) {
-            Pressure::Low | Pressure::High => limit,
-            Pressure::Critical => self.counts().sum::<u64>().clamp(memory::guaranteed(limit as usize) as u64, limit),
+        match memory::is_short(limits::CONNECTION_BYTES as usize) {
+            false => limit,
+            true => self.counts().sum::<u64>().clamp(memory::guaranteed(limit as usize) as u64, limit),
         }
     }
 

@@ -36,8 +36,6 @@ pub(crate) struct Seen {
     pub learner: AtomicUsize,
     /// Whether authentication is enabled.
     pub auth: AtomicUsize,
-    /// Values that were dropped by another thread than the one that created them.
-    pub let_go_aside: AtomicUsize,
     /// Internal errors that the transport gave to a service.
     pub fatal: AtomicUsize,
 }
@@ -115,9 +113,10 @@ impl Handler for FakeHandler {
                     Ok(Reply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
                 }
             },
+            Request::Range(range) if range.key == "long" => Ok(large::long_list(range.limit)),
             // The limit is the number of bytes.
             Request::Range(range) => {
-                let value = large::value(range.limit as usize, &self.seen);
+                let value = vec![7; range.limit as usize].into();
                 let kvs = vec![daymark_api::mvccpb::KeyValue { key: range.key, value, ..Default::default() }];
                 Ok(Reply::Range(pb::RangeResponse { kvs, ..Default::default() }))
             }

@@ -2,45 +2,50 @@
 
 use std::io::{Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
-use daymark_core::request::{MessageParts, Sink};
+use daymark_core::request::{MessageParts, Reply, Sink};
+use daymark_core::response::{LongReply, Piece, ResponseMemory};
 use daymark_test_support::size;
 use prost::Message;
 
-use super::{Client, Seen, Server, answer, eventually, frame, put_request, status, with_server};
+use super::{Client, Server, answer, eventually, frame, put_request, status, with_server};
 
-/// A value that notes which thread drops it.
-struct Value {
-    bytes: Vec<u8>,
-    maker: ThreadId,
-    seen: Arc<Seen>,
+/// A list of 20 pairs, of which the one with the number `broken` cannot be read.
+pub(super) fn long_list(broken: i64) -> Reply {
+    let pair = daymark_api::mvccpb::KeyValue { value: vec![7; 100_000].into(), ..Default::default() };
+    let bytes = Bytes::from(pb::RangeResponse { kvs: vec![pair], ..Default::default() }.encode_to_vec());
+    let piece = |number| {
+        let result = if number == broken { Err(Error::internal("damage")) } else { Ok(bytes.clone()) };
+        Piece::stored(bytes.len(), move || result.clone())
+    };
+    Reply::Long(LongReply::new(Reply::Range(Default::default()), &mut |_, _| (1..=20).map(piece).collect()))
 }
 
-impl AsRef<[u8]> for Value {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
+#[test]
+fn a_long_answer_ends_well_only_if_all_of_it_was_read() {
+    with_server(async |server| {
+        let client = server.connect().await;
+        for broken in [0, 1, 15] {
+            let range = pb::RangeRequest { key: "long".into(), limit: broken, ..Default::default() };
+            let answer = client.call("/etcdserverpb.KV/Range", &range).await;
+            assert_eq!((answer.code == 0, answer.body.is_empty()), (broken == 0, broken == 1), "{}", answer.text);
+            assert_eq!(answer.body.len() > 2_000_000, broken == 0);
 
-impl Drop for Value {
-    fn drop(&mut self) {
-        if thread::current().id() != self.maker {
-            self.seen.let_go_aside.fetch_add(1, Ordering::SeqCst);
+            let (body, mut text) = (format!(r#"{{"key":"bG9uZw==","limit":{broken}}}"#), String::new());
+            let head = "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\nconnection: close";
+            let mut socket = std::net::TcpStream::connect(server.address).expect("connect");
+            write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).expect("write");
+            socket.read_to_string(&mut text).expect("read");
+            assert_eq!((text.starts_with("HTTP/1.1 200"), text.ends_with("\r\n0\r\n\r\n")), (broken != 1, broken == 0));
+            eventually("it counts no more", || server.answers.used() == 0).await;
         }
-    }
+    });
 }
 
-pub(super) fn value(bytes: usize, seen: &Arc<Seen>) -> Bytes {
-    Bytes::from_owner(Value { bytes: vec![7; bytes], maker: thread::current().id(), seen: seen.clone() })
-}
-
-/// A snapshot of more than sockets hold, in messages that are printed on the pool. Its reader is given up after a
+/// A snapshot of more than sockets hold. Its reader is given up after a
 /// moment.
 pub(super) async fn send_in_vain(sink: &Sink) {
     let response = pb::SnapshotResponse { blob: vec![7; 300_000].into(), ..Default::default() };
@@ -62,20 +67,6 @@ fn large_answers_arrive_whole() {
             let response = pb::RangeResponse::decode(answer.body.slice(5..)).expect("message");
             assert_eq!(response.kvs[0].value.len(), bytes as usize);
             assert!(response.kvs[0].value.iter().all(|byte| *byte == 7));
-        }
-    });
-}
-
-/// On the net thread, others would wait for both.
-#[test]
-fn large_answers_are_encoded_and_let_go_of_on_the_pool() {
-    with_server(async |server| {
-        let client = server.connect().await;
-        for (bytes, let_go_aside) in [(1_000_000, 0), (3_000_000, 1)] {
-            let range = pb::RangeRequest { key: Bytes::from_static(b"k"), limit: bytes, ..Default::default() };
-            let answer = client.call("/etcdserverpb.KV/Range", &range).await;
-            assert!(answer.body.len() > bytes as usize);
-            assert_eq!(server.seen.let_go_aside.load(Ordering::SeqCst), let_go_aside, "{bytes} bytes");
         }
     });
 }
@@ -115,7 +106,7 @@ fn answers_that_wait_for_their_reader_stay_within_their_memory() {
     // The second kind is too large to be compressed, and said to be perhaps.
     for (bytes, headers) in [(50_000, &[][..]), (300_000, &[("grpc-encoding", "gzip")][..])] {
         let waiting_max = BOUND / (bytes + 100);
-        let answers = Budget::new(BOUND, BOUND);
+        let answers = Arc::new(ResponseMemory::new(BOUND));
         let server =
             Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
         runtime.block_on(async {
@@ -198,7 +189,7 @@ fn a_stream_that_nobody_reads_ends_with_the_reason() {
 #[test]
 fn answers_as_json_count_until_they_are_read() {
     const BYTES: usize = size(12_000_000, 50_000_000);
-    let answers = Budget::new(1 << 30, 1 << 30);
+    let answers = Arc::new(ResponseMemory::new(1 << 30));
     let server = Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     let body = format!("{{\"key\":\"aw==\",\"limit\":{BYTES}}}");
@@ -223,9 +214,8 @@ fn answers_as_json_count_until_they_are_read() {
 /// As over gRPC, however little memory there is: a write would be reported as timed out.
 #[test]
 fn small_answers_as_json_are_never_refused() {
-    let answers = Budget::new(1000, 1000);
-    let mut others = answers.share();
-    others.grow(1000).expect("all of it");
+    let answers = Arc::new(ResponseMemory::new(1000));
+    let _others = answers.kept.count(1000);
     let server = Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
     let body = r#"{"key":"aw==","limit":2000}"#;
     let head = "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\nconnection: close";

@@ -11,6 +11,7 @@ mod counts;
 mod log_lines;
 mod quick;
 pub mod registry;
+mod replies;
 mod space;
 #[deny(clippy::disallowed_methods, reason = "all members must get the same state")]
 pub mod state;
@@ -25,7 +26,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::request_op::Request as Op;
-use daymark_core::budget::Budget;
 use daymark_core::command::{self, Command, Identity};
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
@@ -39,8 +39,8 @@ use daymark_storage::snapshot::Received;
 use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
 
+use crate::published::Published;
 use crate::published::mailbox::{Answer, BatchReplies, Mailbox, ReplyTo};
-use crate::published::{Published, reply_memory};
 
 use log_lines::AuthLine;
 use registry::Registry;
@@ -92,8 +92,6 @@ pub struct Applier {
     commands: u64,
     command_bytes: u64,
     replies: Vec<(Box<ReplyTo>, BatchReplies)>,
-    /// Memory for large replies that their callers have not taken.
-    reply_budget: Arc<Budget>,
     /// Reused for the commands of each entry.
     decoded: Vec<(Option<Identity>, Command)>,
     /// For each net thread, by number: whether to wake it. Reused for each write batch.
@@ -125,7 +123,6 @@ impl Applier {
             commands: 0,
             command_bytes: 0,
             replies: Vec::new(),
-            reply_budget: Budget::new(Use::WriteReplies.bytes(), usize::MAX),
             decoded: Vec::new(),
             wakes,
         };
@@ -332,7 +329,7 @@ impl Applier {
             let (operation, line) = (counts::operation(&command), AuthLine::of(&command));
             let who = identity.as_ref();
             let mut in_tenant = None;
-            let mut result = match command {
+            let result = match command {
                 Command::InTenant(tenant, command) => {
                     in_tenant = Some(tenant);
                     self.tenants.apply_in(tenant, (id, unix_secs_of_entry), who, *command)?
@@ -359,17 +356,11 @@ impl Applier {
             }
             last = now;
             if waiter.is_some() {
-                let bytes = result.as_mut().map_or(0, reply_memory::pairs_bytes);
                 results.push(match result {
-                    Ok(reply) if bytes > reply_memory::UNCOUNTED_REPLY_BYTES => {
-                        let budget = &self.reply_budget;
-                        let hold =
-                            |space: &mut Space| reply_memory::hold(reply, bytes, budget, space.writer.keyspace());
-                        match in_tenant {
-                            Some(tenant) => self.tenants.change(tenant, hold)?,
-                            None => hold(&mut self.zero),
-                        }
-                    }
+                    Ok(reply) if replies::has_pairs(&reply) => match in_tenant {
+                        Some(tenant) => self.tenants.change(tenant, |space| replies::prepare(reply, space))?,
+                        None => replies::prepare(reply, &mut self.zero),
+                    },
                     result => result.into(),
                 });
             }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use daymark_core::memory::{self, Pressure};
+use daymark_core::memory;
 use daymark_storage::Result;
 use daymark_storage::mvcc::{Event, Writer};
 
@@ -138,9 +138,8 @@ impl Space {
         let last_revision = self.writer.latest_revision();
         let budget = self.published.tenant.as_ref().map(|_| &self.published.tenant_events);
         // A follower admits no requests, so this is where its writes draw on the memory.
-        let pressure = memory::draw(entry_bytes);
-        let has_room =
-            || pressure != Pressure::Critical && budget.is_none_or(|budget| budget.used() < budget.bytes_max());
+        let is_short = memory::is_short(entry_bytes);
+        let has_room = || !is_short && budget.is_none_or(|budget| budget.used() < budget.bytes_max());
         let batch = (!events.is_empty() && has_room()).then(|| {
             let events_bytes: usize = events.iter().map(|event| event.byte_len() + size_of::<Event>()).sum();
             let bytes = events_bytes.max(entry_bytes);

@@ -12,12 +12,12 @@ use crossbeam_queue::SegQueue;
 use daymark_core::budget::Share;
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
+use daymark_core::response::Reservation;
 use daymark_core::timeline::BatchClock;
 use daymark_raft::{Observer, ProposeError, Stage, Waiter};
 use daymark_storage::mvcc::{Event, KeyRange, KeyValue, Pin};
 use tokio::sync::Notify;
 
-use super::reply_memory::HeldReply;
 use super::watched::WatchedKeys;
 
 /// A net thread is woken for events that none of its watchers wants, once they have this many revisions or fill a
@@ -66,7 +66,7 @@ pub type CommandResult = Result<Reply, Error>;
 pub struct Answer {
     pub result: CommandResult,
     /// Set for a large reply.
-    pub held: Option<Box<HeldReply>>,
+    pub held: Option<Box<Reservation>>,
 }
 
 impl From<CommandResult> for Answer {

@@ -19,7 +19,6 @@ pub mod journals;
 pub mod leases;
 pub mod mailbox;
 pub mod members;
-pub mod reply_memory;
 pub mod tenancy;
 pub mod watched;
 
@@ -32,6 +31,7 @@ use daymark_core::budget::Budget;
 use daymark_core::limits;
 use daymark_core::memory::Use;
 use daymark_core::metrics::{AppliedCounters, FailureCounters, MemberDurations, PromotionCounters};
+use daymark_core::response::ResponseMemory;
 use daymark_storage::LogId;
 use daymark_storage::mvcc::Keyspace;
 use tokio::sync::watch;
@@ -116,6 +116,7 @@ pub struct MemberState {
     pub waiting_writes: Arc<Budget>,
     /// The memory of the applied batches of all tenants.
     pub tenant_events: Arc<Budget>,
+    pub responses: Arc<ResponseMemory>,
     /// The id of this member.
     pub member_id: u64,
     /// The log index up to which `keyspace`, `leases`, `alarms`, `members` and `auth` are current.
@@ -183,8 +184,9 @@ impl Published {
     ) -> Arc<Self> {
         let member = Arc::new(MemberState {
             threads: mailboxes.clone(),
-            waiting_writes: Budget::new(Use::WaitingWrites.bytes_of_threads(mailboxes.len()), usize::MAX),
-            tenant_events: Budget::new(Use::AppliedEvents.bytes_of_threads(mailboxes.len()), usize::MAX),
+            waiting_writes: Budget::new(Use::WaitingWrites.bytes_of_threads(mailboxes.len())),
+            responses: Arc::default(),
+            tenant_events: Budget::new(Use::AppliedEvents.bytes_of_threads(mailboxes.len())),
             member_id,
             applied_index: AtomicU64::new(0),
             applied_term: AtomicU64::new(0),

@@ -17,10 +17,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
-use daymark_core::memory::{self, Pressure};
+use daymark_core::memory;
 use daymark_core::request::Backlog;
 use daymark_storage::StorageError;
 use daymark_storage::mvcc::{Event, ReadError};
@@ -31,7 +30,7 @@ use super::chunk::{Chunk, History, Interests, MATCHES_MAX, Source};
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::payload_cache::{self, PayloadCache};
 use super::watcher::{Flags, WatcherState};
-use super::{Engine, SlotKey, long_revision};
+use super::{Engine, SlotKey, large_revision};
 use crate::published::mailbox::{Mailbox, lacks_previous};
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
@@ -104,8 +103,6 @@ pub struct CatchUp {
     continues_round: bool,
     /// Encoded events that other watchers of the same group will probably need soon.
     payload_cache: PayloadCache,
-    /// The memory for large revisions.
-    pub(super) memory: Arc<Budget>,
 }
 
 /// One read of history.
@@ -136,7 +133,7 @@ impl Scan {
 }
 
 impl CatchUp {
-    pub(super) fn new(pool: Rc<dyn BlockingPool>, memory: Arc<Budget>) -> Self {
+    pub(super) fn new(pool: Rc<dyn BlockingPool>) -> Self {
         Self {
             pool,
             queue: BTreeSet::new(),
@@ -151,7 +148,6 @@ impl CatchUp {
             scanned_to: 0,
             continues_round: false,
             payload_cache: PayloadCache::default(),
-            memory,
         }
     }
 
@@ -237,10 +233,6 @@ impl CatchUp {
         }
         self.continues_round = !self.continues_round;
         self.is_scanning = true;
-        if !self.chunk.encoded.is_empty() && self.served.is_empty() {
-            // This scan may need its memory.
-            self.chunk = Chunk::default();
-        }
         let job = ScanJob { scan: Some(scan), results: self.results.clone(), mailbox };
         self.pool.run(Box::new(move || job.read(history, to)));
     }
@@ -262,13 +254,6 @@ impl CatchUp {
 /// Whether `engine` counts ticks for kept history or for stalled clients. An idle member has fewer ticks.
 pub fn needs_ticks(engine: &Engine) -> bool {
     super::kept_history::is_kept(engine) || !engine.stalls.is_empty()
-}
-
-/// Whether the next scan has to wait until clients have read the results of earlier ones.
-fn lacks_memory(backlog: &Backlog, large_revisions: &Budget) -> bool {
-    let ceiling = large_revisions.bytes_max();
-    (memory::draw(bounds::EVENT_BYTES_MAX) == Pressure::Critical && backlog.room() == 0)
-        || (large_revisions.used() / 2 > ceiling && memory::draw(ceiling) != Pressure::Low)
 }
 
 impl Engine {
@@ -367,9 +352,12 @@ impl Engine {
         let needs_history = |(group, index): &&(SlotKey, u32)| {
             lacks_previous(events[*index as usize]) && self.groups.rows[*group].interest.flags.has(Flags::PREV_KV)
         };
-        match matches.iter().find(needs_history) {
-            Some((_, index)) => self.ring.remove_through(events[*index as usize].kv.mod_revision),
-            None => self.send_matches(&watchers, (&events, &[]), &matches, up_to),
+        let revisions = events[..covered].chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision);
+        let mut large = revisions.filter(|events| large_revision::lacks_room(events.iter().copied(), &self.backlog));
+        let incomplete = matches.iter().find(needs_history).map(|(_, index)| events[*index as usize]);
+        match incomplete.or_else(|| Some(large.next()?[0])) {
+            Some(event) => self.ring.remove_through(event.kv.mod_revision),
+            None => self.send_matches(&watchers, &events, &matches, up_to),
         }
         watchers.into_iter().for_each(|key| self.update_state(key));
     }
@@ -398,7 +386,7 @@ impl Engine {
             let ring = self.ring.span(self.cursor);
             let Some(mut scan) = gathered.or_else(|| self.catch_up.choose_scan(ring).map(Scan::new)) else { return };
             // The next tick tries again, and ends the streams whose unread responses hold the memory.
-            if scan.watchers.is_empty() && lacks_memory(&self.backlog, &self.catch_up.memory) {
+            if scan.watchers.is_empty() && memory::is_short(bounds::EVENT_BYTES_MAX) && self.backlog.room() == 0 {
                 return;
             }
             let end = self.catch_up.scan_end(scan.start, ring);
@@ -408,7 +396,6 @@ impl Engine {
                 let watcher = &self.watchers[key];
                 scan.from = scan.from.min(watcher.next_revision);
                 scan.interests.add(watcher.group, &self.groups.rows[watcher.group].interest);
-                scan.interests.need(watcher.group, watcher.next_revision);
                 scan.may_read_by_key &= !watcher.flags.has(Flags::SCANS);
                 scan.watchers.push_back(key);
             }
@@ -418,7 +405,7 @@ impl Engine {
             }
             if !scan.watchers.is_empty() {
                 let pin = self.kept.pin(&self.keyspace, &self.mailbox);
-                let history = History { keyspace: self.keyspace.clone(), pin, memory: self.catch_up.memory.clone() };
+                let history = History { keyspace: self.keyspace.clone(), pin };
                 self.catch_up.run_scan(scan, history, self.mailbox.clone(), self.cursor);
             }
         }
@@ -430,7 +417,7 @@ impl Engine {
     pub(super) fn handle_scans(&mut self) {
         while let Some(Scan { from, mut watchers, result, .. }) = self.catch_up.results.pop() {
             self.catch_up.is_scanning = false;
-            let mut chunk = match result {
+            let chunk = match result {
                 Ok(chunk) => chunk,
                 Err(ReadError::Compacted) => Chunk { from, next_revision: from, ..Chunk::default() },
                 Err(error) => {
@@ -451,14 +438,6 @@ impl Engine {
                 }
                 true
             });
-            if let Some((groups, revision)) = chunk.long.take() {
-                for key in &left_out {
-                    let watcher = &self.watchers[*key];
-                    if watcher.next_revision == from && groups.has(watcher.group) {
-                        long_revision::send(self, *key, &revision);
-                    }
-                }
-            }
             for key in self.catch_up.adopt(chunk, watchers).into_iter().chain(left_out) {
                 if self.watchers.get(key).is_some() {
                     self.update_state(key);
@@ -489,7 +468,13 @@ impl Engine {
         let watchers = self.start_serving(watchers);
         let chunk = mem::take(&mut self.catch_up.chunk);
         let events: Vec<_> = chunk.events.iter().collect();
-        self.send_matches(&watchers, (&events, &chunk.encoded), &chunk.matches, chunk.next_revision - 1);
+        for key in &watchers {
+            let watcher = &self.watchers[*key];
+            if let Some(events) = chunk.large.get(&watcher.group).filter(|_| watcher.next_revision == chunk.from) {
+                events.send(self, *key);
+            }
+        }
+        self.send_matches(&watchers, &events, &chunk.matches, chunk.next_revision - 1);
         self.catch_up.chunk = chunk;
         watchers.into_iter().for_each(|key| self.update_state(key));
     }
@@ -516,16 +501,10 @@ impl Engine {
 
     /// Delivers to each watcher the events that `matches` lists for it, from its next revision up to
     /// `up_to`, as far as its stream has credit.
-    fn send_matches(
-        &mut self,
-        watchers: &[SlotKey],
-        (events, ready): (&[&Event], &[Bytes]),
-        matches: &[(SlotKey, u32)],
-        up_to: i64,
-    ) {
+    fn send_matches(&mut self, watchers: &[SlotKey], events: &[&Event], matches: &[(SlotKey, u32)], up_to: i64) {
         let backlog = self.backlog.clone();
         let prev_floor = self.kept.floor(&self.keyspace, &self.mailbox);
-        let mut responses = Responses { events, ready, backlog: &backlog, prev_floor, encoded: HashMap::new() };
+        let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded: HashMap::new() };
         let mut prefixes = self.headers.prefixes(self.keyspace.current_revision());
         let needs = |key: &SlotKey| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
         let mut needs: Vec<(SlotKey, i64, SlotKey)> = watchers.iter().map(needs).collect();
@@ -596,8 +575,6 @@ impl Engine {
 /// Builds responses from events. An event is encoded once, when the first watcher gets it.
 struct Responses<'a> {
     events: &'a [&'a Event],
-    /// See [`Chunk::encoded`].
-    ready: &'a [Bytes],
     backlog: &'a Arc<Backlog>,
     /// Previous values of revisions at or below this one are left out.
     prev_floor: i64,
@@ -628,9 +605,6 @@ impl Responses<'_> {
     }
 
     fn encode(&mut self, index: u32, with_prev: bool) -> Bytes {
-        if let Some(ready) = self.ready.get(index as usize) {
-            return ready.clone();
-        }
         let (event, backlog) = (self.events[index as usize], self.backlog);
         let bytes = self.encoded.entry(index).or_insert_with(|| EventBytes::new(event, backlog));
         bytes.get(with_prev && event.kv.mod_revision > self.prev_floor)

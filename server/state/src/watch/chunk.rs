@@ -3,20 +3,18 @@
 //! events, and tells which group wants which of them. A *group* is the set of all watchers with the same key range and
 //! options, and is identified by a [`SlotKey`].
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use daymark_core::budget::{Budget, Share};
 use daymark_core::memory::Use;
+use daymark_core::response::PIECE_BYTES;
 use daymark_storage::mvcc::{Event, KeyHistoryBounds, Keyspace, Pin, ReadError};
 use hashbrown::HashMap;
 
 use super::SlotKey;
-use super::long_revision::LongRevision;
+use super::large_revision::{EventSpan, GroupEvents};
 use super::watcher::{Flags, Interest};
+use crate::draft::event_len;
 use crate::matcher::Matcher;
-use crate::query::encode_event;
 
 /// A sorted list of *matches*. A match is a pair of a group and the index of an event that the group wants.
 pub type Matches = Vec<(SlotKey, u32)>;
@@ -29,17 +27,11 @@ pub const MATCHES_MAX: usize = 1 << 16;
 const BY_KEY_REVISIONS_MIN: usize = 4096;
 /// A change that is looked up by key costs about as much as this many in a scan.
 const LOOK_UP_COST: usize = 4;
-/// A revision is *large* if watchers want more bytes of its previous values than this. It needs a reservation.
-const LARGE_REVISION_BYTES: usize = 2 << 20;
-/// Before a scan, the lengths of about so many previous values are checked.
-const CHECKED_CHANGES_MAX: usize = 8192;
 
 /// Where chunks are read from.
 pub struct History {
     pub keyspace: Arc<Keyspace>,
     pub pin: Arc<Pin>,
-    /// The memory for the previous values of large revisions.
-    pub memory: Arc<Budget>,
 }
 
 /// The key ranges and filters of the groups that are served together.
@@ -49,8 +41,6 @@ pub struct Interests {
     matcher: Matcher<SlotKey>,
     /// Whether some group wants previous values.
     with_prev: bool,
-    /// The lowest revision that is needed, and the groups that need it.
-    first: Option<(i64, Vec<SlotKey>)>,
 }
 
 impl Interests {
@@ -61,15 +51,6 @@ impl Interests {
             self.with_prev |= interest.flags.has(Flags::PREV_KV);
             interest.clone()
         });
-    }
-
-    /// Notes that a watcher of `group` needs the events from `revision` on.
-    pub fn need(&mut self, group: SlotKey, revision: i64) {
-        match &mut self.first {
-            Some((first, groups)) if *first == revision => groups.push(group),
-            Some((first, _)) if *first < revision => {}
-            _ => self.first = Some((revision, vec![group])),
-        }
     }
 
     /// Finds which groups want which of `events`, which must be in revision order. Stops after the revision that brings
@@ -94,11 +75,6 @@ impl Interests {
         (matches, index as usize)
     }
 
-    /// Whether `group` was added.
-    pub fn has(&self, group: SlotKey) -> bool {
-        self.groups.contains_key(&group)
-    }
-
     fn wants(&self, key: &[u8]) -> bool {
         let mut is_wanted = false;
         self.matcher.find(key, |group| is_wanted |= self.groups[&group].contains(key));
@@ -119,22 +95,8 @@ pub struct Chunk {
     /// Which group wants which element of `events`.
     pub matches: Matches,
     pub source: Source,
-    /// For a large revision: the first of `events`, encoded with their previous values, which only these bytes have.
-    pub encoded: Vec<Bytes>,
-    /// For a large revision: the groups that have got no memory, and what they get instead.
-    pub long: Option<(Interests, Arc<LongRevision>)>,
-}
-
-/// An encoded event that keeps the reservation of its revision until all streams have sent it.
-struct ReservedEvent {
-    bytes: Vec<u8>,
-    _share: Arc<Share>,
-}
-
-impl AsRef<[u8]> for ReservedEvent {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
+    /// If the chunk is one large revision, it has its events here instead.
+    pub large: HashMap<SlotKey, GroupEvents>,
 }
 
 /// How a chunk was read.
@@ -145,7 +107,7 @@ pub enum Source {
     Scan,
     /// Like `Scan`, because a read by key (see `Keys`) has exceeded its bounds.
     ScanInstead,
-    /// By key, that is, by looking up the history of each watched key, or as one large revision. The chunk covers only
+    /// By key, that is, by looking up the history of each watched key. The chunk covers only
     /// these groups. Beside each are the bytes of its events.
     Keys(HashMap<SlotKey, usize>),
 }
@@ -198,114 +160,25 @@ impl Chunk {
                 chunk.events.push(event);
             }
         }
-        if read.is_empty() {
+        let is_large = |matches: &[(SlotKey, u32)]| {
+            matches.iter().map(|(_, index)| chunk.events[*index as usize].byte_len()).sum::<usize>() > PIECE_BYTES
+        };
+        let revision = |(group, index): &(SlotKey, u32)| (*group, chunk.events[*index as usize].kv.mod_revision);
+        if read.is_empty() || chunk.matches.chunk_by(|one, next| revision(one) == revision(next)).any(is_large) {
             let chunk = Self::scan(history, from, to, interests, bytes_max)?;
-            return Ok(if let Source::Scan = chunk.source {
-                Self { source: Source::ScanInstead, ..chunk }
-            } else {
-                chunk
-            });
+            return Ok(Self { source: Source::ScanInstead, ..chunk });
         }
         chunk.matches.sort_unstable();
         Ok(Self { source: Source::Keys(read), ..chunk })
     }
 
     /// Scans up to revision `to`, or as far as `bytes_max` allows. A large revision gets a chunk of its own.
-    fn scan(
-        history: &History,
-        from: i64,
-        mut to: i64,
-        interests: &Interests,
-        bytes_max: usize,
-    ) -> Result<Self, ReadError> {
-        if interests.with_prev {
-            let (mut current, mut changes, mut bytes, mut bytes_before) = (from, 0, 0, 0);
-            history.pin.previous_lengths(from..=to, |revision, key, length| {
-                let is_next = std::mem::replace(&mut current, revision) != revision;
-                if is_next {
-                    bytes_before = bytes;
-                }
-                changes += 1;
-                if length > 0 && interests.wants(key) {
-                    bytes += length;
-                }
-                let has_enough = is_next && (bytes_before >= bytes_max || changes > CHECKED_CHANGES_MAX);
-                if has_enough || bytes - bytes_before > LARGE_REVISION_BYTES {
-                    to = revision - 1;
-                    return ControlFlow::Break(());
-                }
-                ControlFlow::Continue(())
-            })?;
-            if to < from {
-                return Self::large_revision(history, from, interests);
-            }
+    fn scan(history: &History, from: i64, to: i64, interests: &Interests, bytes_max: usize) -> Result<Self, ReadError> {
+        let (History { keyspace, pin }, wants) = (history, |key: &[u8]| interests.wants(key));
+        let history = pin.history_where(keyspace, from..=to, &wants, interests.with_prev, bytes_max, PIECE_BYTES)?;
+        if history.next_revision == from && from <= to {
+            return Self::large_revision(pin, from, interests);
         }
-        Self::scan_unchecked(history, (from, to), interests, bytes_max)
-    }
-
-    /// Reads one revision for the groups that need it next. If there is memory for its previous values, watchers share them.
-    fn large_revision(history: &History, revision: i64, interests: &Interests) -> Result<Self, ReadError> {
-        let mut sizes = HashMap::<SlotKey, usize>::new();
-        history.pin.previous_lengths(revision..=revision, |_, key, length| {
-            interests.matcher.find(key, |group| {
-                let interest = &interests.groups[&group];
-                if interest.flags.has(Flags::PREV_KV) && interest.contains(key) {
-                    *sizes.entry(group).or_default() += length;
-                }
-            });
-            ControlFlow::Continue(())
-        })?;
-        let mut groups = interests.first.clone().unwrap_or_default().1;
-        groups.sort_unstable();
-        groups.dedup();
-        let mut share = history.memory.share();
-        let [mut plain, mut with_prev, mut unserved] = [(); 3].map(|()| Interests::default());
-        for group in &groups {
-            let interest = &interests.groups[group];
-            let bytes = sizes.get(group).copied().unwrap_or(0);
-            if !interest.flags.has(Flags::PREV_KV) {
-                plain.add(*group, interest);
-            } else if share.grow(bytes).is_ok() {
-                with_prev.add(*group, interest);
-            } else {
-                unserved.add(*group, interest);
-            }
-        }
-        let mut chunk = Self::scan_unchecked(history, (revision, revision), &with_prev, usize::MAX)?;
-        let share = Arc::new(share);
-        for event in &mut chunk.events {
-            // Each value is freed once it is encoded, so the revision is in memory only once.
-            let previous = event.prev.take();
-            let bytes = encode_event(event, previous.as_ref());
-            chunk.encoded.push(Bytes::from_owner(ReservedEvent { bytes, _share: share.clone() }));
-        }
-        let plain = Self::scan_unchecked(history, (revision, revision), &plain, usize::MAX)?;
-        let offset = chunk.events.len() as u32;
-        chunk.matches.extend(plain.matches.into_iter().map(|(group, index)| (group, offset + index)));
-        chunk.matches.sort_unstable();
-        chunk.events.extend(plain.events);
-        let served = groups.into_iter().filter(|group| !unserved.has(*group)).map(|group| (group, 0));
-        chunk.source = Source::Keys(served.collect());
-        if !unserved.groups.is_empty() {
-            unserved.with_prev = false;
-            let Self { events, matches, .. } =
-                Self::scan_unchecked(history, (revision, revision), &unserved, usize::MAX)?;
-            let long = LongRevision::measure(history.pin.clone(), events, matches, history.memory.share())?;
-            chunk.long = Some((unserved, Arc::new(long)));
-        }
-        Ok(chunk)
-    }
-
-    /// Scans whole revisions however large they are, see [`Keyspace::history_where`].
-    fn scan_unchecked(
-        history: &History,
-        (from, to): (i64, i64),
-        interests: &Interests,
-        bytes_max: usize,
-    ) -> Result<Self, ReadError> {
-        let wants = |key: &[u8]| interests.wants(key);
-        let history =
-            history.pin.history_where(&history.keyspace, from..=to, &wants, interests.with_prev, bytes_max)?;
         let mut next_revision = history.next_revision;
         let mut events: Vec<Event> = history.events_by_revision.into_iter().flat_map(|(_, events)| events).collect();
         let (matches, covered) = interests.match_events(&events.iter().collect::<Vec<_>>(), MATCHES_MAX);
@@ -314,6 +187,22 @@ impl Chunk {
             events.truncate(covered);
         }
         Ok(Self { from, next_revision, events, matches, ..Self::default() })
+    }
+
+    fn large_revision(pin: &Arc<Pin>, revision: i64, interests: &Interests) -> Result<Self, ReadError> {
+        let mut spans = HashMap::<SlotKey, Vec<EventSpan>>::new();
+        pin.for_each_event(revision, 0..=i64::MAX, &|key| interests.wants(key), interests.with_prev, &mut |outline| {
+            interests.matcher.find(&outline.event.kv.key, |group| {
+                let interest = &interests.groups[&group];
+                if interest.wants(&outline.event) {
+                    let bytes = event_len(&outline, interest.flags.has(Flags::PREV_KV));
+                    EventSpan::add(spans.entry(group).or_default(), outline.event.sub, bytes);
+                }
+            });
+        })?;
+        let events = |(group, spans)| (group, GroupEvents::new(pin, revision, &interests.groups[&group], spans));
+        let large = spans.into_iter().map(events).collect();
+        Ok(Self { from: revision, next_revision: revision + 1, large, ..Self::default() })
     }
 
     /// The bytes of the events that only `group` gets. That is 0 after a scan, whose events are few and shared.
@@ -327,7 +216,9 @@ impl Chunk {
     /// Whether the chunk can serve a watcher that belongs to `group` and needs the events from `next_revision` on.
     pub fn has_next_events(&self, group: SlotKey, next_revision: i64) -> bool {
         let is_covered = (self.from..self.next_revision).contains(&next_revision);
-        is_covered && self.matches.binary_search_by_key(&group, |(group, _)| *group).is_ok()
+        is_covered
+            && (self.matches.binary_search_by_key(&group, |(group, _)| *group).is_ok()
+                || self.large.contains_key(&group))
     }
 }
 

@@ -11,18 +11,19 @@
 use std::mem;
 use std::num::NonZeroU32;
 
+use daymark_core::response::PIECE_BYTES;
 use slotmap::SlotMap;
 
 use super::encode::{EventBytes, Payload, Prefixes};
 use super::watcher::{Flags, Groups, Watcher, WatcherState};
-use super::{Engine, SlotKey};
+use super::{Engine, SlotKey, large_revision};
 use crate::published::mailbox::{AppliedBatch, lacks_previous};
 
 impl Engine {
     /// Delivers the revisions of `batch` above the cursor to live watchers, in one response per revision and watcher.
     pub(super) fn deliver(&mut self, batch: &AppliedBatch) {
         let mut touched: Vec<(SlotKey, Payload)> = Vec::new();
-        // Watchers that need a previous value which apply has not read. They get the whole revision from history.
+        // Watchers that get the whole revision from history: it has no room, or lacks a previous value that they need.
         let mut behind = Vec::new();
         for events in batch.events.chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision) {
             let revision = events[0].kv.mod_revision;
@@ -33,6 +34,7 @@ impl Engine {
             }
             self.cursor = revision - 1;
             self.start_future_watchers();
+            let lacks_room = batch.bytes > PIECE_BYTES && large_revision::lacks_room(events, &self.backlog);
             let Groups { rows, matcher, .. } = &mut self.groups;
             for event in events {
                 let mut bytes = EventBytes::new(event, &self.backlog);
@@ -41,7 +43,7 @@ impl Engine {
                     if group.live.is_empty() || !group.interest.wants(event) {
                         return;
                     }
-                    if lacks_previous(event) && group.interest.flags.has(Flags::PREV_KV) {
+                    if lacks_room || (lacks_previous(event) && group.interest.flags.has(Flags::PREV_KV)) {
                         return behind.extend(mem::take(&mut group.live));
                     }
                     let position = *group.payload.get_or_insert_with(|| {

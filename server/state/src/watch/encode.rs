@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
+use daymark_core::limits;
 use daymark_core::request::{Backlog, MessageParts};
+use daymark_core::response::{LongMessage, Piece};
 use daymark_storage::mvcc::Event;
 use prost::Message;
 use smallvec::{SmallVec, smallvec};
@@ -17,7 +19,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::query::encode_event;
 
 /// The field `fragment` of a response, set to true.
-pub(super) const FRAGMENT: &[u8] = &[7 << 3, 1];
+const FRAGMENT: &[u8] = &[7 << 3, 1];
 
 /// An event that is encoded when it is first needed, with or without its previous value.
 pub struct EventBytes<'a> {
@@ -129,6 +131,20 @@ impl Payload {
             rest = &rest[count..];
         }
     }
+}
+
+/// As [`Payload::fragments`], for `events` that are read while they are sent. No client accepts a message above 2 GiB,
+/// so such a response is split whatever `bytes_max` is.
+pub fn long_fragments(prefix: Bytes, events: &[Piece], bytes_max: usize) -> impl Iterator<Item = LongMessage> {
+    let bytes_max = bytes_max.min(limits::RESPONSE_BYTES_MAX).saturating_sub(prefix.len() + FRAGMENT.len());
+    let mut events = events.iter().cloned().peekable();
+    std::iter::from_fn(move || {
+        let mut message = LongMessage::from_iter([events.next()?]);
+        while let Some(piece) = events.next_if(|piece| message.byte_len() + piece.byte_len() < bytes_max) {
+            message.push(piece);
+        }
+        Some(message.after(if events.peek().is_some() { FRAGMENT } else { &[] }).after(prefix.clone()))
+    })
 }
 
 /// Builds the response headers of this member.

@@ -15,8 +15,8 @@ pub mod deliver;
 pub mod encode;
 pub mod gauges;
 pub mod kept_history;
+pub mod large_revision;
 pub mod load;
-pub mod long_revision;
 pub mod moving;
 mod payload_cache;
 pub mod progress;
@@ -70,9 +70,8 @@ pub const WATCHERS_OF_STREAM_BYTES_MAX: usize = 256 << 20;
 /// nodes.
 pub const WATCHERS_OF_THREAD_BYTES_MAX: usize = 1 << 30;
 
-/// What all engines of the process share: the memory of their watchers, and that of large revisions.
-static WATCHERS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(Use::Watchers.bytes(), usize::MAX));
-static LARGE_REVISIONS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(Use::LargeRevisions.bytes(), usize::MAX));
+/// The memory of the watchers of all engines.
+static WATCHERS: LazyLock<Arc<Budget>> = LazyLock::new(|| Budget::new(Use::Watchers.bytes()));
 
 /// The methods with which the event loop of a net thread drives the [`Engine`].
 ///
@@ -268,7 +267,7 @@ impl Engine {
             watchers: SlotMap::default(),
             groups: Groups::default(),
             future: BTreeSet::new(),
-            catch_up: CatchUp::new(pool, LARGE_REVISIONS.clone()),
+            catch_up: CatchUp::new(pool),
             kept: KeptHistory::default(),
             stalls: HashMap::new(),
             readers: Readers::default(),

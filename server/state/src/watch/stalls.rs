@@ -1,12 +1,12 @@
 //! Ends the streams of clients that have stopped reading, if they hold what the member needs. Each such stream keeps a
-//! response or two in memory, and a [long revision](super::long_revision) also keeps compacted history on the disk. The
+//! response or two in memory, and a [large revision](super::large_revision) also keeps compacted history on the disk. The
 //! client resumes its watchers on a new stream.
 
-use daymark_core::memory::{self, Pressure};
+use daymark_core::memory;
 
 use super::{Engine, StreamId};
 
-/// A stream with a long revision ends if its client reads nothing for so many ticks (5 minutes).
+/// A stream with a large revision ends if its client reads nothing for so many ticks (5 minutes).
 pub(super) const TICKS_MAX: u32 = 3000;
 /// The same for any stream while the member is running out of memory (5 s).
 const CRITICAL_TICKS_MAX: u32 = 50;
@@ -19,7 +19,7 @@ pub(super) struct Stall {
 }
 
 pub(super) fn on_tick(engine: &mut Engine) {
-    let is_critical = !engine.streams.is_empty() && memory::draw(0) == Pressure::Critical;
+    let is_critical = !engine.streams.is_empty() && memory::is_short(0);
     if is_critical {
         for (key, _) in engine.streams.iter().filter(|(_, stream)| stream.sink.progress().is_some()) {
             engine.stalls.entry(key).or_default();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
-use daymark_core::budget::Budget;
+use daymark_core::response::ResponseMemory;
 use daymark_core::{limits, machine};
 use daymark_member::config::Config;
 use daymark_member::config::flags::{self, ParseError, Parsed};
@@ -188,14 +188,13 @@ impl ProxyArgs {
 }
 
 fn net_options(config: &Config) -> anyhow::Result<NetOptions> {
-    let (answers_max, answer_max) = limits::answer_budget(machine::memory_bytes());
     let cores = daymark_member::member::cores(config).min(limits::NET_THREADS_MAX);
     let tls: Option<Arc<Tls>> = config.client_tls.as_ref().map(Tls::open).transpose()?;
     Ok(NetOptions {
         tenant_domains: config.tenants.domains.clone().into(),
         // So a client that sends the header of a proxy is refused here.
         proxy_names: Vec::new(),
-        answers: Budget::new(answers_max, answer_max),
+        answers: Arc::new(ResponseMemory::new(limits::large_work_memory(machine::memory_bytes()) as usize)),
         threads: if config.net_threads == 0 { cores } else { config.net_threads },
         host: None,
         adapts_policy: config.shares_core,

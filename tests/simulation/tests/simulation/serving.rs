@@ -85,7 +85,7 @@ impl Serving {
 
     /// The same for any caller.
     pub async fn call_as(&self, context: Context, request: Request) -> Option<Result<Reply, Error>> {
-        self.answer(async move |router| router.call(&context, request).await).await
+        self.answer(async move |router| router.call(&context, request).await?.into_whole().await).await
     }
 
     /// Renews a lease, on a keep-alive stream of its own.
@@ -173,7 +173,9 @@ pub fn state_of(tenant: Option<&str>, zero: &Arc<Published>, registry: &Registry
 /// The next response of a stream; none after its end.
 async fn next<M: Message + Default>(sink: &Sink) -> Result<Option<M>, Error> {
     poll_fn(|context| match sink.take(context.waker()) {
-        NextMessage::Long(_) => unreachable!("no large previous values are watched"),
+        NextMessage::Long(long) => {
+            Poll::Ready(Ok(Some(M::decode(long.read_blocking()?).unwrap_or_else(|error| fail(error)))))
+        }
         NextMessage::Pending => Poll::Pending,
         NextMessage::End(end) => Poll::Ready(end.map(|()| None)),
         NextMessage::Message(parts) => {

@@ -354,7 +354,7 @@ async fn a_client_with_time_waits_behind_large_writes() {
 
 #[test]
 fn too_many_waiting_bytes_are_refused() {
-    let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(Budget::new(8 << 20, 8 << 20));
+    let batcher = Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(Budget::new(8 << 20));
     let mut callers = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
     let refused = loop {
@@ -372,7 +372,7 @@ fn too_many_waiting_bytes_are_refused() {
 
 #[test]
 fn revokes_are_taken_when_others_are_refused_if_the_member_says_so_but_not_for_ever() {
-    let memory = Budget::new(8 << 20, 8 << 20);
+    let memory = Budget::new(8 << 20);
     let batcher =
         Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(memory.clone()).with_revokes_first(true);
     let mut callers = Vec::new();

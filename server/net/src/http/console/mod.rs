@@ -216,7 +216,14 @@ async fn call<D: Handler>(
         (_, Some(rpc)) if READS.contains(&rpc) || console.allows_writes && WRITES.contains(&rpc) => {
             let is_duplex = rpc == Rpc::Watch;
             let body = if is_duplex { RequestBody::new(body.pieces.chain(progress_requests()), None) } else { body };
-            let request = GatewayRequest { method: &head.method, path, headers: &head.headers, context, is_duplex };
+            let request = GatewayRequest {
+                method: &head.method,
+                path,
+                headers: &head.headers,
+                context,
+                is_duplex,
+                has_whole_lines: false,
+            };
             Ok(gateway::serve(thread, request, body).await)
         }
         (_, Some(rpc)) if WRITES.contains(&rpc) => {

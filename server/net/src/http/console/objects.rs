@@ -60,7 +60,7 @@ impl<D: Handler> Objects<'_, D> {
     async fn value(&self, key: &Bytes, revision: i64) -> Result<Bytes, Error> {
         let read = async |revision| {
             let range = pb::RangeRequest { key: key.clone(), revision, serializable: true, ..Default::default() };
-            match self.handler.call(self.user, Request::Range(range)).await? {
+            match self.handler.call(self.user, Request::Range(range)).await?.into_whole().await? {
                 Reply::Range(mut reply) => Ok(reply.kvs.pop()),
                 _ => Err(Error::internal("a read has another kind of reply")),
             }

@@ -5,11 +5,12 @@
 //! A unary request is one JSON object (a "document"), and so is its response. A streaming response has one document on
 //! each line.
 //!
-//! Reading order: this file, `routes`, `metadata` (headers), `document` and `reader` (bodies), `parse` and `print`
-//! (messages), `websocket` and `pieces`.
+//! Reading order: this file, `routes`, `metadata` (headers), `document` and `reader` (bodies), `parse`, `print` and
+//! `long_text` (messages), `websocket` and `pieces`.
 
 mod document;
 pub(crate) mod internals;
+mod long_text;
 mod metadata;
 mod parse;
 mod pieces;
@@ -21,24 +22,24 @@ pub(crate) mod websocket;
 use std::cell::RefCell;
 use std::future::{poll_fn, ready};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{self, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
-use daymark_core::budget::Share;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
-use daymark_core::request::{Context, LongMessage, MessageParts, NextMessage};
+use daymark_core::request::{Context, MessageParts, NextMessage};
+use daymark_core::response::{MemoryQueue, Piece};
 use daymark_core::rpc::RpcKind;
-use futures_util::future::Either;
 use futures_util::{StreamExt, stream};
 use prost_reflect::MessageDescriptor;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::body::{RequestBody, ResponseBody};
+use super::body::{RequestBody, ResponseBody, TextStream};
 use crate::grpc::call::{Call, StreamingCall};
 use crate::grpc::framing::PREFIX_BYTES;
 use crate::grpc::schema;
@@ -52,6 +53,10 @@ pub(crate) use routes::{PREFIX, find, waits};
 
 /// Larger documents and messages are converted on Tokio's blocking pool, so that they do not delay other connections.
 const INLINE_BYTES_MAX: usize = 256 << 10;
+/// A larger message of a stream is printed while it is sent.
+const LINE_BYTES_MAX: usize = 32 << 10;
+/// How long a line waits for the memory to be sent as one chunk.
+const WHOLE_LINE_WAIT: Duration = Duration::from_secs(5);
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// etcd's gateway is a gRPC client and returns the content type of its call in this header.
 const GRPC_CONTENT_TYPE: (HeaderName, HeaderValue) =
@@ -69,6 +74,8 @@ pub(crate) struct GatewayRequest<'a> {
     /// Whether the request body stays open until the response has ended, as on a WebSocket. If so, a call with one
     /// request message begins without waiting for the end of the body.
     pub is_duplex: bool,
+    /// Whether each line of a stream should be one HTTP/1 chunk, as in etcd. Clients such as etcd3gw parse each chunk.
+    pub has_whole_lines: bool,
 }
 
 /// Serves one request and returns the HTTP response. `thread` is the state of the thread that serves the connection.
@@ -113,13 +120,13 @@ pub(crate) async fn serve<D: Handler>(
         RpcKind::ServerStream => match reader.only().await {
             Ok(received) => {
                 let messages = stream::once(ready(Ok(received.message))).boxed_local();
-                begin(open().stream(messages), response).await
+                begin(open().stream(messages), response, request.has_whole_lines).await
             }
             Err(status) => failure(&status),
         },
         RpcKind::BidiStream => {
             let messages = reader.messages().boxed_local();
-            begin(open().stream(messages), response).await
+            begin(open().stream(messages), response, request.has_whole_lines).await
         }
     }
 }
@@ -146,57 +153,54 @@ async fn unary<D: Handler>(
         Ok(framed) => framed,
         Err(status) => return failure(&status),
     };
-    match printed(&call, response, framed.slice(PREFIX_BYTES..)).await {
+    match printed(&mut call, response, framed).await {
         Ok(body) => {
             let (name, value) = GRPC_CONTENT_TYPE;
             let mut answer = answer(StatusCode::OK, body);
             answer.headers_mut().insert(name, value);
             answer
         }
-        Err(error) => failure(&error.into()),
+        Err(status) => failure(&status),
     }
 }
 
-/// Converts the response message of a unary call to JSON. Fails if the budget for replies has no room for it.
+/// Converts the response of a unary call to JSON. `framed` is the result of [`Call::unary`].
 async fn printed<D: Handler>(
-    call: &Call<D>,
+    call: &mut Call<D>,
     descriptor: MessageDescriptor,
-    message: Bytes,
-) -> Result<ResponseBody, Error> {
-    let is_large = message.len() > INLINE_BYTES_MAX;
+    framed: Bytes,
+) -> Result<ResponseBody, Status> {
+    let message = call.join_rest(framed, INLINE_BYTES_MAX).await?.slice(PREFIX_BYTES..);
+    if let Some(window) = call.rest.take() {
+        return Ok(ResponseBody::Stream { text: Bytes::new(), rest: long_text::print(descriptor, window, ["", ""]) });
+    }
     // An estimate: most of a large answer is base64, which takes 4/3 of the bytes, and field names add some more.
-    let text_bytes = message.len() * 3 / 2;
-    let counted = message.len() + text_bytes;
-    let mut share = if message.len() <= limits::ANSWER_PROGRESS_BYTES {
+    let (is_large, text_bytes) = (message.len() > INLINE_BYTES_MAX, message.len() * 3 / 2);
+    let reservation = match message.len() {
         // Small answers are never refused. The same holds over gRPC, where they are sent at once.
-        let mut share = call.reply_budget().share();
-        share.grow_unchecked(counted);
-        share
-    } else {
-        call.reply_budget().waiting_share(counted, call.only_reads())?
+        ..=limits::ANSWER_PROGRESS_BYTES => call.response_memory().kept.count(text_bytes),
+        _ => call.response_memory().keep(text_bytes, call.only_reads())?,
     };
     let print = move || {
         let mut text = Vec::with_capacity(text_bytes);
         print(&mut text, &Message { descriptor: &descriptor, bytes: &message });
-        share.grow_unchecked(text.len());
-        share.shrink(counted);
-        (Bytes::from(text), share)
+        reservation.attach(text)
     };
-    let (text, share) = match is_large {
+    Ok(ResponseBody::Answer(match is_large {
         // This fails only when the runtime ends.
         true => daymark_core::threads::spawn_blocking(print).await.map_err(|_| Error::Stopped)?,
         false => print(),
-    };
-    Ok(ResponseBody::Answer { text, share })
+    }))
 }
 
 /// Waits for the first message of a stream, which decides the HTTP status, and passes on the others.
 async fn begin<D: Handler>(
     call: Result<StreamingCall<D>, Status>,
     response: MessageDescriptor,
+    has_whole_lines: bool,
 ) -> Response<ResponseBody> {
     let lines = match call {
-        Ok(call) => Lines::new(call, response),
+        Ok(call) => Lines::new(call, response, has_whole_lines),
         Err(status) => return stream_failure(&status),
     };
     let first = match lines.next().await {
@@ -208,10 +212,11 @@ async fn begin<D: Handler>(
         let lines = lines?;
         match lines.next().await {
             Ok(line) => Some((line, Some(lines))),
-            Err(status) => (status != Status::OK).then(|| (error_line(&status), None)),
+            Err(status) => (status != Status::OK).then(|| (once(error_line(&status)), None)),
         }
     });
-    let mut answer = Response::new(ResponseBody::Lines { line: first, lines: lines.boxed_local() });
+    let rest = first.chain(lines.flatten()).boxed_local();
+    let mut answer = Response::new(ResponseBody::Stream { text: Bytes::new(), rest });
     let (name, value) = GRPC_CONTENT_TYPE;
     answer.headers_mut().insert(header::CONTENT_TYPE, JSON);
     answer.headers_mut().insert(name, value);
@@ -220,9 +225,6 @@ async fn begin<D: Handler>(
     answer
 }
 
-/// A message of a stream. A long one comes with a share for its line.
-type Taken = Either<MessageParts, (LongMessage, Share)>;
-
 /// The messages of a stream as JSON, one a line. The next line is created only when the client reads. The service runs
 /// on a task of its own, so that it notices when the client stops reading.
 struct Lines<D: Handler> {
@@ -230,10 +232,11 @@ struct Lines<D: Handler> {
     call: Rc<RefCell<Option<StreamingCall<D>>>>,
     task: JoinHandle<()>,
     response: MessageDescriptor,
+    are_whole: bool,
 }
 
 impl<D: Handler> Lines<D> {
-    fn new(call: StreamingCall<D>, response: MessageDescriptor) -> Self {
+    fn new(call: StreamingCall<D>, response: MessageDescriptor, are_whole: bool) -> Self {
         let call = Rc::new(RefCell::new(Some(call)));
         let shared = call.clone();
         let service = poll_fn(move |cx| {
@@ -243,31 +246,33 @@ impl<D: Handler> Lines<D> {
             });
             if given_up.is_some() { Poll::Ready(()) } else { Poll::Pending }
         });
-        Self { call, task: tokio::task::spawn_local(service), response }
+        Self { call, task: tokio::task::spawn_local(service), response, are_whole }
     }
 
     /// The next line, or how the stream has ended.
-    async fn next(&self) -> Result<Bytes, Status> {
-        let parts = match poll_fn(|cx| self.poll_message(cx)).await? {
-            Either::Left(parts) => parts,
-            Either::Right((long, share)) => return Ok(Box::pin(long_line(&self.response, long, share)).await?),
-        };
-        if parts.iter().map(Bytes::len).sum::<usize>() <= INLINE_BYTES_MAX {
-            return Ok(result_line(&self.response, &parts));
-        }
-        // A large message would delay the other calls of this thread.
-        let response = self.response.clone();
-        let line = daymark_core::threads::spawn_blocking(move || result_line(&response, &parts));
-        // This fails only when the runtime ends.
-        line.await.map_err(|_| Error::Stopped.into())
+    async fn next(&self) -> Result<TextStream, Status> {
+        poll_fn(|cx| self.poll_line(cx)).await
     }
 
-    fn poll_message(&self, cx: &mut task::Context<'_>) -> Poll<Result<Taken, Status>> {
+    fn poll_line(&self, cx: &mut task::Context<'_>) -> Poll<Result<TextStream, Status>> {
         let mut slot = self.call.borrow_mut();
-        let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::Canceled.into())) };
-        match call.take(cx) {
-            NextMessage::Message(parts) => Poll::Ready(Ok(Either::Left(parts))),
-            NextMessage::Long(long) => Poll::Ready(Ok(Either::Right((long, call.reply_budget().share())))),
+        let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::AnswerUnread.into())) };
+        let message = call.take(cx);
+        let long = |message| {
+            let (window, memory) = (call.open(message), call.response_memory().kept.clone());
+            let text_bytes = window.bytes_left() / 2 * 3;
+            let mut line = long_text::print(self.response.clone(), window, ["{\"result\":", "}\n"]);
+            if self.are_whole && text_bytes <= memory.flow_bytes_max() {
+                line = stream::once(joined(line, text_bytes, memory)).flatten().boxed_local();
+            }
+            Poll::Ready(Ok(line))
+        };
+        match message {
+            NextMessage::Message(parts) if parts.iter().map(Bytes::len).sum::<usize>() <= LINE_BYTES_MAX => {
+                Poll::Ready(Ok(once(result_line(&self.response, &parts))))
+            }
+            NextMessage::Message(parts) => long(parts.into_iter().map(Piece::Ready).collect()),
+            NextMessage::Long(message) => long(message),
             NextMessage::End(end) => Poll::Ready(Err(slot.take().map_or(Status::OK, |call| call.end(end)))),
             NextMessage::Pending => Poll::Pending,
         }
@@ -280,28 +285,24 @@ impl<D: Handler> Drop for Lines<D> {
     }
 }
 
-/// Converts a long watch response piece by piece. A WebSocket needs the whole line, so that has to fit into memory.
-async fn long_line(descriptor: &MessageDescriptor, mut long: LongMessage, mut share: Share) -> Result<Bytes, Error> {
-    const EVENTS: &[u8] = b"{\"events\":[";
-    share.grow(long.bytes)?;
-    let mut line = Vec::with_capacity(long.bytes / 2 * 3);
-    line.extend_from_slice(b"{\"result\":");
-    while let Some(piece) = long.pieces.next().await {
-        let mut text = Vec::new();
-        print(&mut text, &Message { descriptor, bytes: &piece? });
-        if let Some(events) = text.strip_prefix(EVENTS).and_then(|rest| rest.strip_suffix(b"]}")) {
-            line.extend_from_slice(events);
-            line.push(b',');
-        } else {
-            // The first piece has all other fields.
-            line.extend_from_slice(&text[..text.len() - 1]);
-            line.push(b',');
-            line.extend_from_slice(&EVENTS[1..]);
+fn once(line: Bytes) -> TextStream {
+    stream::iter([Ok(line)]).boxed_local()
+}
+
+/// Joins the `pieces` of a line of about `bytes`, if it gets the memory in time. All such lines are one flow.
+async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<MemoryQueue>) -> TextStream {
+    let Ok(reservation) = tokio::time::timeout(WHOLE_LINE_WAIT, memory.reserve(Default::default(), bytes)).await else {
+        return pieces;
+    };
+    let whole = async move {
+        let mut line = Vec::with_capacity(bytes);
+        while let Some(piece) = pieces.next().await {
+            line.extend_from_slice(&piece?);
+            daymark_core::threads::yield_turn().await;
         }
-    }
-    line.pop();
-    line.extend_from_slice(b"]}}\n");
-    Ok(line.into())
+        Ok(reservation.attach(line))
+    };
+    stream::once(whole).boxed_local()
 }
 
 fn result_line(descriptor: &MessageDescriptor, parts: &MessageParts) -> Bytes {

@@ -22,7 +22,7 @@ pub(crate) struct Message<'a> {
 }
 
 /// The encoded value of a field.
-enum Wire<'a> {
+pub(super) enum Wire<'a> {
     Varint(u64),
     /// The API has no other type of eight bytes, and no list of these.
     Double(f64),
@@ -77,9 +77,9 @@ impl Serialize for List<'_> {
     }
 }
 
-struct Value<'a> {
-    kind: &'a Kind,
-    value: &'a Wire<'a>,
+pub(super) struct Value<'a> {
+    pub kind: &'a Kind,
+    pub value: &'a Wire<'a>,
 }
 
 impl Serialize for Value<'_> {
@@ -112,7 +112,7 @@ impl Wire<'_> {
 }
 
 /// Takes the next field of a message; `None` at its end.
-fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
+pub(super) fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Wire<'a>)> {
     let (number, wire_type) = decode_key(rest).ok()?;
     if wire_type == WireType::SixtyFourBit {
         let (bytes, left) = rest.split_first_chunk()?;

@@ -7,10 +7,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use daymark_api::etcdserverpb::WatchResponse;
-use daymark_api::mvccpb::Event;
-use daymark_core::budget::Budget;
 use daymark_core::memory::Use;
-use daymark_core::request::{LongMessage, MessageParts};
 use daymark_test_support::{HANG_TIMEOUT, in_time};
 use prost::Message as _;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
@@ -33,21 +30,6 @@ fn post(server: &Server, head: &str, body: &str) -> (u16, String, String) {
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     let header = |line: &str| line.strip_prefix("content-type: ").map(str::to_owned);
     (status, head.lines().find_map(header).unwrap_or_default(), body.to_owned())
-}
-
-#[tokio::test]
-async fn a_long_message_is_printed_like_a_whole_one() {
-    let events =
-        |count| WatchResponse { events: vec![Event { r#type: 1, ..Default::default() }; count], ..Default::default() };
-    let first = WatchResponse { watch_id: 3, fragment: true, ..Default::default() };
-    let parts: MessageParts = [first, events(2), events(1)].iter().map(|part| part.encode_to_vec().into()).collect();
-    let descriptor = crate::grpc::schema::method(daymark_core::rpc::Rpc::Watch).expect("described").output();
-    let whole = super::result_line(&descriptor, &parts);
-    let long = LongMessage {
-        bytes: parts.concat().len(),
-        pieces: Box::pin(futures_util::stream::iter(parts.into_iter().map(Ok))),
-    };
-    assert_eq!(super::long_line(&descriptor, long, Budget::new(1000, 1000).share()).await, Ok(whole));
 }
 
 #[test]

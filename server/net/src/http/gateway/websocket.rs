@@ -150,8 +150,14 @@ pub(crate) async fn run<D: Handler>(
             receiver.recv().await.map(|message: Bytes| (Ok::<_, Error>(message), receiver))
         });
         let Upgrade { path, headers, context } = upgrade;
-        let request =
-            GatewayRequest { method: &Method::POST, path: &path, headers: &headers, context, is_duplex: true };
+        let request = GatewayRequest {
+            method: &Method::POST,
+            path: &path,
+            headers: &headers,
+            context,
+            is_duplex: true,
+            has_whole_lines: false,
+        };
         let response = super::serve(thread, request, RequestBody::new(body, None)).await;
         // This fails if the client has disconnected.
         let _ = send_lines(&mut out, response.into_body()).await;
@@ -224,34 +230,28 @@ async fn send_lines(
     out: &mut (impl SinkExt<Message, Error = SocketError> + Unpin),
     body: ResponseBody,
 ) -> Result<(), SocketError> {
-    let mut lines = match body {
-        ResponseBody::Whole(text) => stream::iter([text]).boxed_local(),
+    let (text, rest, read_timeout) = match body {
         // The response holds memory that other calls need, so the client must keep reading.
-        ResponseBody::Answer { text, share: _share } => {
-            return send_text(out, text, limits::ANSWER_CHECK_INTERVAL).await;
-        }
-        ResponseBody::Lines { line, lines } => stream::iter([line]).chain(lines).boxed_local(),
+        ResponseBody::Whole(text) | ResponseBody::Answer(text) => (text, None, limits::ANSWER_CHECK_INTERVAL),
+        ResponseBody::Stream { text, rest } => (text, Some(rest), Duration::MAX),
     };
-    while let Some(mut line) = lines.next().await {
-        line.truncate(line.len() - usize::from(line.ends_with(b"\n")));
-        send_text(out, line, Duration::MAX).await?;
+    let (is_whole, mut kind) = (rest.is_none(), Data::Text);
+    let mut texts = stream::iter([Ok(text)]).chain(stream::iter(rest).flatten());
+    while let Some(text) = texts.next().await {
+        let mut text = text.map_err(|_| SocketError::Io(ErrorKind::UnexpectedEof.into()))?;
+        let ends_line = text.ends_with(b"\n");
+        text.truncate(text.len() - usize::from(ends_line));
+        // A large message is sent as several frames, because the library keeps a buffer as large as the largest frame.
+        while let Some(piece) = next_piece(&mut text, limits::ANSWER_PROGRESS_BYTES) {
+            let is_final = text.is_empty() && (ends_line || is_whole);
+            let frame = Frame::message(piece, OpCode::Data(kind), is_final);
+            let sent = tokio::time::timeout(read_timeout, out.send(Message::Frame(frame))).await;
+            sent.map_err(|_| SocketError::Io(ErrorKind::TimedOut.into()))??;
+            kind = if is_final { Data::Text } else { Data::Continue };
+        }
     }
-    Ok(())
-}
-
-/// Sends one message, unless the client reads nothing within the timeout. A large message is sent as several frames,
-/// because the library keeps a buffer as large as the largest frame.
-async fn send_text(
-    out: &mut (impl SinkExt<Message, Error = SocketError> + Unpin),
-    mut text: Bytes,
-    read_timeout: Duration,
-) -> Result<(), SocketError> {
-    let mut kind = Data::Text;
-    while let Some(piece) = next_piece(&mut text, limits::ANSWER_PROGRESS_BYTES) {
-        let frame = Frame::message(piece, OpCode::Data(kind), text.is_empty());
-        let sent = tokio::time::timeout(read_timeout, out.send(Message::Frame(frame))).await;
-        sent.map_err(|_| SocketError::Io(ErrorKind::TimedOut.into()))??;
-        kind = Data::Continue;
+    if kind == Data::Continue {
+        out.send(Message::Frame(Frame::message(Bytes::new(), OpCode::Data(kind), true))).await?;
     }
     Ok(())
 }

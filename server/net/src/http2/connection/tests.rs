@@ -246,7 +246,8 @@ fn a_connection_with_much_to_do_lets_others_have_their_turns() {
 /// After a reset, some clients would send the request again.
 #[test]
 fn unread_answers_end_with_a_status_when_memory_is_short() {
-    let options = NetOptions { answers: Budget::new(150_000, 150_000), ..Server::options(Server::transport()) };
+    let options =
+        NetOptions { answers: Arc::new(ResponseMemory::new(150_000)), ..Server::options(Server::transport()) };
     run_with(options, async |net| {
         let no_window = [&frame::SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &[0; 4]].concat();
         let range = pb::RangeRequest { key: Bytes::from_static(b"k"), limit: 100_000, ..Default::default() };

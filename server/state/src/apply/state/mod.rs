@@ -22,6 +22,8 @@ pub mod rows;
 mod txn;
 mod writes;
 
+pub(super) use writes::ReplyMeter;
+
 use std::mem;
 use std::sync::Arc;
 
@@ -121,6 +123,8 @@ pub struct ReplicatedState {
     pub(super) mailboxes: Option<Vec<Arc<Mailbox>>>,
     /// How many more bytes of separate values the events may get. The caller sets it for each write batch.
     pub(super) previous_bytes_left: usize,
+    /// The pairs in the reply to the last put, delete or transaction.
+    pub(super) reply: ReplyMeter,
     /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
     moves: Vec<LeaseMove>,
     lease_permissions: LeasePermissions,
@@ -154,6 +158,7 @@ impl ReplicatedState {
             wants_events: true,
             mailboxes: None,
             previous_bytes_left: usize::MAX,
+            reply: ReplyMeter::default(),
             moves: Vec::new(),
             lease_permissions: LeasePermissions::default(),
             limits: None,
@@ -268,22 +273,25 @@ impl ReplicatedState {
         }
         match command {
             Command::Put(put) => {
+                let mut meter = ReplyMeter::default();
                 let (prev_kv, revision) =
-                    self.write(writer, |txn, leases, moves| writes::put_alone(txn, put, leases, moves))?;
+                    self.write(writer, |txn, leases, moves| writes::put_alone(txn, put, leases, moves, &mut meter))?;
+                self.reply = meter;
                 Ok(Reply::Put(pb::PutResponse { header: header(revision), prev_kv }))
             }
             Command::DeleteRange(delete) => {
-                let (mut response, revision) = self.write(writer, |txn, _, moves| {
-                    writes::delete(txn, &delete, moves, &mut writes::ReplyMeter::default())
-                })?;
-                response.header = header(revision);
+                let mut meter = ReplyMeter::default();
+                let (mut response, revision) =
+                    self.write(writer, |txn, _, moves| writes::delete(txn, &delete, moves, &mut meter))?;
+                (self.reply, response.header) = (meter, header(revision));
                 Ok(Reply::DeleteRange(response))
             }
             Command::Txn(request) => {
-                let compact_revision = writer.latest_compact_revision();
-                let (mut response, revision) = self
-                    .write(writer, |txn, leases, moves| txn::execute(txn, request, leases, compact_revision, moves))?;
-                response.header = header(revision);
+                let (compact_revision, mut meter) = (writer.latest_compact_revision(), ReplyMeter::default());
+                let (mut response, revision) = self.write(writer, |txn, leases, moves| {
+                    txn::execute(txn, request, leases, compact_revision, moves, &mut meter)
+                })?;
+                (self.reply, response.header) = (meter, header(revision));
                 Ok(Reply::Txn(response))
             }
             Command::Compact(compact) => {

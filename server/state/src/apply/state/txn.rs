@@ -7,6 +7,8 @@
 use std::vec;
 
 use daymark_core::error::Error;
+use daymark_core::response::PIECE_BYTES;
+use daymark_core::{limits, lists};
 use daymark_storage::mvcc::WriteTxn;
 
 use daymark_api::etcdserverpb as pb;
@@ -16,7 +18,8 @@ use daymark_api::etcdserverpb::response_op::Response;
 use super::lease::{LeaseMove, LeaseTable};
 use super::writes::{self, ReplyMeter};
 use super::{Outcome, header};
-use crate::query::{self, InTxn, Meter};
+use crate::query::{self, InTxn};
+use crate::scan::{STEP_PAIRS_MAX, Scan};
 
 /// Runs `request` in the keyspace transaction `txn` and returns the response, without its header. The call fails if a
 /// put names a lease that is not in `leases`, or if a range reads at a revision below `compact_revision`. Each change
@@ -27,11 +30,12 @@ pub(super) fn execute(
     leases: &LeaseTable,
     compact_revision: i64,
     moves: &mut Vec<LeaseMove>,
+    meter: &mut ReplyMeter,
 ) -> Outcome<pb::TxnResponse> {
     let mut path = Vec::new();
     evaluate(txn, &request, &mut path)?;
     check(txn, &request, leases, compact_revision, &mut path.clone().into_iter())?;
-    run(txn, request, &mut path.into_iter(), moves, &mut ReplyMeter::default())
+    run(txn, request, &mut path.into_iter(), moves, meter)
 }
 
 /// The result of the compares of each transaction that is reached: the outer one first, then the nested ones in order.
@@ -86,11 +90,12 @@ fn run(
                 response.header = header(revision_now(txn));
                 Response::ResponseRange(response)
             }
-            Some(Op::RequestPut(put)) => {
+            Some(Op::RequestPut(mut put)) => {
                 let wants_previous = put.prev_kv;
+                put.prev_kv &= meter.readable_bytes() > 0;
                 let previous = writes::put(txn, put, moves)?.filter(|_| wants_previous);
-                meter.charge(previous.as_ref().map_or(0, query::encoded_len))?;
-                let prev_kv = previous.map(query::pair);
+                let prev_kv = previous.map(|previous| meter.add(previous, txn.unread_value()));
+                meter.check()?;
                 Response::ResponsePut(pb::PutResponse { header: header(revision_now(txn)), prev_kv })
             }
             Some(Op::RequestDeleteRange(delete)) => {
@@ -114,12 +119,26 @@ fn run(
 /// Reads a range in the transaction.
 fn read(txn: &mut WriteTxn<'_>, request: &pb::RangeRequest, meter: &mut ReplyMeter) -> Outcome<pb::RangeResponse> {
     let mut view = InTxn { txn, revision: request.revision };
-    if request.range_end.is_empty() {
-        let response = query::range(&mut view, request)?;
-        meter.charge(response.kvs.iter().map(prost::Message::encoded_len).sum())?;
-        return Ok(response);
+    let (is_point, before) = (request.range_end.is_empty(), meter.bytes);
+    let mut scan = Scan::new(request, if is_point { usize::MAX } else { limits::TXN_ANSWER_BYTES_MAX - before });
+    while !scan.is_done() {
+        match scan.step(&mut view, STEP_PAIRS_MAX, if is_point { meter.readable_bytes() } else { PIECE_BYTES }) {
+            Err(Error::ResponseTooLarge(..)) => Err(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX)),
+            stepped => stepped,
+        }?;
     }
-    Ok(query::range_in_pieces(&mut view, request, meter)?)
+    // A single key counts as it is returned, and without its tag and length.
+    let bytes = match scan.found.kvs.first() {
+        Some(kv) if is_point => {
+            let value_len = scan.found.unread.first().map_or(kv.value.len(), |value| value.len);
+            lists::content_len(kv.key.len(), [kv.create_revision, kv.mod_revision, kv.version, kv.lease], value_len)
+        }
+        _ => scan.bytes,
+    };
+    let kvs = scan.found.joined().map(|(kv, unread)| meter.add(kv, unread)).collect();
+    meter.bytes = before + bytes;
+    meter.check()?;
+    Ok(pb::RangeResponse { header: None, kvs, more: scan.more, count: scan.count })
 }
 
 fn selected(request: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {

@@ -11,14 +11,14 @@ use daymark_api::daymark::v1;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_storage::StorageError;
-use daymark_storage::mvcc::{KeyRange, KeyValue, WriteTxn};
+use daymark_storage::mvcc::{KeyRange, KeyValue, Unread, WriteTxn};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb;
 
 use super::Outcome;
 use super::lease::{LeaseMove, LeaseTable};
-use crate::query::{self, Meter};
+use crate::query;
 
 /// Checks and runs a put that is not part of a Txn. Returns the previous key-value pair if the client asked for it.
 pub(super) fn put_alone(
@@ -26,10 +26,12 @@ pub(super) fn put_alone(
     put: pb::PutRequest,
     leases: &LeaseTable,
     moves: &mut Vec<LeaseMove>,
+    meter: &mut ReplyMeter,
 ) -> Outcome<Option<mvccpb::KeyValue>> {
     let wants_previous = put.prev_kv;
     check_put(leases, txn, &put)?;
-    Ok(self::put(txn, put, moves)?.filter(|_| wants_previous).map(query::pair))
+    // One pair is returned whatever its size.
+    Ok(self::put(txn, put, moves)?.filter(|_| wants_previous).map(|previous| meter.add(previous, None)))
 }
 
 /// Checks that the lease of a put exists. With `ignore_value` or `ignore_lease`, the key must exist, too.
@@ -78,25 +80,20 @@ pub(super) fn delete(
     meter: &mut ReplyMeter,
 ) -> Outcome<pb::DeleteRangeResponse> {
     let mut response = pb::DeleteRangeResponse::default();
-    let mut charged = Ok(());
-    let mut add_deleted = |deleted: KeyValue| {
+    let reads_value = delete.prev_kv && meter.readable_bytes() > 0;
+    let mut add_deleted = |deleted: KeyValue, unread| {
         response.deleted += 1;
-        if delete.prev_kv && charged.is_ok() {
-            charged = meter.charge(query::encoded_len(&deleted));
-            response.prev_kvs.push(query::pair(deleted.clone()));
+        if delete.prev_kv && meter.check().is_ok() {
+            response.prev_kvs.push(meter.add(deleted.clone(), unread));
         }
         detach(deleted, moves);
-        // The delete will be refused, so it need not read further values.
-        charged.is_ok()
     };
-    match delete.range_end.is_empty() {
-        true => drop(txn.delete_with(&delete.key, delete.prev_kv)?.map(add_deleted)),
-        false => {
-            let range = KeyRange::from_wire(&delete.key, &delete.range_end);
-            txn.delete_each(&range, delete.prev_kv, &mut add_deleted)?;
-        }
+    if !delete.range_end.is_empty() {
+        txn.delete_each(&KeyRange::from_wire(&delete.key, &delete.range_end), delete.prev_kv, &mut add_deleted)?;
+    } else if let Some(deleted) = txn.delete_with(&delete.key, reads_value)? {
+        add_deleted(deleted, txn.unread_value());
     }
-    charged?;
+    meter.check()?;
     Ok(response)
 }
 
@@ -156,26 +153,35 @@ fn detach(deleted: KeyValue, moves: &mut Vec<LeaseMove>) {
     }
 }
 
-/// Limits the total size of the key-value pairs in the reply to one request. The limit is a constant and not a setting,
-/// because all members must accept the same requests.
-pub(super) struct ReplyMeter {
-    bytes_left: usize,
+/// Counts the key-value pairs in the reply to one request, and lists the values that they lack.
+#[derive(Default)]
+pub(in crate::apply) struct ReplyMeter {
+    /// The size that counts against the limit.
+    pub bytes: usize,
+    pub pairs: usize,
+    /// Their places are among all pairs of the reply.
+    pub unread: Vec<Unread>,
 }
 
-impl Default for ReplyMeter {
-    fn default() -> Self {
-        Self { bytes_left: limits::TXN_ANSWER_BYTES_MAX }
-    }
-}
-
-impl Meter for ReplyMeter {
-    fn charge(&mut self, bytes: usize) -> std::result::Result<(), Error> {
-        let left = self.bytes_left.checked_sub(bytes);
-        self.bytes_left = left.ok_or(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX))?;
-        Ok(())
+impl ReplyMeter {
+    /// Counts the next pair of the reply.
+    pub fn add(&mut self, kv: KeyValue, unread: Option<Unread>) -> mvccpb::KeyValue {
+        self.bytes += query::encoded_len(&kv, unread);
+        self.unread.extend(unread.map(|value| Unread { place: self.pairs, ..value }));
+        self.pairs += 1;
+        query::pair(kv)
     }
 
-    fn give_back(&mut self, bytes: usize) {
-        self.bytes_left += bytes;
+    /// How much more apply should read of separate values. The others are read while the reply is sent.
+    pub fn readable_bytes(&self) -> usize {
+        limits::RANGE_INLINE_BYTES_MAX.saturating_sub(self.bytes)
+    }
+
+    /// The limit is a constant and not a setting, because all members must accept the same requests.
+    pub fn check(&self) -> Result<(), Error> {
+        match self.bytes {
+            ..=limits::TXN_ANSWER_BYTES_MAX => Ok(()),
+            _ => Err(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX)),
+        }
     }
 }

@@ -1,7 +1,6 @@
 //! Watchers when events are too large for memory, and when a compaction follows them closely.
 
 use daymark_api::etcdserverpb as pb;
-use daymark_core::budget::Budget;
 use daymark_core::error::Error;
 
 use super::world::{Client, World, on_key, on_range};
@@ -74,10 +73,8 @@ fn a_jump_of_the_compact_revision_ends_kept_history() {
 }
 
 #[test]
-fn a_large_revision_reaches_every_watcher_whoever_holds_its_memory() {
+fn a_large_revision_reaches_every_watcher_from_history() {
     let mut world = World::new();
-    let memory = Budget::new(3 << 20, usize::MAX);
-    world.engine.borrow_mut().catch_up.memory = memory.clone();
     let keys = ["a1", "a2", "b1", "b2"];
     keys.iter().for_each(|key| world.put(key, &"v".repeat(5 << 18)));
     let [first, second, both] =
@@ -88,7 +85,7 @@ fn a_large_revision_reaches_every_watcher_whoever_holds_its_memory() {
     let plain = watch(&world, pb::WatchCreateRequest { start_revision: 6, ..on_range("a", "c") }, false);
     world.run_with_ticks();
     assert_eq!(plain.read(), ["events 0 @6: del a1 #6, del a2 #6, del b1 #6, del b2 #6"]);
-    assert!((1..4096).contains(&(memory.used() - (5 << 19))), "the values of the first, and the keys of the others");
+    assert!(world.engine.borrow().stats().backlog_bytes < 4096, "no value is in memory");
     world.put("b1", "next");
     world.compact_and_keep(7);
     let next = |client: &Client| {
@@ -100,13 +97,11 @@ fn a_large_revision_reaches_every_watcher_whoever_holds_its_memory() {
     assert_eq!([&fragmented; 4].map(next), [(1, true), (1, true), (1, true), (1, false)]);
     world.run_with_ticks();
     assert_eq!(both.read(), ["events 0 @7: b1=next #7"]);
-    assert_eq!(memory.used(), 0);
 }
 
 #[test]
-fn a_long_revision_is_kept_only_while_its_client_reads() {
+fn a_large_revision_is_kept_only_while_its_client_reads() {
     let mut world = World::new();
-    world.engine.borrow_mut().catch_up.memory = Budget::new(0, 0);
     let keys = ["a1", "a2"];
     keys.iter().for_each(|key| world.put(key, &"v".repeat(5 << 18)));
     let [stalled, slow] = [(); 2].map(|()| watch(&world, on_range("a", "b"), true));

@@ -16,7 +16,7 @@ use daymark_core::request::{NextMessage, Sink};
 use daymark_storage::LogId;
 use daymark_storage::backend::mem::MemBackend;
 use daymark_storage::mvcc::{Event, Keyspace, Writer};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use prost::Message;
 
 use crate::published::mailbox::Mailbox;
@@ -233,14 +233,13 @@ impl World {
     pub fn open_with(&self, bytes_max: usize) -> Client {
         let sink = Sink::new(bytes_max);
         let stream = self.engine.borrow_mut().open(sink.clone());
-        Client { engine: self.engine.clone(), pool: self.pool.clone(), stream, sink }
+        Client { engine: self.engine.clone(), stream, sink }
     }
 }
 
 /// The client's end of a stream.
 pub struct Client {
     engine: Rc<RefCell<Engine>>,
-    pool: Rc<HandPool>,
     pub stream: StreamId,
     pub sink: Sink,
 }
@@ -270,16 +269,7 @@ impl Client {
     pub fn next(&self) -> Option<pb::WatchResponse> {
         match self.sink.take(Waker::noop()) {
             NextMessage::Message(parts) => Some(decode(&parts)),
-            NextMessage::Long(long) => {
-                let mut reading = long.pieces.map(|piece| piece.expect("a piece")).collect::<Vec<_>>();
-                loop {
-                    if let Some(pieces) = (&mut reading).now_or_never() {
-                        assert_eq!(pieces.iter().map(Bytes::len).sum::<usize>(), long.bytes);
-                        return Some(decode(&pieces));
-                    }
-                    self.pool.jobs.borrow_mut().pop_back().expect("the read of a piece")();
-                }
-            }
+            NextMessage::Long(long) => Some(decode(&[long.read_blocking().expect("pinned history")])),
             NextMessage::End(_) | NextMessage::Pending => None,
         }
     }

@@ -258,44 +258,40 @@ pub struct Page {
     pub last_revision: i64,
 }
 
-/// What [`Page::read`] does if the events of the first revision alone exceed `bytes_max`.
-#[derive(Copy, Clone, PartialEq, Eq)]
-pub enum Oversize {
-    /// Return that revision anyway, so that the reader makes progress.
-    Include,
-    /// Return a page without events.
-    Omit,
+/// Calls `visit` for the events of a journal from the first of `positions` up to the second, until it breaks. A
+/// position is a revision and a sub-revision.
+pub fn for_each_event(
+    tables: &impl Tables,
+    journal: i64,
+    positions: [(i64, i64); 2],
+    mut visit: impl FnMut(EventRow<'_>) -> ControlFlow<()>,
+) -> Result<()> {
+    let [start, end] = positions.map(|(revision, sub)| event_key(journal, revision, sub));
+    let mut read = Ok(());
+    tables.scan(Family::Meta, &start, &end, &mut |key, value| {
+        EventRow::decode(key, value).map(&mut visit).unwrap_or_else(|error| {
+            read = Err(error);
+            ControlFlow::Break(())
+        })
+    })?;
+    read
 }
 
 impl Page {
     /// Reads the events of `revisions` from the journal with the id `journal`. Stops before the first revision that
     /// does not fit into `bytes_max`; a revision is never split.
-    pub fn read(
-        tables: &impl Tables,
-        journal: i64,
-        revisions: RangeInclusive<i64>,
-        bytes_max: usize,
-        oversize: Oversize,
-    ) -> Result<Self> {
+    pub fn read(tables: &impl Tables, journal: i64, revisions: RangeInclusive<i64>, bytes_max: usize) -> Result<Self> {
         let mut page = Self { events: Vec::new(), last_revision: *revisions.end() };
         if revisions.is_empty() {
             return Ok(page);
         }
-        let [start, end] = [*revisions.start(), revisions.end() + 1].map(|revision| event_key(journal, revision, 0));
         // The revision that is being read, and the bytes before it.
-        let (mut revision, mut whole_bytes, mut read) = (0, 0, Ok(()));
-        tables.scan(Family::Meta, &start, &end, &mut |key, value| {
-            let row = match EventRow::decode(key, value) {
-                Ok(row) => row,
-                Err(error) => {
-                    read = Err(error);
-                    return ControlFlow::Break(());
-                }
-            };
+        let (mut revision, mut whole_bytes) = (0, 0);
+        for_each_event(tables, journal, [(*revisions.start(), 0), (revisions.end() + 1, 0)], |row| {
             if row.revision != revision {
                 (revision, whole_bytes) = (row.revision, page.events.len());
             }
-            if page.events.len() + row.event.len() > bytes_max && (whole_bytes > 0 || oversize == Oversize::Omit) {
+            if page.events.len() + row.event.len() > bytes_max {
                 page.events.truncate(whole_bytes);
                 page.last_revision = revision - 1;
                 return ControlFlow::Break(());
@@ -303,6 +299,6 @@ impl Page {
             page.events.extend_from_slice(row.event);
             ControlFlow::Continue(())
         })?;
-        read.map(|()| page)
+        Ok(page)
     }
 }

@@ -14,7 +14,7 @@ use daymark_test_support::seeds;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::rows::{Oversize, Page};
+use super::rows::Page;
 use super::*;
 use crate::apply::state::ReplicatedState;
 use crate::published::mailbox::CommandResult;
@@ -149,9 +149,12 @@ fn read_pages(keyspace: &Keyspace, record: &Record, bytes_max: usize) -> Vec<u8>
     let (mut next, mut all) = (record.bookmark.revision + 1, Vec::new());
     while next <= keyspace.current_revision() {
         let revisions = next..=keyspace.current_revision();
-        let page = Page::read(keyspace, record.journal, revisions.clone(), bytes_max, Oversize::Include).unwrap();
-        let small = Page::read(keyspace, record.journal, revisions, bytes_max, Oversize::Omit).unwrap();
-        assert!(small.events.len() <= bytes_max && page.last_revision >= next);
+        let mut page = Page::read(keyspace, record.journal, revisions, bytes_max).unwrap();
+        assert!(page.events.len() <= bytes_max);
+        if page.last_revision < next {
+            page = Page::read(keyspace, record.journal, next..=next, usize::MAX).unwrap();
+            assert!(page.events.len() > bytes_max);
+        }
         let events = etcd::WatchResponse::decode(&page.events[..]).unwrap().events;
         assert!(
             events.iter().all(|event| (next..=page.last_revision).contains(&event.kv.as_ref().unwrap().mod_revision))

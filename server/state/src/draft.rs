@@ -1,0 +1,140 @@
+//! Encodes pairs and events before their values are read. Lists, replies to writes and large revisions all become
+//! [`Draft`]s, and so pieces of a [`LongMessage`].
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use daymark_api::mvccpb;
+use daymark_core::error::Error;
+use daymark_core::lists;
+use daymark_core::response::{LongMessage, PIECE_BYTES, Piece, ResponseMemory};
+use daymark_storage::mvcc::{EventKind, EventOutline, Pin, Unread};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+
+use crate::query;
+
+/// The field `events` of a watch response.
+const EVENTS_TAG: u32 = 11;
+/// The field `type` of an event, set to DELETE.
+const DELETE: &[u8] = &[1 << 3, 1];
+
+/// Protobuf fields with gaps for values. Each value is copied once, from the block that holds it into its gap.
+///
+/// ```text
+/// draft   | key, revisions, length ^ lease | key, revisions, length ^ lease |
+/// piece   | key, revisions, length, VALUE, lease | key, revisions, length, VALUE, lease |
+/// ```
+#[derive(Default)]
+pub struct Draft {
+    bytes: Vec<u8>,
+    gaps: Vec<Gap>,
+    /// The sum of the lengths of the gaps.
+    missing_bytes: usize,
+}
+
+/// The positions are in the draft. The place of `value` is the index of the gap.
+struct Gap {
+    at: usize,
+    key: Range<u32>,
+    value: Unread,
+}
+
+impl Draft {
+    /// The length with all values.
+    pub fn byte_len(&self) -> usize {
+        self.bytes.len() + self.missing_bytes
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.gaps[..])
+    }
+
+    /// Appends `pair`, which lacks the value `unread`, as the field `tag`.
+    pub fn put_pair(&mut self, tag: u32, pair: &mvccpb::KeyValue, unread: Option<Unread>) {
+        let value_len = unread.map_or(pair.value.len(), |value| value.len);
+        let [key_end, at] = lists::put_pair(tag, pair, value_len, &mut self.bytes);
+        if let Some(value) = unread {
+            let key = (key_end - pair.key.len()) as u32..key_end as u32;
+            self.missing_bytes += value.len;
+            self.gaps.push(Gap { at, key, value: Unread { place: self.gaps.len(), ..value } });
+        }
+    }
+
+    /// Appends an event of a watch response.
+    pub fn put_event(&mut self, outline: EventOutline) {
+        encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut self.bytes);
+        encode_varint(content_len(&outline, true) as u64, &mut self.bytes);
+        let EventOutline { event, unread } = outline;
+        if event.kind == EventKind::Delete {
+            self.bytes.extend_from_slice(DELETE);
+        }
+        self.put_pair(2, &query::pair(event.kv), unread[0]);
+        if let Some(previous) = event.prev {
+            self.put_pair(3, &query::pair(previous), unread[1]);
+        }
+    }
+
+    /// Returns the fields with their values. This may wait for the disk.
+    pub fn complete(&self, pin: &Pin) -> Result<Bytes, Error> {
+        let (mut piece, mut copied) = (Vec::with_capacity(self.byte_len()), 0);
+        let mut starts = Vec::with_capacity(self.gaps.len());
+        for gap in &self.gaps {
+            piece.extend_from_slice(&self.bytes[copied..gap.at]);
+            copied = gap.at;
+            starts.push(piece.len());
+            piece.resize(piece.len() + gap.value.len, 0);
+        }
+        piece.extend_from_slice(&self.bytes[copied..]);
+        let key_of = |place: usize| &self.bytes[self.gaps[place].key.start as usize..self.gaps[place].key.end as usize];
+        pin.read_values(self.gaps.iter().map(|gap| gap.value), key_of, &mut |place, value| {
+            piece[starts[place]..][..value.len()].copy_from_slice(value);
+        })?;
+        Ok(piece.into())
+    }
+
+    /// Keeps the draft in `memory` until it is sent.
+    pub fn into_piece(mut self, pin: &Arc<Pin>, memory: &ResponseMemory) -> Piece {
+        self.bytes.shrink_to_fit();
+        self.gaps.shrink_to_fit();
+        let (pin, reservation) = (pin.clone(), memory.kept.count(self.memory_bytes()));
+        if self.gaps.is_empty() {
+            return Piece::Ready(reservation.attach(self.bytes));
+        }
+        Piece::stored(self.byte_len(), move || {
+            let _counted = &reservation;
+            self.complete(&pin)
+        })
+    }
+}
+
+/// Encodes `pairs` as the repeated field `tag`, and keeps the drafts in `memory`.
+pub fn keep_pairs(
+    tag: u32,
+    pairs: impl Iterator<Item = (mvccpb::KeyValue, Option<Unread>)>,
+    pin: &Arc<Pin>,
+    memory: &ResponseMemory,
+) -> LongMessage {
+    let mut pairs = pairs.peekable();
+    let next_piece = || {
+        pairs.peek()?;
+        let mut draft = Draft::default();
+        while let Some((pair, unread)) = pairs.next_if(|_| draft.byte_len() < PIECE_BYTES) {
+            draft.put_pair(tag, &pair, unread);
+        }
+        Some(draft.into_piece(pin, memory))
+    };
+    std::iter::from_fn(next_piece).collect()
+}
+
+/// The bytes that an event takes in a watch response.
+pub fn event_len(outline: &EventOutline, with_prev: bool) -> usize {
+    let len = content_len(outline, with_prev);
+    1 + encoded_len_varint(len as u64) + len
+}
+
+fn content_len(EventOutline { event, unread }: &EventOutline, with_prev: bool) -> usize {
+    let kind = if event.kind == EventKind::Delete { DELETE.len() } else { 0 };
+    let previous = event.prev.as_ref().filter(|_| with_prev).map_or(0, |pair| query::encoded_len(pair, unread[1]));
+    kind + query::encoded_len(&event.kv, unread[0]) + previous
+}
