@@ -1,43 +1,27 @@
-//! The memory budget of a member, which is the memory of its container or machine.
+//! The memory limit of a member, which is the memory of its container or machine.
 //!
-//! What is in use is measured, not added up: the kernel's count includes the caches, RocksDB, every copy of a request and
-//! the allocator's overhead. Whatever grows with the load calls [`draw`] first, and acts on the [`Pressure`] that it gets.
-//! So memory that one queue has taken is not available to the others. Pressure is local to a member, and must never
-//! influence the replicated state.
-//!
-//! Each [`Use`] also has a ceiling, so that it cannot crowd out the rest, and keeps a [`guaranteed`] part of that under
-//! any pressure, so that it makes progress. The ceilings of the caches and of responses are in [`limits`](crate::limits).
-//!
-//! For example, a member with 192 MiB uses 130 when three lists of 12 MB begin. At 144 MiB the pressure is high: the
-//! lists take turns, and large requests arrive more slowly. Only at 168 MiB would it refuse a new watcher.
+//! Each [`Use`] that grows with the load has a ceiling. The ceilings add up to more than the limit, and miss RocksDB and
+//! the allocator's overhead. So the memory in use is also measured, as an emergency brake: while it [`is_short`], each
+//! use keeps to the [`guaranteed`] part of its ceiling. The brake is local to a member, and must never influence the
+//! replicated state.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
+
+use tokio::sync::Notify;
 
 use crate::machine;
 
 static MACHINE_BYTES: LazyLock<u64> = LazyLock::new(machine::memory_bytes);
 static GAUGE: OnceLock<Gauge> = OnceLock::new();
 
-/// How much of the budget is in use.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Pressure {
-    Low,
-    /// More than 3/4. Work that can wait does so.
-    High,
-    /// More than 7/8. Work that cannot wait is refused. The rest is for guaranteed parts and committed writes.
-    Critical,
-}
-
 /// Measures the memory in use, about once for each 64th of the budget that is drawn.
 struct Gauge {
     budget_bytes: usize,
     measure: Box<dyn Fn() -> usize + Send + Sync>,
     reclaim: Box<dyn Fn() + Send + Sync>,
-    /// The bytes that may be drawn before the next measurement. It is 0 under pressure.
+    /// The bytes that may be drawn before the next measurement. It is 0 while memory is short.
     credit: AtomicUsize,
-    /// See [`Announcement`].
-    announced: AtomicUsize,
     /// The lowest measurement since `reclaim` last ran.
     reclaimed_to: AtomicUsize,
 }
@@ -48,41 +32,29 @@ impl Gauge {
         measure: impl Fn() -> usize + Send + Sync + 'static,
         reclaim: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        let [credit, announced, reclaimed_to] = [0; 3].map(AtomicUsize::new);
-        Self { budget_bytes, measure: Box::new(measure), reclaim: Box::new(reclaim), credit, announced, reclaimed_to }
-    }
-
-    fn critical_bytes(&self) -> usize {
-        self.budget_bytes / 8 * 7
+        let [credit, reclaimed_to] = [0; 2].map(AtomicUsize::new);
+        Self { budget_bytes, measure: Box::new(measure), reclaim: Box::new(reclaim), credit, reclaimed_to }
     }
 
     #[inline]
-    fn draw(&self, bytes: usize) -> Pressure {
+    fn is_short(&self, bytes: usize) -> bool {
         let rest = |credit: usize| (credit > bytes).then(|| credit - bytes);
-        match self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest) {
-            Ok(_) => Pressure::Low,
-            Err(_) => self.draw_measured(bytes),
-        }
+        self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_err() && self.measures_short(bytes)
     }
 
     #[cold]
-    fn draw_measured(&self, bytes: usize) -> Pressure {
-        let step = self.budget_bytes / 64;
-        let coming = bytes.saturating_add(self.announced.load(Ordering::Relaxed));
-        let high = (self.budget_bytes / 4 * 3).saturating_sub(coming);
+    fn measures_short(&self, bytes: usize) -> bool {
+        let (step, used_max) = (self.budget_bytes / 64, (self.budget_bytes / 8 * 7).saturating_sub(bytes));
         let mut used = (self.measure)();
         let has_grown = used > self.reclaimed_to.fetch_min(used, Ordering::Relaxed) + step;
-        if used >= high && (has_grown || used.saturating_add(bytes) > self.critical_bytes()) {
+        // The allocator returns its free memory well before the brake would act on it.
+        if used > used_max || (has_grown && used > self.budget_bytes / 4 * 3) {
             (self.reclaim)();
             used = (self.measure)();
             self.reclaimed_to.store(used, Ordering::Relaxed);
         }
-        self.credit.store(high.saturating_sub(used).min(step), Ordering::Relaxed);
-        match used {
-            _ if used < high => Pressure::Low,
-            _ if used.saturating_add(bytes) <= self.critical_bytes() => Pressure::High,
-            _ => Pressure::Critical,
-        }
+        self.credit.store((used_max.saturating_sub(used) / 8).min(step), Ordering::Relaxed);
+        used > used_max
     }
 }
 
@@ -94,16 +66,10 @@ pub fn enforce(reclaim: fn()) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The pressure once the caller has allocated `bytes` more. Nothing has to be returned.
-#[inline]
-pub fn draw(bytes: usize) -> Pressure {
-    GAUGE.get().map_or(Pressure::Low, |gauge| gauge.draw(bytes))
-}
-
 /// The emergency brake: whether `bytes` more would take the process above 7/8 of its limit.
 #[inline]
 pub fn is_short(bytes: usize) -> bool {
-    draw(bytes) == Pressure::Critical
+    GAUGE.get().is_some_and(|gauge| gauge.is_short(bytes))
 }
 
 /// The memory that this process may use.
@@ -125,6 +91,7 @@ pub enum Need {
 }
 
 static WAITING_CALLS: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+static FIRST_WAITS: Notify = Notify::const_new();
 
 /// Counts a call as waiting for memory, until this is dropped.
 #[derive(Debug)]
@@ -132,8 +99,18 @@ pub struct WaitingCall(Need);
 
 impl WaitingCall {
     pub fn new(need: Need) -> Self {
-        WAITING_CALLS[need as usize].fetch_add(1, Ordering::Relaxed);
+        if WAITING_CALLS[need as usize].fetch_add(1, Ordering::Relaxed) == 0 {
+            FIRST_WAITS.notify_waiters();
+        }
         Self(need)
+    }
+
+    /// Returns once a call waits.
+    pub(crate) async fn any() {
+        let notified = FIRST_WAITS.notified();
+        if WAITING_CALLS.iter().all(|count| count.load(Ordering::Relaxed) == 0) {
+            notified.await;
+        }
     }
 
     /// How many calls of this process wait now.
@@ -148,58 +125,32 @@ impl Drop for WaitingCall {
     }
 }
 
-/// The part of a ceiling that is available under any pressure.
+/// The part of a ceiling that is available even while memory is short.
 pub const fn guaranteed(ceiling: usize) -> usize {
     ceiling / 16
 }
 
-/// For work that cannot wait: whether something that has `used` of its `ceiling` has to refuse `bytes` more.
+/// Whether something that has `used` of its `ceiling` has no room for `bytes` more.
 #[inline]
 pub fn is_exhausted(used: usize, ceiling: usize, bytes: usize) -> bool {
-    used > guaranteed(ceiling) && (used > ceiling || draw(bytes) == Pressure::Critical)
-}
-
-/// The bytes that are left before the pressure is critical, if the budget is enforced.
-pub fn spare_bytes() -> Option<usize> {
-    GAUGE.get().map(|gauge| gauge.critical_bytes().saturating_sub((gauge.measure)()))
-}
-
-/// Memory that apply is going to need. Until this is dropped, work that can wait leaves room for it.
-pub struct Announcement(usize);
-
-impl Announcement {
-    pub fn new(bytes: usize) -> Self {
-        let Some(gauge) = GAUGE.get() else { return Self(0) };
-        gauge.announced.fetch_add(bytes, Ordering::Relaxed);
-        Self(bytes)
-    }
-}
-
-impl Drop for Announcement {
-    fn drop(&mut self) {
-        if let Some(gauge) = GAUGE.get() {
-            gauge.announced.fetch_sub(self.0, Ordering::Relaxed);
-        }
-    }
+    used > guaranteed(ceiling) && (used > ceiling || is_short(bytes))
 }
 
 /// Something that takes more memory under load.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Use {
-    /// Requests that are still arriving, or that wait for one of the next two.
+    /// Requests that have no reservation yet.
     PartialRequests,
-    /// Requests of up to 64 KiB, from their complete arrival until they are answered.
-    MediumRequests,
-    /// Larger requests, from their first bytes until they are answered.
-    LargeRequests,
+    /// Large requests while they arrive, and as much again for requests over 2 KiB until they are answered.
+    Requests,
     /// Large messages that were decompressed.
     InflatedRequests,
     /// Requests on streams that no service has read yet.
     UnreadRequests,
     /// The state of streaming calls.
     Streams,
-    /// Writes that wait to be proposed. This includes the medium and large requests, so those are slowed down before
+    /// Writes that wait to be proposed. This includes the admitted requests, so those are slowed down before
     /// any is refused here.
     WaitingWrites,
     /// Each of Raft's two queues: to the log, and to apply.
@@ -235,7 +186,8 @@ impl Use {
     const fn share(self) -> (u64, u64) {
         match self {
             Self::PartialRequests => (8, 128),
-            Self::MediumRequests | Self::LargeRequests | Self::InflatedRequests => (24, 64),
+            Self::Requests => (12, 128),
+            Self::InflatedRequests => (24, 64),
             Self::UnreadRequests => (16, 64),
             Self::Streams => (4, 640),
             Self::WaitingWrites => (8, 192),
@@ -287,18 +239,12 @@ mod tests {
         let used = Arc::new(AtomicUsize::new(0));
         let measured = used.clone();
         let gauge = Gauge::new(6400, move || measured.load(Ordering::Relaxed), || {});
-        for (pressure, bytes) in [(Pressure::Low, 4790..5000), (Pressure::High, 5590..5620)] {
-            while gauge.draw(10) == pressure {
-                // With a copy that nobody has drawn.
-                assert!(used.fetch_add(20, Ordering::Relaxed) < 6400);
-            }
-            assert!(bytes.contains(&used.load(Ordering::Relaxed)), "{pressure:?} up to {used:?}");
+        while !gauge.is_short(10) {
+            // With a copy that nobody has drawn.
+            assert!(used.fetch_add(20, Ordering::Relaxed) < 5600);
         }
-        assert_eq!(gauge.draw(10), Pressure::Critical);
-        used.store(1000, Ordering::Relaxed);
-        assert_eq!([0, 4000, 5000].map(|bytes| gauge.draw(bytes)), [Pressure::Low, Pressure::High, Pressure::Critical]);
-        gauge.announced.store(5000, Ordering::Relaxed);
-        assert_eq!(gauge.draw(0), Pressure::High);
+        assert_eq!(used.swap(1000, Ordering::Relaxed), 5600);
+        assert_eq!([0, 4000, 5000].map(|bytes| gauge.is_short(bytes)), [false, false, true]);
     }
 
     #[test]
@@ -307,7 +253,7 @@ mod tests {
         let measured = used.clone();
         let gauge =
             Gauge::new(6400, move || measured.load(Ordering::Relaxed), move || used.store(9, Ordering::Relaxed));
-        assert_eq!(gauge.draw(10), Pressure::Low);
+        assert!(!gauge.is_short(10));
     }
 
     #[test]
@@ -315,7 +261,7 @@ mod tests {
         for machine in [192, 256, 512, 2048, 1 << 20].map(|mebibytes: u64| mebibytes << 20) {
             for threads in [1, 4, limits::NET_THREADS_MAX] {
                 let sum = |uses: &[Use]| uses.iter().map(|it| it.bytes_on(machine, threads) as u64).sum::<u64>();
-                assert!(sum(&[Use::MediumRequests, Use::LargeRequests]) < sum(&[Use::WaitingWrites]));
+                assert!(sum(&[Use::Requests]) < sum(&[Use::WaitingWrites]));
                 let writes = sum(&[Use::PartialRequests, Use::WaitingWrites, Use::RaftQueue, Use::RaftQueue]);
                 let events = sum(&[Use::WriteBatch, Use::PreviousValues, Use::AppliedEvents, Use::UnreadEvents]);
                 assert!(limits::memory_budget(0, machine) + writes + events <= machine, "{machine}, {threads}");

@@ -77,7 +77,7 @@ impl Default for PartialRequests {
 impl PartialRequests {
     /// The limits of a server with so many net threads.
     pub fn of_threads(threads: usize) -> Self {
-        Self::new(Use::PartialRequests.bytes_of_threads(threads), 2 * Use::LargeRequests.bytes_of_threads(threads))
+        Self::new(Use::PartialRequests.bytes_of_threads(threads), Use::Requests.bytes_of_threads(threads))
     }
 
     pub fn new(share_bytes: usize, pool_bytes: usize) -> Self {

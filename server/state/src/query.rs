@@ -3,15 +3,13 @@
 //! from a fixed revision. The apply thread, which executes committed Raft entries, reads inside a write transaction.
 //! Ranges are in [`scan`](crate::scan).
 //!
-//! The file also has helpers that list what a transaction reads and writes, and that convert and measure key-value
-//! pairs.
+//! The file also has helpers that convert and measure key-value pairs.
 
 use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use daymark_core::lists;
 pub use daymark_core::messages::{all_ops, contains_put, contains_write};
-use daymark_core::request::Request;
 use daymark_storage::mvcc::{
     Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, Unread, WriteTxn,
 };
@@ -19,7 +17,6 @@ use prost::Message;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_api::mvccpb;
 
 /// A state of the keyspace that a query can read: a [`ReadTxn`], or a write transaction through [`InTxn`].
@@ -81,57 +78,6 @@ pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revis
         revision if revision > current_revision => Err(ReadError::Future),
         revision if revision < compact_revision => Err(ReadError::Compacted),
         _ => Ok(()),
-    }
-}
-
-/// Counts the puts and single-key deletes in all branches of a request. Deletes of key ranges do not count.
-pub fn written_keys(request: &Request) -> usize {
-    match request {
-        Request::Put(_) => 1,
-        Request::DeleteRange(delete) => delete.range_end.is_empty().into(),
-        Request::Txn(txn) => {
-            let is_single = |op: &&Op| match op {
-                Op::RequestPut(_) => true,
-                Op::RequestDeleteRange(delete) => delete.range_end.is_empty(),
-                _ => false,
-            };
-            all_ops(txn).filter(is_single).count()
-        }
-        _ => 0,
-    }
-}
-
-/// Returns the key ranges whose values a request may delete or overwrite, in all branches. Without `single_keys`, only
-/// deletes of key ranges count. With `single_keys`, the result also has a one-key range for each put and each
-/// single-key delete.
-pub fn replaced_ranges(request: &Request, single_keys: bool) -> Vec<KeyRange> {
-    let of_put = |put: &pb::PutRequest| single_keys.then(|| KeyRange::point(put.key.clone()));
-    let of_delete = |delete: &pb::DeleteRangeRequest| {
-        let is_asked = single_keys || !delete.range_end.is_empty();
-        is_asked.then(|| KeyRange::from_wire(&delete.key, &delete.range_end))
-    };
-    match request {
-        Request::Put(put) => of_put(put).into_iter().collect(),
-        Request::DeleteRange(delete) => of_delete(delete).into_iter().collect(),
-        Request::Txn(txn) => {
-            let of_op = |op: &Op| match op {
-                Op::RequestPut(put) => of_put(put),
-                Op::RequestDeleteRange(delete) => of_delete(delete),
-                _ => None,
-            };
-            all_ops(txn).filter_map(of_op).collect()
-        }
-        _ => Vec::new(),
-    }
-}
-
-/// Whether a request deletes a range of keys, and asks for the deleted pairs.
-pub fn returns_deleted_range(request: &Request) -> bool {
-    let does = |delete: &pb::DeleteRangeRequest| delete.prev_kv && !delete.range_end.is_empty();
-    match request {
-        Request::DeleteRange(delete) => does(delete),
-        Request::Txn(txn) => all_ops(txn).any(|op| matches!(op, Op::RequestDeleteRange(delete) if does(delete))),
-        _ => false,
     }
 }
 

@@ -15,9 +15,7 @@ pub const WAITING_CALLS: &str = "daymark_memory_waiting_calls";
 pub const WAITING_SECS: &str = "daymark_memory_waiting_seconds";
 
 const NEEDS: [(Need, &str); 3] = [(Need::Request, "request"), (Need::Response, "response"), (Need::Delete, "delete")];
-/// The time between samples while no call waits. An idle member should wake rarely.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while calls wait. It is short, so that a series of brief waits is not mistaken for a long one.
+/// The time between samples while calls wait. It is short, so that brief waits are not mistaken for a long one.
 const WAITING_INTERVAL: Duration = Duration::from_millis(50);
 
 static WAITING_MILLIS: AtomicU64 = AtomicU64::new(0);
@@ -37,7 +35,8 @@ pub async fn time_waits() {
             waited += WAITING_INTERVAL;
         }
         WAITING_MILLIS.store(0, Ordering::Relaxed);
-        tokio::time::sleep(IDLE_INTERVAL).await;
+        tokio::time::sleep(WAITING_INTERVAL).await;
+        WaitingCall::any().await;
     }
 }
 

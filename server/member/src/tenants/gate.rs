@@ -36,14 +36,14 @@ const EVENTS_SECS_MAX: f64 = 2.0;
 /// A tenant's refusals are logged at most once in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A larger request keeps its share of [`Use::LargeRequests`] while it waits, in this member and in a proxy.
+/// A larger request keeps its share of [`Use::Requests`] while it waits, in this member and in a proxy.
 const MEDIUM_REQUEST_BYTES_MAX: usize = 60 << 10;
 
 /// The bytes of the large writes that wait for the rate of any tenant.
 static WAITING_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// A large write that waits for its tenant's rate. One tenant's may hold half of the memory for large requests, and those
-/// of all tenants three quarters, so the large writes of others do not wait behind them.
+/// A large write that waits for its tenant's rate. One tenant's may hold a quarter of the memory for requests, and those
+/// of all tenants three eighths, so the large writes of others do not wait behind them.
 struct WaitingWrite<'a> {
     gate: &'a Gate,
     bytes: usize,
@@ -51,11 +51,11 @@ struct WaitingWrite<'a> {
 
 impl<'a> WaitingWrite<'a> {
     fn admit(gate: &'a Gate, bytes: usize) -> Option<Self> {
-        let quarter = Use::LargeRequests.bytes() / 4;
+        let eighth = Use::Requests.bytes() / 8;
         let of_tenant = gate.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let of_all = WAITING_BYTES.fetch_add(bytes, Ordering::Relaxed);
         let counted = Self { gate, bytes };
-        (of_all == 0 || (of_tenant + bytes <= 2 * quarter && of_all + bytes <= 3 * quarter)).then_some(counted)
+        (of_all == 0 || (of_tenant + bytes <= 2 * eighth && of_all + bytes <= 3 * eighth)).then_some(counted)
     }
 }
 
@@ -398,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_writes_leave_memory_to_other_tenants() {
         let [busy, quiet] = [(); 2].map(|()| gate(2).new_seat(false, true).1);
-        let bytes = Some(Use::LargeRequests.bytes() / 4);
+        let bytes = Some(Use::Requests.bytes() / 8);
         let mut calls: Vec<_> = (0..8).map(|_| Box::pin(busy.pass_call(bytes))).collect();
         assert_eq!(calls.iter_mut().map(FutureExt::now_or_never).filter(Option::is_none).count(), 2);
         assert_eq!(quiet.pass_call(bytes).now_or_never(), Some(Ok(())));

@@ -49,7 +49,7 @@ fn more_large_requests_than_there_is_room_for_are_all_served() {
     with_server(async |server| {
         let client = server.connect().await;
         let value = Bytes::from(vec![7; 1_400_000]);
-        assert!(REQUESTS * value.len() > 2 * Use::LargeRequests.bytes_of_threads(2));
+        assert!(REQUESTS * value.len() > Use::Requests.bytes_of_threads(2));
         let put = frame(&pb::PutRequest { value, ..put_request("k") });
         let answers = join_all((0..REQUESTS).map(|_| client.raw("/etcdserverpb.KV/Put", &[], put.clone()))).await;
         assert!(answers.iter().all(|answer| answer.as_ref().is_ok_and(|answer| answer.code == 0)), "{answers:?}");
