@@ -36,3 +36,5 @@ pub mod threads;
 pub mod timeline;
 pub mod values;
 pub mod version;
+#[allow(clippy::disallowed_methods, reason = "it waits for clients")]
+pub mod window;

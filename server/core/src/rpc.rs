@@ -6,13 +6,15 @@
 //! The gRPC server finds the method with [`Rpc::from_path`]; the JSON gateway has its own table of paths. Both decode
 //! the request with [`Request::decode`], pass it on to the services, and encode their reply with [`Reply::encode`].
 
+mod long_reply;
+
 use bytes::Buf;
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::{v3electionpb, v3lockpb};
 use prost::{DecodeError, Message};
 
-use crate::response::LongReply;
+pub use long_reply::LongReply;
 
 /// Whether a method has one response, a stream of responses, or streams in both directions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -49,7 +49,7 @@ async fn unlock(frontend: &Rc<Frontend>, key: Bytes) -> i64 {
 
 async fn keys(frontend: &Rc<Frontend>) -> Vec<Bytes> {
     let range = pb::RangeRequest { key: "l/".into(), range_end: "l0".into(), ..Default::default() };
-    match call(frontend, Request::Range(range)).await {
+    match call(frontend, Request::Range(range)).await.expect("a list").into_whole().await {
         Ok(Reply::Range(range)) => range.kvs.into_iter().map(|kv| kv.key).collect(),
         other => panic!("{other:?}"),
     }

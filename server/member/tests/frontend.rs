@@ -159,7 +159,9 @@ fn a_list_is_complete_at_the_revision_in_its_header() {
             let answer = while_it_waits_for_the_pool(&frontend, Request::Range(request.clone()), async || {
                 revision(&frontend, put(key)).await;
             });
-            let Ok(Reply::Range(list)) = answer.await else { panic!("{request:?}") };
+            let Ok(Reply::Range(list)) = answer.await.expect("a list").into_whole().await else {
+                panic!("{request:?}")
+            };
             assert_eq!(list.header.expect("a header").revision, before, "{request:?}");
             let keys = LONG + kept + if request.revision > 0 { 0 } else { round };
             assert_eq!(list.count, keys as i64, "{request:?}");
@@ -184,14 +186,15 @@ fn a_read_of_the_current_revision_is_never_compacted() {
                 frontend.call(&Context::default(), Request::Compact(compact)).await.expect("compacted");
                 frontend.shared.published.keyspace.drop_history().expect("dropped");
             };
-            let list = match while_it_waits_for_the_pool(&frontend, read, changed).await {
-                Ok(Reply::Range(list)) => list,
-                Ok(Reply::Txn(mut txn)) => match txn.responses.pop().and_then(|response| response.response) {
-                    Some(pb::response_op::Response::ResponseRange(list)) => list,
+            let list =
+                match while_it_waits_for_the_pool(&frontend, read, changed).await.expect("a list").into_whole().await {
+                    Ok(Reply::Range(list)) => list,
+                    Ok(Reply::Txn(mut txn)) => match txn.responses.pop().and_then(|response| response.response) {
+                        Some(pb::response_op::Response::ResponseRange(list)) => list,
+                        other => panic!("{other:?}"),
+                    },
                     other => panic!("{other:?}"),
-                },
-                other => panic!("{other:?}"),
-            };
+                };
             assert_eq!(list.header.expect("a header").revision, old);
             assert!(list.kvs.len() == LONG && list.kvs.iter().all(|kv| kv.value[0] == fill));
         }
@@ -565,10 +568,12 @@ fn large_replies_to_writes_keep_only_their_keys() {
         let success = ops.map(|op| pb::RequestOp { request: Some(op) }).into();
         let txn = pb::TxnRequest { success, ..Default::default() };
         let before = frontend.shared.published.keyspace.current_revision();
+        let memory = &frontend.shared.published.responses;
+        let _others = memory.kept.count(memory.kept.bytes_max() / 2);
         // They are proposed in one turn and share a log entry, so no reply is taken before the last one is built.
         let answers = join_all((0..10).map(|_| frontend.proposer.propose(Kind::Txn, None, &txn))).await;
         assert_eq!(frontend.shared.published.keyspace.current_revision(), before + 10, "all writes have succeeded");
-        assert!(frontend.shared.published.responses.used() < 1 << 20);
+        assert!(memory.used() - memory.kept.bytes_max() / 2 < 1 << 20);
         for reply in answers {
             assert!(reply.expect("a reply").into_whole().await.expect("its values").encoded_len() > 60 << 20);
         }

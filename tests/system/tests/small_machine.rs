@@ -96,11 +96,10 @@ async fn large_lists_at_once_stay_within_a_small_container() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         for list in join_all(lists).await.into_iter().map(|list| list.expect("no panic")) {
-            assert!(list.as_ref().map_or_else(|error| error.to_string().contains("memory"), |keys| *keys == 4000));
+            assert_eq!(list.expect("every list is served"), 4000);
         }
     }
     assert!(peak < LIMIT_BYTES, "{} MiB", peak >> 20);
-    assert_eq!(writer.get(KeyRange::prefix("pods/")).await.expect("one list alone is served").kvs.len(), 4000);
 
     let put = |number| writer.put(format!("pods/large/{number}"), vec![7; 16_000]);
     join_all((0..1000).map(put)).await.into_iter().for_each(|put| drop(put.expect("a put")));
@@ -164,4 +163,34 @@ async fn small_requests_that_would_load_many_large_values_are_refused() {
         caller.ok(txn(*kind, 50)).await;
     }
     assert!(peak_bytes(server.pid()) < LIMIT_BYTES);
+}
+
+#[tokio::test]
+async fn many_watchers_of_one_delete_stay_within_a_small_container() {
+    const KEYS: usize = 6000;
+    let Some((server, _groups)) = start("many_watchers_of_one_delete_stay_within_a_small_container") else { return };
+    let (caller, value) = (Caller::connect(&server.endpoint()).await, "v".repeat(1900));
+    let watch = async |start_revision| {
+        let (key, range_end) = ("k".into(), "l".into());
+        let create = pb::WatchCreateRequest { key, range_end, prev_kv: true, start_revision, ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+        let own = Caller::connect(&server.endpoint()).await;
+        let mut stream = own.stream(request).await.expect("a stream");
+        assert!(stream.message().await.created);
+        (own, stream)
+    };
+    for keys in Vec::from_iter((0..KEYS).map(|number| format!("k{number}"))).chunks(200) {
+        join_all(keys.iter().map(|key| caller.put(key, &value))).await;
+    }
+    let mut watchers = join_all((0..25).map(|_| watch(0))).await;
+    let deleted = caller.ok(pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).await;
+    for _ in 0..25 {
+        watchers.push(watch(deleted.header.expect("a header").revision).await);
+    }
+    // The last ones can be served only if the first ones, which have not read yet, give way.
+    for (_, stream) in watchers.iter_mut().rev() {
+        let events = stream.message().await.events;
+        assert_eq!(events.iter().flat_map(|event| &event.prev_kv).filter(|kv| kv.value == value).count(), KEYS);
+    }
+    assert!(peak_bytes(server.pid()) < LIMIT_BYTES, "{} MiB", peak_bytes(server.pid()) >> 20);
 }

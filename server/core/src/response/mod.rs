@@ -2,7 +2,7 @@
 //!
 //! gRPC needs the length of a message before its first byte. So a service first walks the keys and the lengths of their
 //! values, and returns a [`LongMessage`]: a list of pieces, each with its exact length and a way to read it from a pinned
-//! revision. The transport opens a [`Window`] on the message, which reads a few pieces ahead of the client.
+//! revision. The transport opens a [`Window`](crate::window::Window) on it, which reads ahead of the client.
 //!
 //! ```text
 //!   sent          in the window           only planned
@@ -13,9 +13,6 @@
 //! what it has read, and a slow client neither fails nor makes others fail.
 
 mod queue;
-mod reply;
-#[allow(clippy::disallowed_methods, reason = "it waits for clients")]
-mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,8 +23,6 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use crate::error::Error;
 pub use queue::{Flow, MemoryQueue, Reservation, ResponseMemory};
-pub use reply::LongReply;
-pub use window::Window;
 
 /// The size of a piece, unless one pair is larger. It stays in a core's cache between its read and its sending.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -64,7 +59,7 @@ impl Piece {
     }
 
     /// The memory that reading it takes.
-    fn stored_len(&self) -> usize {
+    pub(crate) fn stored_len(&self) -> usize {
         if let Self::Stored { len, .. } = self { *len } else { 0 }
     }
 }
@@ -79,9 +74,9 @@ pub trait PieceReader: Send + Sync {
 /// An encoded protobuf message, with its fields in the order of their numbers.
 #[derive(Clone, Default)]
 pub struct LongMessage {
-    pieces: VecDeque<Piece>,
+    pub(crate) pieces: VecDeque<Piece>,
     /// The sum of the lengths of `pieces`.
-    bytes: usize,
+    pub(crate) bytes: usize,
     /// Whether reading it takes only a few lookups, so that it need not queue behind long reads.
     pub is_quick: bool,
     /// Without one, pieces are read on the pool of the thread.
@@ -149,7 +144,7 @@ impl LongMessage {
         Ok(whole.into())
     }
 
-    fn read(&self, piece: Piece) -> LocalBoxFuture<'static, Result<Bytes, Error>> {
+    pub(crate) fn read(&self, piece: Piece) -> LocalBoxFuture<'static, Result<Bytes, Error>> {
         match (piece, &self.reader) {
             (Piece::Ready(bytes), _) => Box::pin(std::future::ready(Ok(bytes))),
             (piece, Some(reader)) => reader.clone().read(piece, self.is_quick),
@@ -173,7 +168,3 @@ impl std::fmt::Debug for LongMessage {
         write!(f, "{} bytes", self.bytes)
     }
 }
-
-#[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "the clock is paused")]
-mod tests;

@@ -22,7 +22,7 @@ pub type Flow = (u64, Option<SocketAddr>);
 /// The two parts are separate so that a response never waits for memory that only its own sending can free.
 #[derive(Debug)]
 pub struct ResponseMemory {
-    /// For [`Window`](super::Window)s, which give it up within a second when others wait.
+    /// For windows, which give it up within a second when others wait.
     pub windows: Arc<MemoryQueue>,
     /// For what stays until the client has read it: short responses, and the keys of long ones.
     pub kept: Arc<MemoryQueue>,

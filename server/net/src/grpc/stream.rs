@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
 use daymark_core::request::{MessageParts, NextMessage};
-use daymark_core::response::Window;
+use daymark_core::window::Window;
 
 use super::call::{Call, MessageStream, StreamingCall};
 use super::compression::DEFLATE_BYTES_MAX;

@@ -12,7 +12,8 @@ use std::task::Poll;
 use bytes::{Buf, Bytes};
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::response::{Reservation, Window};
+use daymark_core::response::Reservation;
+use daymark_core::window::Window;
 
 use super::frame::{self, ConnectionError, Reason, WINDOW_MAX, WINDOW_TOO_LARGE};
 use super::hpack;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use daymark_core::error::Error;
 use daymark_core::request::HangUp;
-use daymark_core::response::Window;
+use daymark_core::window::Window;
 
 use super::head::Head;
 use super::stream::{ConnectionHandle, Pipe, RecvStream, SendStream, ServedBy};

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use daymark_core::error::Error;
-use daymark_core::response::Window;
+use daymark_core::window::Window;
 use futures_util::future::AbortHandle;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;

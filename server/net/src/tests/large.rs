@@ -7,7 +7,8 @@ use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{MessageParts, Reply, Sink};
-use daymark_core::response::{LongReply, Piece, ResponseMemory};
+use daymark_core::response::{Piece, ResponseMemory};
+use daymark_core::rpc::LongReply;
 use daymark_test_support::size;
 use prost::Message;
 

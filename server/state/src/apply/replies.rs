@@ -7,7 +7,8 @@ use daymark_api::etcdserverpb::{self as pb, response_op::Response};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Reply;
-use daymark_core::response::{LongReply, PIECE_BYTES};
+use daymark_core::response::PIECE_BYTES;
+use daymark_core::rpc::LongReply;
 use daymark_storage::mvcc::Unread;
 
 use super::space::Space;

@@ -405,7 +405,7 @@ impl Engine {
             }
             if !scan.watchers.is_empty() {
                 let pin = self.kept.pin(&self.keyspace, &self.mailbox);
-                let history = History { keyspace: self.keyspace.clone(), pin };
+                let history = History { keyspace: self.keyspace.clone(), pin, has_room: self.backlog.room() > 0 };
                 self.catch_up.run_scan(scan, history, self.mailbox.clone(), self.cursor);
             }
         }
@@ -448,6 +448,10 @@ impl Engine {
 
     /// Delivers the chunk to the next watchers that wait for it.
     fn serve_from_chunk(&mut self) {
+        if self.catch_up.chunk.needs_room && self.backlog.room() == 0 {
+            // It covers no revision, so its watchers queue again.
+            self.catch_up.chunk = Chunk::default();
+        }
         let CatchUp { served, unserved, is_used, chunk, .. } = &mut self.catch_up;
         let (mut groups, mut bytes) = (HashSet::new(), 0);
         let fits = |key: &&SlotKey| {

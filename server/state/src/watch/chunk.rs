@@ -32,6 +32,8 @@ const LOOK_UP_COST: usize = 4;
 pub struct History {
     pub keyspace: Arc<Keyspace>,
     pub pin: Arc<Pin>,
+    /// Whether the streams have room for encoded events.
+    pub has_room: bool,
 }
 
 /// The key ranges and filters of the groups that are served together.
@@ -95,6 +97,8 @@ pub struct Chunk {
     /// Which group wants which element of `events`.
     pub matches: Matches,
     pub source: Source,
+    /// Whether `events` include a large revision, which only a read by key leaves there.
+    pub needs_room: bool,
     /// If the chunk is one large revision, it has its events here instead.
     pub large: HashMap<SlotKey, GroupEvents>,
 }
@@ -164,7 +168,8 @@ impl Chunk {
             matches.iter().map(|(_, index)| chunk.events[*index as usize].byte_len()).sum::<usize>() > PIECE_BYTES
         };
         let revision = |(group, index): &(SlotKey, u32)| (*group, chunk.events[*index as usize].kv.mod_revision);
-        if read.is_empty() || chunk.matches.chunk_by(|one, next| revision(one) == revision(next)).any(is_large) {
+        chunk.needs_room = chunk.matches.chunk_by(|one, next| revision(one) == revision(next)).any(is_large);
+        if read.is_empty() || (chunk.needs_room && !history.has_room) {
             let chunk = Self::scan(history, from, to, interests, bytes_max)?;
             return Ok(Self { source: Source::ScanInstead, ..chunk });
         }
@@ -174,7 +179,7 @@ impl Chunk {
 
     /// Scans up to revision `to`, or as far as `bytes_max` allows. A large revision gets a chunk of its own.
     fn scan(history: &History, from: i64, to: i64, interests: &Interests, bytes_max: usize) -> Result<Self, ReadError> {
-        let (History { keyspace, pin }, wants) = (history, |key: &[u8]| interests.wants(key));
+        let (History { keyspace, pin, .. }, wants) = (history, |key: &[u8]| interests.wants(key));
         let history = pin.history_where(keyspace, from..=to, &wants, interests.with_prev, bytes_max, PIECE_BYTES)?;
         if history.next_revision == from && from <= to {
             return Self::large_revision(pin, from, interests);

@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::response::Window;
+use daymark_core::window::Window;
 use futures_util::{StreamExt, stream};
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};

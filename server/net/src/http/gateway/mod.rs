@@ -256,7 +256,7 @@ impl<D: Handler> Lines<D> {
 
     fn poll_line(&self, cx: &mut task::Context<'_>) -> Poll<Result<TextStream, Status>> {
         let mut slot = self.call.borrow_mut();
-        let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::AnswerUnread.into())) };
+        let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::Canceled.into())) };
         let message = call.take(cx);
         let long = |message| {
             let (window, memory) = (call.open(message), call.response_memory().kept.clone());

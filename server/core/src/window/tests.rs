@@ -1,12 +1,8 @@
 //! Windows and their memory, on a paused clock.
 
-use std::time::Duration;
-
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
 
-use super::window::{SEND_TIME_MAX, STALL_TIME_MAX};
 use super::*;
 
 fn run(test: impl Future<Output = ()>) {

@@ -14,9 +14,9 @@ use futures_util::stream::FuturesOrdered;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-use super::{LongMessage, Piece, ResponseMemory};
 use crate::error::Error;
 use crate::request::Sink;
+use crate::response::{LongMessage, Piece, ResponseMemory};
 
 /// A window has room for so many of the largest piece, and for at most `PIECES_MAX` smaller ones.
 const PIECES_AHEAD: usize = 3;
@@ -26,8 +26,8 @@ const PIECES_MAX: usize = 32;
 const TIME_SLICE: Duration = Duration::from_millis(500);
 /// A message keeps compacted history on the disk. So it fails if its client reads nothing for `STALL_TIME_MAX`, or is not
 /// done after `SEND_TIME_MAX`, which allows the largest message at 5 Mbit/s.
-pub(super) const STALL_TIME_MAX: Duration = Duration::from_secs(300);
-pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(3600);
+const STALL_TIME_MAX: Duration = Duration::from_secs(300);
+const SEND_TIME_MAX: Duration = Duration::from_secs(3600);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The memory of a window with its task, and of the plan of one piece.
 const WINDOW_OVERHEAD_BYTES: usize = 2 << 10;
@@ -225,3 +225,6 @@ fn notify(shared: &RefCell<Buffer>) {
         call();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,9 +6,9 @@ use daymark_api::etcdserverpb::{self as pb, response_op::Response};
 use daymark_api::mvccpb::KeyValue;
 use prost::Message;
 
-use super::{LongMessage, Piece};
+use super::Reply;
 use crate::error::Error;
-use crate::rpc::Reply;
+use crate::response::{LongMessage, Piece};
 
 /// Gets the number and the content of a field with pairs, and returns that field, encoded.
 type EncodePairs<'a> = dyn FnMut(u32, Vec<KeyValue>) -> LongMessage + 'a;
