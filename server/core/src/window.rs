@@ -28,7 +28,7 @@ const TIME_SLICE: Duration = Duration::from_millis(500);
 /// done after `SEND_TIME_MAX`, which allows the largest message at 5 Mbit/s.
 const STALL_TIME_MAX: Duration = Duration::from_secs(300);
 const SEND_TIME_MAX: Duration = Duration::from_secs(3600);
-const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The memory of a window with its task, and of the plan of one piece.
 const WINDOW_OVERHEAD_BYTES: usize = 2 << 10;
 const PIECE_OVERHEAD_BYTES: usize = 256;
@@ -61,7 +61,8 @@ struct Buffer {
 impl Window {
     /// If the message is one of a stream, its `sink` learns whether the client reads.
     pub fn open(message: LongMessage, memory: &Arc<ResponseMemory>, sink: Option<Sink>) -> Self {
-        let plan = memory.kept.count(WINDOW_OVERHEAD_BYTES + message.pieces.len() * PIECE_OVERHEAD_BYTES);
+        let stored = message.pieces.iter().filter(|piece| piece.stored_len() > 0).count();
+        let plan = memory.kept.count(WINDOW_OVERHEAD_BYTES + stored * PIECE_OVERHEAD_BYTES);
         let buffer = Rc::new(RefCell::new(Buffer { message, sink, ..Buffer::default() }));
         let (shared, memory) = (buffer.clone(), memory.clone());
         let task = tokio::task::spawn_local(async move {
@@ -86,7 +87,12 @@ impl Window {
         self.buffer.borrow().is_wanted
     }
 
-    /// Sets what the window's task calls when [`Self::take`] is no longer pending.
+    /// Why the rest of the message cannot be sent.
+    pub fn error(&self) -> Option<Error> {
+        self.buffer.borrow().error.clone()
+    }
+
+    /// Sets what the window's task calls when [`Self::take`] is no longer pending, or the message has failed.
     pub fn on_ready(&self, call: impl Fn() + 'static) {
         self.buffer.borrow_mut().on_ready = Some(Rc::new(call));
     }
@@ -152,7 +158,9 @@ async fn fill(buffer: &RefCell<Buffer>, memory: &ResponseMemory) -> Error {
             Poll::Ready(lengths.clone().sum::<usize>().min(PIECES_AHEAD * lengths.max().unwrap_or(0)))
         })
         .await;
-        let _reservation = if bytes > 0 { Some(memory.windows.reserve(flow, bytes).await) } else { None };
+        // A get takes the route of a short response for as long as that has room, and does not queue behind lists.
+        let is_short = bytes == 0 || (buffer.borrow().message.is_quick && !memory.is_tight());
+        let _reservation = if is_short { memory.kept.count(bytes) } else { memory.windows.reserve(flow, bytes).await };
         if let Err(error) = read_ahead(buffer, memory, bytes).await {
             return error;
         }
@@ -167,7 +175,7 @@ async fn read_ahead(shared: &RefCell<Buffer>, memory: &ResponseMemory, bytes_max
     let (mut reads, mut is_yielding, mut was_read) = (FuturesOrdered::new(), false, false);
     poll_fn(|cx| {
         while slices.poll_tick(cx).is_ready() {
-            is_yielding = memory.windows.has_waiters();
+            is_yielding = memory.windows.has_waiters() || (shared.borrow().message.is_quick && memory.is_tight());
             // The client has had a whole slice for these pieces, so each reservation makes progress.
             if is_yielding && was_read {
                 return Poll::Ready(Ok(()));
@@ -201,6 +209,8 @@ async fn wait_for_stall(buffer: &RefCell<Buffer>) {
     while progress.0.elapsed() < STALL_TIME_MAX && opened.elapsed() < SEND_TIME_MAX {
         sleep(STALL_CHECK_INTERVAL).await;
         let buffer = buffer.borrow();
+        // The time that a stream waits for the member is not its client's fault.
+        buffer.sink.iter().filter(|_| buffer.is_wanted).for_each(Sink::note_progress);
         if buffer.is_wanted || buffer.message.bytes != progress.1 {
             progress = (Instant::now(), buffer.message.bytes);
         }

@@ -68,7 +68,7 @@ impl ReadTxn {
     pub fn pin(&self) -> ReadResult<Pin> {
         let mut pins = self.shared.pins.lock();
         self.shared.check_floor(self.revision())?;
-        let floor = self.shared.compact_revision.load(Ordering::Acquire).clamp(0, self.revision());
+        let floor = self.revision();
         *pins.entry(floor).or_insert(0) += 1;
         Ok(Pin { shared: self.shared.clone(), floor })
     }

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use crate::error::Error;
 use crate::memory::{self, Need, WaitingCall};
 
-/// A response up to this size is always sent, because its HTTP/2 stream takes about as much memory.
-const NEVER_REFUSED_BYTES: usize = 1 << 10;
+/// A response up to this size is always sent. While memory is tight, pairs beyond that go through windows.
+const NEVER_REFUSED_BYTES: usize = crate::limits::SMALL_RESPONSE_BYTES + 256;
 
 /// Whose response it is: the id of a store, and the address of a connection.
 pub type Flow = (u64, Option<SocketAddr>);
@@ -53,6 +53,11 @@ impl ResponseMemory {
     #[inline]
     pub fn is_tight(&self) -> bool {
         self.kept.has_waiters() || memory::is_exhausted(self.kept.used(), self.kept.bytes_max / 2, 0)
+    }
+
+    /// Whether unread responses have used up their memory, and the quarter beyond it that is for responses to writes.
+    pub fn is_overdrawn(&self) -> bool {
+        self.kept.used() > self.kept.bytes_max + self.kept.bytes_max / 4
     }
 
     /// Counts a complete response until it is sent. Responses to writes may exceed the limit by a quarter.
@@ -199,7 +204,7 @@ impl Reservation {
             return Err(Error::AnswerTooLarge(queue.flow_bytes_max()));
         }
         if more > 0 {
-            if queue.has_waiters() || memory::is_exhausted(queue.used() + more, queue.bytes_max, more) {
+            if memory::is_exhausted(queue.used() + more, queue.bytes_max, more) {
                 return Err(Error::AnswersTooLarge(queue.bytes_max));
             }
             self.resize(bytes);

@@ -84,6 +84,20 @@ fn a_piece_that_fails_or_has_changed_fails_the_message() {
 }
 
 #[test]
+fn lists_in_the_queue_delay_no_get_and_stall_no_stream() {
+    run(async {
+        let (memory, sink) = (Arc::new(ResponseMemory::new(1 << 20)), Sink::new(1));
+        let _lists = memory.windows.count(1 << 20);
+        let get = Window::open(LongMessage { is_quick: true, ..message(&Arc::default()) }, &memory, None);
+        assert!(rest_of(&get, Duration::ZERO).await.is_ok());
+        let (events, before) = (Window::open(message(&Arc::default()), &memory, Some(sink.clone())), sink.progress());
+        assert!(events.take(1).is_pending());
+        sleep(Duration::from_secs(2)).await;
+        assert_ne!(sink.progress(), before);
+    });
+}
+
+#[test]
 fn a_flood_waits_for_itself() {
     let queue = ResponseMemory::new(400).kept;
     let ask = |store| Box::pin(queue.reserve((store, None), 100));

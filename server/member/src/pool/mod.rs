@@ -51,6 +51,8 @@ pub struct Payer {
 pub trait Account: Send + Sync {
     /// Waits until the client has paid for its earlier long reads. Call the result with the time that this one took.
     fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>>;
+    /// Charges the time of a read that has not waited.
+    fn charge(&self, took: Duration);
 }
 
 impl Payer {
@@ -180,9 +182,11 @@ impl Pool {
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let Payer { connection, account, .. } = Payer::current();
-        let pay = match account {
-            Some(account) => Some(account.begin_long_read().await),
-            None => None,
+        let pay = match (account, stage) {
+            (Some(account), Stage::New) => Some(account.begin_long_read().await),
+            // A response holds a window, for which other tenants may wait. So it delays only its client's next read.
+            (Some(account), Stage::Sending) => Some(Box::new(move |took| account.charge(took)) as _),
+            (None, _) => None,
         };
         let turn = self.turns.take_at(stage, (self.store, connection)).await;
         let (_waits, caller) = CancelOnDrop::begin();
@@ -213,6 +217,23 @@ mod tests {
     fn on_runtime(test: impl Future<Output = ()>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
         runtime.block_on(test);
+    }
+
+    #[test]
+    fn a_response_is_charged_but_waits_for_no_rate() {
+        struct Indebted(AtomicBool);
+        impl Account for Indebted {
+            fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>> {
+                panic!("it would wait")
+            }
+            fn charge(&self, _took: Duration) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        let account = Arc::new(Indebted(false.into()));
+        let payer = Payer { account: Some(account.clone()), ..Payer::default() };
+        on_runtime(payer.pays_for(async { Pool::default().run_at(Stage::Sending, |_| Ok(())).await.expect("read") }));
+        assert!(account.0.load(Ordering::Relaxed));
     }
 
     #[test]

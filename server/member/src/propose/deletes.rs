@@ -116,8 +116,11 @@ impl Deletes {
 
     /// The weight of replacing the largest value that the store may have.
     fn key_weight_max(&self, is_rewritten: bool) -> usize {
+        self.weight_of_value(self.published.keyspace.largest_record_bytes(), is_rewritten)
+    }
+
+    fn weight_of_value(&self, largest: u64, is_rewritten: bool) -> usize {
         let (keyspace, overlap) = (&self.published.keyspace, self.published.journals.load().overlap());
-        let largest = keyspace.largest_record_bytes();
         let inline_max = if keyspace.usage().large_inline_values > 0 { u64::MAX } else { LARGE_VALUE_BYTES_MIN as u64 };
         let row = Size::of_journal_row(largest).memory;
         let rewritten = if is_rewritten { Size::of_rewritten(largest).memory + overlap.journals * row } else { 0 };
@@ -135,9 +138,14 @@ impl Deletes {
         let ranges = replaced.iter().filter(|range| range.end != RangeEnd::Point).count();
         let keys = replaced.len() - ranges + rewritten.len();
         let (worst, weight_max) = (keys * self.key_weight_max(!rewritten.is_empty()), self.batcher.weight_max());
+        // A value may grow before this write is applied. Many rewrites of its key would multiply the error.
+        let of_repeated = || {
+            let repeated = rewritten.iter().filter(|key| self.batcher.note_rewrite(&key.start)).count();
+            repeated * self.key_weight_max(true).max(self.weight_of_value(self.settings.max_request_bytes as u64, true))
+        };
         // While the batch is nearly empty, the worst case delays nobody, and saves the reads.
         if ranges == 0 && self.batcher.open_weight() + worst <= weight_max / 4 {
-            return Ok((worst, None));
+            return Ok((worst.max(of_repeated()), None));
         }
         let capacity = match (ranges, keys) {
             // The client could not write this in smaller parts.
@@ -157,9 +165,7 @@ impl Deletes {
             true => Some(self.reserve(size, capacity).await?),
             false => None,
         };
-        // A value may grow before this write is applied. Many rewrites of its key would multiply the error.
-        let repeated = rewritten.iter().filter(|key| self.batcher.note_rewrite(&key.start)).count();
-        Ok((weight.max(repeated * self.key_weight_max(true)), reservation))
+        Ok((weight.max(of_repeated()), reservation))
     }
 
     /// Reserves what deleting these keys needs. Fails with `NoSpace` if the disk is too full, with `DeleteTooLarge` if

@@ -266,13 +266,17 @@ impl Bill {
 }
 
 impl Account for Bill {
+    fn charge(&self, took: Duration) {
+        self.seat.charge(Lane::LongReads, took.div_duration_f64(REQUEST_TIME));
+    }
+
     fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>> {
         Box::pin(async move {
             self.has_long_read.store(true, Ordering::Relaxed);
             let turn = self.seat.long_read.clone().lock_owned().await;
             self.seat.pay_up(Lane::LongReads).await;
             Box::new(move |took: Duration| {
-                self.seat.charge(Lane::LongReads, took.div_duration_f64(REQUEST_TIME));
+                self.charge(took);
                 drop(turn);
             }) as Box<dyn FnOnce(Duration) + Send>
         })

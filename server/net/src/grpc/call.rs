@@ -354,10 +354,10 @@ impl<D: Handler> Call<D> {
     async fn begin_long(&mut self, message: LongMessage) -> Result<Bytes, Error> {
         check_sendable(message.byte_len(), limits::RESPONSE_BYTES_MAX)?;
         // Even their plans would exhaust the memory if there were no end to unread responses.
-        self.response_memory().keep(limits::SMALL_RESPONSE_BYTES, false).map_err(|lost| match self.only_reads() {
-            true => Error::AnswersTooLarge(self.response_memory().kept.bytes_max()),
-            false => lost,
-        })?;
+        let memory = self.response_memory();
+        if memory.is_overdrawn() && daymark_core::memory::is_short(0) {
+            return Err(Error::AnswersTooLarge(memory.kept.bytes_max()).of_unsent_response(self.only_reads()));
+        }
         let mut prefix = Vec::new();
         framing::put_prefix(&mut prefix, message.byte_len());
         let window = Window::open(message, self.response_memory(), None);

@@ -133,6 +133,15 @@ impl FrameWriter {
     }
 }
 
+/// Goes on with the long message of `stream`. If that has failed, the response ends, whatever flow control allows.
+pub(super) fn resume<T: Owner>(streams: &mut Streams<T>, stream: u32) {
+    let rest = streams.open.get(&stream).and_then(|state| state.queue.as_ref()?.rest.as_ref());
+    match rest.and_then(|rest| rest.window.error().map(&rest.error_trailers)) {
+        Some(trailers) => streams.abort(stream, trailers.into()),
+        None => streams.on_window(stream),
+    }
+}
+
 impl<T: Owner> Streams<T> {
     /// Sends a whole response: the encoded headers `head`, the body `data`, and `trailers`. The server has a memory
     /// budget that limits the total size of its responses. `share` is the reservation for `data` in that budget, and is
@@ -361,9 +370,8 @@ impl<T: Owner> Streams<T> {
                     self.out.put_data(stream, &data);
                     queue.rest.take_if(|rest| rest.window.bytes_left() == 0);
                 }
-                Poll::Ready(Err(error)) => {
-                    let trailers = (rest.error_trailers)(error);
-                    self.abort(stream, trailers.into());
+                Poll::Ready(Err(_)) => {
+                    resume(self, stream);
                     return true;
                 }
                 Poll::Pending => {

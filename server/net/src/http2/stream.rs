@@ -112,7 +112,7 @@ impl ConnectionHandle {
         let connection = Rc::downgrade(self);
         window.on_ready(move || {
             if let Some(connection) = connection.upgrade() {
-                connection.streams.borrow_mut().on_window(stream);
+                super::send::resume(&mut connection.streams.borrow_mut(), stream);
                 connection.task.borrow().wake_by_ref();
             }
         });

@@ -49,7 +49,7 @@ pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
     if keeps_values && unread.is_empty() && (pairs == 1 || bytes <= PIECE_BYTES) {
         return Answer { result: Ok(reply), held: Some(Box::new(memory.kept.count(memory_bytes))) };
     }
-    if pairs > QUICK_PAIRS_MAX && memory.keep(limits::SMALL_RESPONSE_BYTES, false).is_err() {
+    if pairs > QUICK_PAIRS_MAX && memory.kept.used() > memory.kept.bytes_max() {
         return Err(Error::AnswerLost).into();
     }
     // A transaction may read what it has put and then replace it. No revision has that pair.

@@ -55,6 +55,8 @@ pub(crate) use routes::{PREFIX, find, waits};
 const INLINE_BYTES_MAX: usize = 256 << 10;
 /// A larger message of a stream is printed while it is sent.
 const LINE_BYTES_MAX: usize = 32 << 10;
+/// The text of an event with two values of the default maximum size.
+const EVENT_TEXT_BYTES_MAX: usize = 5 << 20;
 /// How long a line waits for the memory to be sent as one chunk.
 const WHOLE_LINE_WAIT: Duration = Duration::from_secs(5);
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -289,11 +291,18 @@ fn once(line: Bytes) -> TextStream {
     stream::iter([Ok(line)]).boxed_local()
 }
 
-/// Joins the `pieces` of a line of about `bytes`, if it gets the memory in time. All such lines are one flow.
+/// Joins the `pieces` of a line of about `bytes`, if it gets the memory in time.
 async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<MemoryQueue>) -> TextStream {
-    let Ok(reservation) = tokio::time::timeout(WHOLE_LINE_WAIT, memory.reserve(Default::default(), bytes)).await else {
-        return pieces;
+    // One event, or a chunk of a range, does not wait for other clients. Longer lines queue as one flow.
+    let reservation = if bytes <= EVENT_TEXT_BYTES_MAX
+        && !daymark_core::memory::is_short(bytes)
+        && memory.used() < memory.bytes_max()
+    {
+        Ok(memory.count(bytes))
+    } else {
+        tokio::time::timeout(WHOLE_LINE_WAIT, memory.reserve(Default::default(), bytes)).await
     };
+    let Ok(reservation) = reservation else { return pieces };
     let whole = async move {
         let mut line = Vec::with_capacity(bytes);
         while let Some(piece) = pieces.next().await {
