@@ -1,5 +1,5 @@
 //! Encodes pairs and events before their values are read. Lists, replies to writes and large revisions all become
-//! [`Draft`]s, and so pieces of a [`LongMessage`].
+//! [`Draft`]s, and so pieces of a long message.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,8 +8,9 @@ use bytes::Bytes;
 use daymark_api::mvccpb;
 use daymark_core::error::Error;
 use daymark_core::lists;
-use daymark_core::response::{LongMessage, PIECE_BYTES, Piece, ResponseMemory};
+use daymark_core::response::{PIECE_BYTES, Piece, ResponseMemory};
 use daymark_storage::mvcc::{EventKind, EventOutline, Pin, Unread};
+use parking_lot::Mutex;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use crate::query;
@@ -77,20 +78,21 @@ impl Draft {
 
     /// Returns the fields with their values. This may wait for the disk.
     pub fn complete(&self, pin: &Pin) -> Result<Bytes, Error> {
-        let (mut piece, mut copied) = (Vec::with_capacity(self.byte_len()), 0);
+        let (mut piece, mut copied, mut missing) = (Buffer::new(self.byte_len()), 0, 0);
         let mut starts = Vec::with_capacity(self.gaps.len());
         for gap in &self.gaps {
-            piece.extend_from_slice(&self.bytes[copied..gap.at]);
-            copied = gap.at;
-            starts.push(piece.len());
-            piece.resize(piece.len() + gap.value.len, 0);
+            piece.bytes[missing..][copied..gap.at].copy_from_slice(&self.bytes[copied..gap.at]);
+            starts.push(missing + gap.at);
+            (copied, missing) = (gap.at, missing + gap.value.len);
         }
-        piece.extend_from_slice(&self.bytes[copied..]);
+        piece.bytes[missing + copied..piece.len].copy_from_slice(&self.bytes[copied..]);
         let key_of = |place: usize| &self.bytes[self.gaps[place].key.start as usize..self.gaps[place].key.end as usize];
         pin.read_values(self.gaps.iter().map(|gap| gap.value), key_of, &mut |place, value| {
-            piece[starts[place]..][..value.len()].copy_from_slice(value);
+            piece.bytes[starts[place]..][..value.len()].copy_from_slice(value);
+            missing -= value.len();
         })?;
-        Ok(piece.into())
+        assert_eq!(missing, 0, "no gap may keep the bytes of another response");
+        Ok(Bytes::from_owner(piece))
     }
 
     /// Keeps the draft in `memory` until it is sent.
@@ -108,23 +110,61 @@ impl Draft {
     }
 }
 
-/// Encodes `pairs` as the repeated field `tag`, and keeps the drafts in `memory`.
-pub fn keep_pairs(
+/// Encodes `pairs` as the repeated field `tag`. Returns a draft for each piece, with its first and its last key.
+pub fn of_pairs(
     tag: u32,
     pairs: impl Iterator<Item = (mvccpb::KeyValue, Option<Unread>)>,
-    pin: &Arc<Pin>,
-    memory: &ResponseMemory,
-) -> LongMessage {
+) -> impl Iterator<Item = (Draft, [Bytes; 2])> {
     let mut pairs = pairs.peekable();
-    let next_piece = || {
-        pairs.peek()?;
-        let mut draft = Draft::default();
-        while let Some((pair, unread)) = pairs.next_if(|_| draft.byte_len() < PIECE_BYTES) {
-            draft.put_pair(tag, &pair, unread);
-        }
-        Some(draft.into_piece(pin, memory))
+    let size = |(pair, unread): &(mvccpb::KeyValue, Option<Unread>)| {
+        pair.key.len() + unread.map_or(pair.value.len(), |value| value.len)
     };
-    std::iter::from_fn(next_piece).collect()
+    std::iter::from_fn(move || {
+        let (mut draft, first, mut last) = (Draft::default(), pairs.peek()?.0.key.clone(), Bytes::new());
+        while let Some((pair, unread)) =
+            pairs.next_if(|next| draft.byte_len() == 0 || draft.byte_len() + size(next) <= PIECE_BYTES)
+        {
+            draft.put_pair(tag, &pair, unread);
+            last = pair.key;
+        }
+        Some((draft, [first, last]))
+    })
+}
+
+/// The memory of a piece that has been read. A few are used over and over: they need not be cleared, and are still in the
+/// processor's cache. The bytes beyond `len`, and all bytes of a new buffer, are those of an earlier response.
+struct Buffer {
+    bytes: Vec<u8>,
+    len: usize,
+}
+
+const SPARE_BUFFERS_MAX: usize = 4;
+const SPARE_BUFFER_BYTES: usize = PIECE_BYTES + 256;
+static SPARE_BUFFERS: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+
+impl Buffer {
+    fn new(len: usize) -> Self {
+        if !(PIECE_BYTES / 4 * 3..=SPARE_BUFFER_BYTES).contains(&len) {
+            return Self { bytes: vec![0; len], len };
+        }
+        let spare = SPARE_BUFFERS.lock().pop();
+        Self { bytes: spare.unwrap_or_else(|| vec![0; SPARE_BUFFER_BYTES]), len }
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let mut spare = SPARE_BUFFERS.lock();
+        if self.bytes.len() == SPARE_BUFFER_BYTES && spare.len() < SPARE_BUFFERS_MAX {
+            spare.push(std::mem::take(&mut self.bytes));
+        }
+    }
 }
 
 /// The bytes that an event takes in a watch response.

@@ -92,13 +92,16 @@ impl Scan {
         Self { options, rest: Some(range), sorter, blanks_values, accepted, found, bytes, bytes_max, count, more }
     }
 
-    /// Returns what begins a scan that finds the pairs in `found` again. There is none unless they are in key order.
-    pub fn repetition(&self) -> Option<impl Fn() -> Self + Send + Sync + use<>> {
-        let (one, other) = (&self.found.kvs.first()?.key, &self.found.kvs.last()?.key);
+    /// For a scan in key order: returns what begins a scan that finds its pairs from `one` key to the `other` again.
+    pub fn repetition(&self, one: &Bytes, other: &Bytes) -> impl Fn() -> Self + Send + Sync + use<> {
         let end = if one == other { RangeEnd::Point } else { RangeEnd::Before(successor(one.max(other))) };
         let range = KeyRange { start: one.min(other).clone(), end };
         let options = RangeOptions { limit: 0, count_only: false, ..self.options };
-        self.sorter.is_none().then_some(move || Self::of(range.clone(), options, usize::MAX))
+        move || Self::of(range.clone(), options, usize::MAX)
+    }
+
+    pub fn is_in_key_order(&self) -> bool {
+        self.sorter.is_none()
     }
 
     pub fn is_done(&self) -> bool {

@@ -182,6 +182,11 @@ pub trait Backend: Send + Sync + 'static {
         Ok(at_once(|| self.get(family, key, &mut value)).transpose()?.map(|is_found| is_found.then_some(value)))
     }
 
+    /// Whether the cache can take further blocks without evicting any.
+    fn has_cache_room(&self) -> bool {
+        false
+    }
+
     /// Whether lookups have lately waited for the disk. [`Backend::get_many`] then reads side by side.
     fn are_reads_slow(&self) -> bool {
         false

@@ -57,9 +57,9 @@ const CHANGES_PER_STEP: usize = 16;
 /// Separate values are read in pieces of this size. That bounds the blocks in memory, and the time until a cancellation.
 const VALUE_PIECE_BYTES: usize = 1 << 20;
 
-/// One in so many pieces of a long list enters the backend's cache. With all of them, a list that is larger than the cache
+/// One in so many pieces of a long list enters a full cache. With all of them, a list that is larger than the cache
 /// would evict what writes need, and its own beginning before it is read again. A list that fits gets there by repetition.
-const PIECES_PER_CACHED: u32 = 8;
+const PIECES_PER_CACHED: u32 = 32;
 
 /// Chooses these pieces, so that a repeated list gets other ones each time.
 fn is_piece_cached() -> bool {
@@ -311,7 +311,7 @@ impl<'a> Source<'a> {
                 None => failure = Some(self.missing_value(put, revision)),
             }
         };
-        match !readers::is_in_bulk() || is_piece_cached() {
+        match !readers::is_in_bulk() || self.shared.backend.has_cache_room() || is_piece_cached() {
             true => self.shared.backend.get_many(Family::Large, &keys, &mut visit)?,
             false => self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?,
         }

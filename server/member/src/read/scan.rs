@@ -1,7 +1,7 @@
 //! Runs `Range` requests and read-only transactions. A [`Read`] begins on the net thread, and goes on from where it is on
 //! another thread if it needs the disk or takes long. A short response has its pairs. A longer one is a [`LongMessage`].
 //!
-//! Each step of a list in key order becomes one piece of that message. While memory is ample, the piece keeps its keys.
+//! While memory is ample, each piece of a list in key order keeps its keys, and lacks only its separate values.
 //! Otherwise it keeps only its first and last key, and is scanned again when it is sent. So such a list never waits for
 //! memory here. Only a list in another order has to keep all its keys.
 
@@ -27,6 +27,10 @@ use crate::pool::CancelCheck;
 /// With more ranges than this, a transaction is not tried on the net thread: even an empty range
 /// may contain many tombstones.
 const SHORT_TXN_RANGES_MAX: usize = 4;
+/// The size of a step over separate values. Each step opens a cursor, which costs as much as passing 30 keys.
+const LONG_STEP_BYTES: usize = 16 * PIECE_BYTES;
+/// Other steps leave room for the revisions of their pairs, so that they fit into one piece.
+const STEP_SLACK_BYTES: usize = 20 * STEP_PAIRS_MAX;
 
 /// A read that can move between threads.
 pub trait Read: Send + 'static {
@@ -123,37 +127,40 @@ impl ListRead {
 
     /// Turns the pairs that the scan has found into pieces.
     fn store(&mut self, memory: &ResponseMemory) -> Result<(), Error> {
-        let (pin, revision, repetition) = (self.pin()?, self.revision(), self.scan.repetition());
-        let pairs = std::mem::take(&mut self.scan.found);
-        let Some(repeat) = repetition else {
-            let pairs = pairs.joined().map(|(kv, unread)| (query::pair(kv), unread));
-            self.pieces.append(draft::keep_pairs(PAIRS_TAG, pairs, &pin, memory));
-            return Ok(());
-        };
-        let draft = draft_of(pairs);
-        if memory.is_ample(draft.memory_bytes()) {
-            self.pieces.push(draft.into_piece(&pin, memory));
-            return Ok(());
-        }
-        self.pieces.push(Piece::stored(draft.byte_len(), move || {
-            let (mut scan, mut view) = (repeat(), pin.read(revision));
-            while !scan.is_done() {
-                scan.step(&mut view, STEP_PAIRS_MAX, 2 * PIECE_BYTES)?;
+        let (pin, revision) = (self.pin()?, self.revision());
+        let pairs = std::mem::take(&mut self.scan.found).joined().map(|(kv, unread)| (query::pair(kv), unread));
+        for (draft, [first, last]) in draft::of_pairs(PAIRS_TAG, pairs) {
+            if !self.scan.is_in_key_order() || memory.is_ample(draft.memory_bytes()) {
+                self.pieces.push(draft.into_piece(&pin, memory));
+                continue;
             }
-            draft_of(scan.found).complete(&pin)
-        }));
+            let (pin, repeat) = (pin.clone(), self.scan.repetition(&first, &last));
+            self.pieces.push(Piece::stored(draft.byte_len(), move || {
+                let (mut scan, mut view, mut draft) = (repeat(), pin.read(revision), Draft::default());
+                while !scan.is_done() {
+                    scan.step(&mut view, STEP_PAIRS_MAX, PIECE_BYTES)?;
+                }
+                scan.found.joined().for_each(|(kv, unread)| draft.put_pair(PAIRS_TAG, &query::pair(kv), unread));
+                draft.complete(&pin)
+            }));
+        }
         Ok(())
     }
 
     /// Takes a step on the pool.
     fn long_step(&mut self, view: &mut ReadTxn, bounds: &mut Bounds<'_>) -> Result<(), Error> {
         self.pin()?;
-        let mut room = PIECE_BYTES;
-        match self.scan.bytes - self.taken_bytes {
-            short @ ..=limits::RANGE_INLINE_BYTES_MAX => room -= short,
-            _ => self.store(bounds.memory)?,
+        // Separate values take no memory here. If the last step has found only such, the next one may pass many more.
+        let Pairs { kvs, unread } = &self.scan.found;
+        let bytes_max = match self.is_point {
+            true => bounds.inline_bytes,
+            false if !kvs.is_empty() && kvs.len() == unread.len() => LONG_STEP_BYTES,
+            false => PIECE_BYTES - STEP_SLACK_BYTES,
+        };
+        if self.scan.bytes - self.taken_bytes > limits::RANGE_INLINE_BYTES_MAX {
+            self.store(bounds.memory)?;
         }
-        self.scan.step(view, self.step_pairs_max, if self.is_point { bounds.inline_bytes } else { room })?;
+        self.scan.step(view, self.step_pairs_max, bytes_max)?;
         if self.scan.sorted_bytes() > PIECE_BYTES {
             let reservation = bounds.sort_memory.get_or_insert_with(|| bounds.memory.kept.count(0));
             reservation.grow_to(self.scan.sorted_bytes())?;
@@ -188,12 +195,6 @@ impl Read for ListRead {
         bounds.inline_bytes = bounds.inline_bytes.saturating_sub(bytes);
         Ok(())
     }
-}
-
-fn draft_of(pairs: Pairs) -> Draft {
-    let mut draft = Draft::default();
-    pairs.joined().for_each(|(kv, unread)| draft.put_pair(PAIRS_TAG, &query::pair(kv), unread));
-    draft
 }
 
 /// A read-only transaction at the revision of `now`. Its ranges may name another revision.

@@ -69,7 +69,7 @@ pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
             }
             (pair, value)
         });
-        draft::keep_pairs(tag, pairs, &pin, memory)
+        draft::of_pairs(tag, pairs).map(|(draft, _)| draft.into_piece(&pin, memory)).collect()
     });
     long.body.is_quick = pairs <= QUICK_PAIRS_MAX;
     Ok(Reply::Long(long)).into()
