@@ -287,9 +287,8 @@ fn a_limited_sorted_range_is_the_start_of_the_whole() {
     member.stop();
 }
 
-/// All other requests wait while apply builds these replies.
 #[test]
-fn a_writing_transaction_with_a_large_reply_is_refused() {
+fn an_oversized_write_returns_the_pairs_of_a_revision() {
     let member = TestMember::with_settings(long_timeout());
     member.wait(async |frontend| {
         let value = vec![b'v'; 1 << 20];
@@ -304,16 +303,29 @@ fn a_writing_transaction_with_a_large_reply_is_refused() {
         let put = op(pb::request_op::Request::RequestPut(put));
         let range = |limit| op(pb::request_op::Request::RequestRange(pb::RangeRequest { limit, ..all() }));
         let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
-        let refused = [
-            Request::Txn(pb::TxnRequest { success: vec![put.clone(), range(0)], ..Default::default() }),
-            Request::Txn(pb::TxnRequest { success: vec![put.clone(), range(40), range(40)], ..Default::default() }),
-            Request::DeleteRange(delete.clone()),
-        ];
-        for request in refused {
-            let error = frontend.call(&Context::default(), request).await.expect_err("too large");
-            assert_eq!(error, Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX));
-            assert_eq!(frontend.shared.published.keyspace.current_revision(), before);
-        }
+        let put_of = |key: &'static str| {
+            op(pb::request_op::Request::RequestPut(pb::PutRequest {
+                key: key.into(),
+                prev_kv: true,
+                ..Default::default()
+            }))
+        };
+        let txn = |success| Request::Txn(pb::TxnRequest { success, ..Default::default() });
+        let between_writes =
+            frontend.call(&Context::default(), txn(vec![put_of("k00"), range(0), put_of("k01")])).await;
+        assert_eq!(between_writes.err(), Some(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX)));
+        assert_eq!(frontend.shared.published.keyspace.current_revision(), before);
+        let Reply::Txn(around) = call(&frontend, txn(vec![range(40), put_of("k69"), range(0)])).await else {
+            panic!("a transaction")
+        };
+        let large = |kvs: &[daymark_api::mvccpb::KeyValue]| kvs.iter().filter(|kv| kv.value == value).count();
+        let found = around.responses.iter().map(|op| match &op.response {
+            Some(pb::response_op::Response::ResponseRange(it)) => (large(&it.kvs), it.kvs.len(), it.more, it.count),
+            Some(pb::response_op::Response::ResponsePut(put)) => (large(put.prev_kv.as_slice()), 1, false, 0),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(Vec::from_iter(found), [(40, 40, true, 70), (1, 1, false, 0), (69, 70, false, 70)]);
+        assert_eq!(frontend.shared.published.keyspace.current_revision(), before + 1);
         // Only the newest pair is in the reply, so the pairs that were read to find it do not count.
         let newest = pb::RangeRequest { limit: 1, sort_order: 2, sort_target: 3, ..all() };
         let newest = op(pb::request_op::Request::RequestRange(newest));
@@ -324,11 +336,11 @@ fn a_writing_transaction_with_a_large_reply_is_refused() {
         };
         assert_eq!((newest.kvs.len(), &newest.kvs[0].key[..], newest.count), (1, &b"k69"[..], 70));
         call(&frontend, Request::Txn(pb::TxnRequest { success: vec![put, range(60)], ..Default::default() })).await;
-        let delete = pb::DeleteRangeRequest { prev_kv: false, ..delete };
         let Reply::DeleteRange(deleted) = call(&frontend, Request::DeleteRange(delete)).await else {
             panic!("a delete")
         };
-        assert_eq!(deleted.deleted, 70);
+        assert_eq!((deleted.deleted, deleted.prev_kvs.len(), large(&deleted.prev_kvs)), (70, 70, 69));
+        assert_eq!(deleted.header.expect("a header").revision, before + 4);
     });
     member.stop();
 }

@@ -243,7 +243,7 @@ impl Reader {
     }
 
     /// The most that the pairs of a response may take. The rest of the message is small.
-    fn pairs_bytes_max(&self) -> usize {
+    pub fn pairs_bytes_max(&self) -> usize {
         self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES
     }
 

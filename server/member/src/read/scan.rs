@@ -69,6 +69,8 @@ pub struct ListRead {
     view: ReadTxn,
     pub scan: Scan,
     is_point: bool,
+    /// The field of the response that holds the pairs.
+    pub tag: u32,
     /// The most pairs of one step.
     pub step_pairs_max: usize,
     /// [`Read::advance`] pauses once the response has so many bytes.
@@ -87,6 +89,7 @@ impl ListRead {
             view,
             scan: Scan::new(request, bytes_max),
             is_point: request.range_end.is_empty(),
+            tag: PAIRS_TAG,
             step_pairs_max: STEP_PAIRS_MAX,
             pause_bytes: usize::MAX,
             taken_bytes: 0,
@@ -126,10 +129,10 @@ impl ListRead {
     }
 
     /// Turns the pairs that the scan has found into pieces.
-    fn store(&mut self, memory: &ResponseMemory) -> Result<(), Error> {
-        let (pin, revision) = (self.pin()?, self.revision());
+    pub fn store(&mut self, memory: &ResponseMemory) -> Result<(), Error> {
+        let (pin, revision, tag) = (self.pin()?, self.revision(), self.tag);
         let pairs = std::mem::take(&mut self.scan.found).joined().map(|(kv, unread)| (query::pair(kv), unread));
-        for (draft, [first, last]) in draft::of_pairs(PAIRS_TAG, pairs) {
+        for (draft, [first, last]) in draft::of_pairs(tag, pairs) {
             if !self.scan.is_in_key_order() || memory.is_ample(draft.memory_bytes()) {
                 self.pieces.push(draft.into_piece(&pin, memory));
                 continue;
@@ -140,7 +143,7 @@ impl ListRead {
                 while !scan.is_done() {
                     scan.step(&mut view, STEP_PAIRS_MAX, PIECE_BYTES)?;
                 }
-                scan.found.joined().for_each(|(kv, unread)| draft.put_pair(PAIRS_TAG, &query::pair(kv), unread));
+                scan.found.joined().for_each(|(kv, unread)| draft.put_pair(tag, &query::pair(kv), unread));
                 draft.complete(&pin)
             }));
         }

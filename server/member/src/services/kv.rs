@@ -36,6 +36,10 @@ use crate::read::{Reader, rehearsal, time_left};
 pub const TXN_READ_STEPS_MAX: usize = 1 << 22;
 /// The same in a tenant, where those other writes are those of strangers.
 const TENANT_TXN_READ_STEPS_MAX: usize = 1 << 17;
+/// So many values of the default maximum size fit into any reply.
+const FEW_OPS: usize = 40;
+/// A larger transaction is not kept for [`Kv::write_oversized`].
+const KEPT_REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// The KV service. Each net thread (a thread that serves client connections) has its own instance.
 ///
@@ -77,9 +81,8 @@ impl Kv {
     /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
     /// applied the write. Panics for any other request.
     pub async fn write(&self, identity: Option<Identity>, request: Box<Request>) -> Result<Reply, Error> {
-        if let Request::Txn(txn) = &*request
-            && rehearsal::has_long_reads(txn)
-        {
+        let has_long_reads = matches!(&*request, Request::Txn(txn) if rehearsal::has_long_reads(txn));
+        if let (true, Request::Txn(txn)) = (has_long_reads, &*request) {
             Box::pin(self.check_reads(txn)).await?;
         }
         if self.proposer.batcher.delays(time_left) {
@@ -90,6 +93,16 @@ impl Kv {
             None => Box::pin(self.deletes.admit(&request)).await?,
         };
         let reserved = reserved.map(|reservation| Box::new(reservation) as _);
+        // Only small requests are kept, and only a range or many keys make a reply oversized.
+        let is_kept = match &*request {
+            Request::DeleteRange(delete) => delete.prev_kv && !delete.range_end.is_empty(),
+            Request::Txn(txn) => {
+                (has_long_reads || reserved.is_some() || txn.success.len() + txn.failure.len() > FEW_OPS)
+                    && request.encoded_len() <= KEPT_REQUEST_BYTES_MAX
+            }
+            _ => false,
+        };
+        let kept = is_kept.then(|| Box::new((identity.clone(), Request::clone(&request))));
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
         let submitted = match *request {
             Request::Put(put) => self.proposer.submit(Kind::Put, weight, identity, &put, reserved),
@@ -99,7 +112,11 @@ impl Kv {
             Request::Txn(txn) => self.proposer.submit(Kind::Txn, weight, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
-        self.proposer.answer(&mut submitted?).await
+        let kept = match (self.proposer.answer(&mut submitted?).await, kept) {
+            (Err(Error::AnswerTooLarge(_)), Some(kept)) => kept,
+            (result, _) => return result,
+        };
+        Box::pin(self.write_oversized(kept.0, kept.1)).await
     }
 
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,

@@ -20,6 +20,7 @@ pub mod kv;
 pub mod lease;
 mod lock;
 pub mod maintenance;
+mod oversized;
 pub mod queue;
 mod range_stream;
 pub mod reconfigure;
