@@ -535,6 +535,11 @@ impl Sink {
         !self.shared.borrow().queue.is_empty()
     }
 
+    /// For the transport: whether the next message is a long one.
+    pub fn is_long_next(&self) -> bool {
+        self.shared.borrow().queue.front().is_some_and(MessageParts::is_empty)
+    }
+
     /// For the transport: removes and returns the next message. If there is none, returns the final status of the call,
     /// or registers `waker` if the call has not ended.
     pub fn take(&self, waker: &Waker) -> NextMessage {

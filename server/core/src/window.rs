@@ -205,14 +205,16 @@ async fn read_ahead(shared: &RefCell<Buffer>, memory: &ResponseMemory, bytes_max
 }
 
 async fn wait_for_stall(buffer: &RefCell<Buffer>) {
-    let (opened, mut progress) = (Instant::now(), (Instant::now(), buffer.borrow().message.bytes));
+    // The client of a stream may still be reading the message before this one.
+    let position = |buffer: &Buffer| (buffer.message.bytes, buffer.sink.as_ref().and_then(Sink::progress));
+    let (opened, mut progress) = (Instant::now(), (Instant::now(), position(&buffer.borrow())));
     while progress.0.elapsed() < STALL_TIME_MAX && opened.elapsed() < SEND_TIME_MAX {
         sleep(STALL_CHECK_INTERVAL).await;
         let buffer = buffer.borrow();
         // The time that a stream waits for the member is not its client's fault.
         buffer.sink.iter().filter(|_| buffer.is_wanted).for_each(Sink::note_progress);
-        if buffer.is_wanted || buffer.message.bytes != progress.1 {
-            progress = (Instant::now(), buffer.message.bytes);
+        if buffer.is_wanted || position(&buffer) != progress.1 {
+            progress = (Instant::now(), position(&buffer));
         }
     }
 }

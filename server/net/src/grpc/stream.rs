@@ -82,11 +82,11 @@ impl<D: Handler> StreamSender<D> {
             if let Some(long) = &self.long
                 && self.chunks.is_empty()
             {
-                if ready!(self.send.poll_room(cx)).is_none() {
-                    return Poll::Ready(None);
-                }
                 if let Err(error) = ready!(long.poll_take(cx, 0)) {
                     return Poll::Ready(Some(Err(error)));
+                }
+                if ready!(self.send.poll_room(cx)).is_none() {
+                    return Poll::Ready(None);
                 }
                 let mut prefix = Vec::new();
                 framing::put_prefix(&mut prefix, long.bytes_left());
@@ -95,7 +95,8 @@ impl<D: Handler> StreamSender<D> {
             }
             if self.chunks.is_empty() {
                 // Unread messages stay in the queue of the call, where they are counted.
-                let has_more = self.call.has_message() || self.parts.len() > 0;
+                // But a long one is read while the one before it is sent.
+                let has_more = self.parts.len() > 0 || (self.call.has_message() && !self.call.sink().is_long_next());
                 let room = if has_more { ready!(self.send.poll_room(cx)) } else { Some(1) };
                 let Some(room) = room else { return Poll::Ready(None) };
                 self.gather(cx, room);
