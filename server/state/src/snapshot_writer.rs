@@ -22,7 +22,6 @@ use std::path::Path;
 use daymark_api::{etcdserverpb as pb, mvccpb};
 use daymark_core::error::Error;
 use daymark_core::limits::STREAM_QUEUE_BYTES_MAX;
-use daymark_core::version::CLUSTER_VERSION;
 use daymark_storage::StorageError;
 use daymark_storage::bbolt::{BboltWriter, BucketWriter, Extent, Key, Record, Sorted, Sorter};
 use daymark_storage::disk::Disk;
@@ -35,6 +34,9 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, i
 use crate::apply::state::{alarms, auth, directory, lease};
 use crate::published::members::MemberList;
 use crate::query;
+
+/// The version that a file claims. etcd 3.6 does not start on a later one, whereas 3.4 to 3.7 all start on this one.
+const FILE_VERSION: &str = "3.6.0";
 
 /// The bucket with the tenants. etcd ignores it.
 pub const TENANTS_BUCKET: &str = "daymark.tenants";
@@ -205,7 +207,7 @@ impl Export<'_> {
         ];
         let alarms = alarms::pinned(tables)?.into_iter().map(|alarm| (alarm.encode_to_vec(), Vec::new()));
         let cluster = [
-            (b"clusterVersion".to_vec(), CLUSTER_VERSION.as_bytes().to_vec()),
+            (b"clusterVersion".to_vec(), FILE_VERSION.as_bytes().to_vec()),
             (b"downgrade".to_vec(), br#"{"target-version":"","enabled":false}"#.to_vec()),
         ];
         Ok(vec![
@@ -233,7 +235,7 @@ impl Export<'_> {
             (b"consistent_index".to_vec(), applied.index.to_be_bytes().to_vec()),
             (b"term".to_vec(), applied.term.to_be_bytes().to_vec()),
             (b"confState".to_vec(), conf_state.to_string().into()),
-            (b"storageVersion".to_vec(), CLUSTER_VERSION.into()),
+            (b"storageVersion".to_vec(), FILE_VERSION.into()),
         ]);
         if tables.compact_revision() > 0 {
             let compacted = revision_key(sort_key(tables.compact_revision(), 0, false));

@@ -65,7 +65,7 @@ fn restored(oracle: &Program, snapshot: &Path, data_dir: &Path) -> (Server, i64)
     // Also checks the whole tree of pages.
     let status: serde_json::Value =
         serde_json::from_str(&tool(&etcdutl, &["snapshot", "status", file, "-w", "json"])).expect("JSON");
-    assert_eq!(status["version"], "3.7.0");
+    assert_eq!(status["version"], "3.6.0", "etcd 3.6 does not start on a later version");
     let mut server = Server::prepare(oracle, data_dir, &[]);
     let peer = format!("http://{}", server.peer_endpoint());
     let cluster = format!("default={peer}");
