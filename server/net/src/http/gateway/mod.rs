@@ -24,7 +24,7 @@ use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{self, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{HeaderMap, Method, Response, StatusCode};
@@ -57,8 +57,6 @@ const INLINE_BYTES_MAX: usize = 256 << 10;
 const LINE_BYTES_MAX: usize = 32 << 10;
 /// The text of an event with two values of the default maximum size.
 const EVENT_TEXT_BYTES_MAX: usize = 5 << 20;
-/// How long a line waits for the memory to be sent as one chunk.
-const WHOLE_LINE_WAIT: Duration = Duration::from_secs(5);
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// etcd's gateway is a gRPC client and returns the content type of its call in this header.
 const GRPC_CONTENT_TYPE: (HeaderName, HeaderValue) =
@@ -265,7 +263,7 @@ impl<D: Handler> Lines<D> {
             let text_bytes = window.bytes_left() / 2 * 3;
             let mut line = long_text::print(self.response.clone(), window, ["{\"result\":", "}\n"]);
             if self.are_whole && text_bytes <= memory.flow_bytes_max() {
-                line = stream::once(joined(line, text_bytes, memory)).flatten().boxed_local();
+                line = stream::once(joined(line, text_bytes, memory)).boxed_local();
             }
             Poll::Ready(Ok(line))
         };
@@ -291,27 +289,21 @@ fn once(line: Bytes) -> TextStream {
     stream::iter([Ok(line)]).boxed_local()
 }
 
-/// Joins the `pieces` of a line of about `bytes`, if it gets the memory in time.
-async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<MemoryQueue>) -> TextStream {
+/// Joins the `pieces` of a line of about `bytes`. Some clients take each chunk for a line, so it rather waits than is split.
+/// Meanwhile, memory counts as tight, which disconnects the clients that hold it without reading.
+async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<MemoryQueue>) -> Result<Bytes, Error> {
     // One event, or a chunk of a range, does not wait for other clients. Longer lines queue as one flow.
-    let reservation = if bytes <= EVENT_TEXT_BYTES_MAX
-        && !daymark_core::memory::is_short(bytes)
-        && memory.used() < memory.bytes_max()
-    {
-        Ok(memory.count(bytes))
-    } else {
-        tokio::time::timeout(WHOLE_LINE_WAIT, memory.reserve(Default::default(), bytes)).await
+    let has_room = || !daymark_core::memory::is_short(bytes) && memory.used() < memory.bytes_max();
+    let reservation = match bytes <= EVENT_TEXT_BYTES_MAX && has_room() {
+        true => memory.count(bytes),
+        false => memory.reserve(Default::default(), bytes).await,
     };
-    let Ok(reservation) = reservation else { return pieces };
-    let whole = async move {
-        let mut line = Vec::with_capacity(bytes);
-        while let Some(piece) = pieces.next().await {
-            line.extend_from_slice(&piece?);
-            daymark_core::threads::yield_turn().await;
-        }
-        Ok(reservation.attach(line))
-    };
-    stream::once(whole).boxed_local()
+    let mut line = Vec::with_capacity(bytes);
+    while let Some(piece) = pieces.next().await {
+        line.extend_from_slice(&piece?);
+        daymark_core::threads::yield_turn().await;
+    }
+    Ok(reservation.attach(line))
 }
 
 fn result_line(descriptor: &MessageDescriptor, parts: &MessageParts) -> Bytes {

@@ -388,3 +388,14 @@ fn stopping_ends_streams_and_silent_sockets() {
     assert_eq!(line(&mut watch).trim_end(), stopped);
     assert_eq!(text(&mut asked), stopped);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_line_waits_for_memory_instead_of_being_split() {
+    let memory = daymark_core::response::ResponseMemory::new(16 << 20).kept;
+    let of_others = memory.count(memory.bytes_max());
+    let pieces = Box::pin(futures_util::stream::iter(["one ", "line"].map(|text| Ok(text.into()))));
+    let mut line = std::pin::pin!(super::joined(pieces, 6 << 20, memory));
+    assert!(tokio::time::timeout(Duration::from_secs(100), &mut line).await.is_err());
+    drop(of_others);
+    assert_eq!(line.await, Ok("one line".into()));
+}
