@@ -31,8 +31,12 @@ fn huge_pages_and_many_cores_cost_no_memory() {
 
 #[test]
 fn the_given_cores_decide_the_number_of_threads() {
-    for (cores, net_threads, compaction_threads) in [(1, 1, 1), (64, 4, 4)] {
-        let server = Server::start(&Program::daymark(), &[&format!("--daymark-cores={cores}")]);
+    let of_memory = (daymark_core::machine::memory_bytes() >> 29).clamp(4, 32);
+    for (cores, net_threads, compaction_threads) in [(1, 1, 1), (6, 4, 1), (64, of_memory, 16)] {
+        let server = Server::start(
+            &Program::daymark(),
+            &[&format!("--daymark-cores={cores}"), "--daymark-memory-budget-bytes=8000000000"],
+        );
         eventually("the net threads run", || {
             let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").flatten();
             let names = threads.flat_map(|thread| fs::read_to_string(thread.path().join("comm")));

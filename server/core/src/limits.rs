@@ -193,15 +193,15 @@ pub const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 // The memory budget.
 
-/// The caches' parts of the memory budget (`--daymark-memory-budget-bytes`). Their sum is [`CACHED_FIFTHS`] fifths of
-/// the budget. The rest is for the program, its connections, usual requests, RocksDB compactions, and free memory of
+/// The caches' parts of the memory budget (`--daymark-memory-budget-bytes`), see [`split_memory`].
+/// The rest is for the program, its connections, usual requests, RocksDB compactions, and free memory of
 /// the allocator. Large requests need additional memory, which has bounds of its own.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct MemorySplit {
     /// RocksDB's block cache and memtables.
     pub backend_bytes: u64,
-    /// The cache of hot records: the stored keys and values that are used often.
-    pub record_cache_bytes: u64,
+    /// The key indexes and the value cache of all stores.
+    pub read_cache_bytes: u64,
     /// The newest log entries.
     pub wal_tail_bytes: u64,
     /// Applied batches for watchers. All net threads keep the same ones, so they count once.
@@ -210,11 +210,9 @@ pub struct MemorySplit {
 
 /// The least memory budget, unless that is more than half of the machine's memory. RocksDB stalls with less.
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 96 << 20;
-/// The default budget on machines from 1.6 to 25 GiB.
+/// The default budget on machines from 1.6 to 3.2 GiB.
 pub const MEMORY_BUDGET_BYTES_DEFAULT: u64 = 400 << 20;
-/// The largest default budget. The page cache holds more than ours, because files are compressed.
-const MEMORY_BUDGET_BYTES_DEFAULT_MAX: u64 = 4 << 30;
-/// Fifths of the budget that are caches and buffers. The other fifths cover the rest of the process, which needs up to
+/// Fifths of that budget that are caches and buffers. The other fifths cover the rest of the process, which needs up to
 /// 145 MiB under full load with a large store.
 pub const CACHED_FIFTHS: u64 = 3;
 /// The most memory for the newest log entries, some 50,000 small puts. Followers mostly need only these entries; older
@@ -222,27 +220,25 @@ pub const CACHED_FIFTHS: u64 = 3;
 pub const WAL_TAIL_BYTES_MAX: u64 = 16 << 20;
 
 /// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
-/// [`MEMORY_BUDGET_BYTES_DEFAULT`], and a 64th of a large machine. See also [`MEMORY_BUDGET_BYTES_MIN`].
+/// [`MEMORY_BUDGET_BYTES_DEFAULT`], and an eighth of a large machine. See also [`MEMORY_BUDGET_BYTES_MIN`].
 pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     let wanted = match given_bytes {
-        0 => (machine_bytes / 64)
-            .clamp(MEMORY_BUDGET_BYTES_DEFAULT, MEMORY_BUDGET_BYTES_DEFAULT_MAX)
-            .min(machine_bytes / 4),
+        0 => (machine_bytes / 8).max(MEMORY_BUDGET_BYTES_DEFAULT).min(machine_bytes / 4),
         given => given,
     };
     wanted.max(MEMORY_BUDGET_BYTES_MIN.min(machine_bytes / 2))
 }
 
-/// Splits a budget. Of the part for caches, hot records get a quarter. Applied batches get an eighth, and the newest
-/// log entries at most an eighth. The backend gets the rest. Hot records have a cache of their own, because a record
-/// needs a thirtieth of the memory of the RocksDB block that holds it.
+/// Splits a budget. Buffers fill with any load, whereas caches take only as much as the data has. So the buffers stop
+/// growing at [`MEMORY_BUDGET_BYTES_DEFAULT`], and a small store uses no more of a larger budget.
 pub fn split_memory(budget_bytes: u64) -> MemorySplit {
-    let cached = budget_bytes / 5 * CACHED_FIFTHS;
-    let (record_cache_bytes, ring_bytes) = (cached / 4, cached / 8);
+    let beyond = budget_bytes.saturating_sub(MEMORY_BUDGET_BYTES_DEFAULT);
+    let cached = (budget_bytes - beyond) / 5 * CACHED_FIFTHS;
+    let (read_cache_bytes, ring_bytes) = (cached / 4, cached / 8);
     let wal_tail_bytes = (cached / 8).min(WAL_TAIL_BYTES_MAX);
     MemorySplit {
-        backend_bytes: cached - record_cache_bytes - ring_bytes - wal_tail_bytes,
-        record_cache_bytes,
+        backend_bytes: cached - read_cache_bytes - ring_bytes - wal_tail_bytes + beyond / 16 * 3,
+        read_cache_bytes: read_cache_bytes + beyond / 4 * 3,
         wal_tail_bytes,
         ring_bytes,
     }
@@ -256,8 +252,9 @@ mod tests {
     fn the_parts_stay_within_the_budget() {
         for budget in [MEMORY_BUDGET_BYTES_MIN, MEMORY_BUDGET_BYTES_DEFAULT, (1 << 30) + 7] {
             let split = split_memory(budget);
-            let sum = split.backend_bytes + split.record_cache_bytes + split.wal_tail_bytes + split.ring_bytes;
-            assert_eq!(sum, budget / 5 * CACHED_FIFTHS, "{split:?}");
+            let sum = split.backend_bytes + split.read_cache_bytes + split.wal_tail_bytes + split.ring_bytes;
+            assert!(sum >= budget / 5 * CACHED_FIFTHS, "{split:?}");
+            assert!(budget - sum >= budget.min(MEMORY_BUDGET_BYTES_DEFAULT) / 5 * 2, "{split:?}");
         }
     }
 
@@ -287,10 +284,7 @@ mod tests {
 
     #[test]
     fn the_budget_follows_the_machine_within_bounds() {
-        assert_eq!(
-            [16, 64, 1024].map(|gib| memory_budget(0, gib << 30)),
-            [MEMORY_BUDGET_BYTES_DEFAULT, 1 << 30, 4 << 30]
-        );
+        assert_eq!([2, 8, 32].map(|gib| memory_budget(0, gib << 30)), [MEMORY_BUDGET_BYTES_DEFAULT, 1 << 30, 4 << 30]);
         assert_eq!(memory_budget(0, 1 << 30), 256 << 20);
         assert_eq!(memory_budget(0, 192 << 20), MEMORY_BUDGET_BYTES_MIN);
         assert_eq!(memory_budget(1 << 30, 1 << 20), 1 << 30);

@@ -12,7 +12,7 @@ pub mod rocks;
 
 mod dead_values;
 pub mod mem;
-#[cfg(feature = "rocksdb")]
+#[cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "the key index uses only a part of it"))]
 mod memtable;
 pub mod readers;
 pub mod scope;
@@ -28,6 +28,7 @@ use crate::error::Result;
 
 pub use dead_values::{DeadValue, DeadValues};
 pub use mem::MemBackend;
+pub(crate) use memtable::{Version, VersionTree};
 #[cfg(feature = "rocksdb")]
 pub use rocks::{RocksBackend, RocksOptions};
 pub use waiting::at_once;
@@ -180,11 +181,6 @@ pub trait Backend: Send + Sync + 'static {
     fn get_at_once(&self, family: Family, key: &[u8]) -> Result<Option<Option<Vec<u8>>>> {
         let mut value = Vec::new();
         Ok(at_once(|| self.get(family, key, &mut value)).transpose()?.map(|is_found| is_found.then_some(value)))
-    }
-
-    /// Whether the cache can take further blocks without evicting any.
-    fn has_cache_room(&self) -> bool {
-        false
     }
 
     /// Whether lookups have lately waited for the disk. [`Backend::get_many`] then reads side by side.

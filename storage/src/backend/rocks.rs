@@ -353,10 +353,6 @@ impl Backend for RocksBackend {
         self.lookup(family, key, out, if waiting::is_forbidden() { &self.read_at_once } else { &self.read })
     }
 
-    fn has_cache_room(&self) -> bool {
-        self.cache.get_usage() < self.options.memory_budget_bytes / 16 * 15
-    }
-
     fn are_reads_slow(&self) -> bool {
         reads::daymark_reads_are_slow()
     }

@@ -188,10 +188,6 @@ impl Backend for Scope {
         self.outer.get(Family::Tenants, &row(self.id, family, key), out)
     }
 
-    fn has_cache_room(&self) -> bool {
-        self.outer.has_cache_room()
-    }
-
     fn are_reads_slow(&self) -> bool {
         self.outer.are_reads_slow()
     }

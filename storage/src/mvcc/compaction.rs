@@ -119,6 +119,7 @@ pub(super) fn raise_floor(shared: &KeyspaceState, compact: i64) -> Result<()> {
         floor
     };
     super::first_changes::forget(shared.id, floor);
+    shared.caches.call_indexer();
     let first_kept = layout::revision_key(Revision::first_of(floor));
     shared.backend.drop_files_below(Family::Undo, &first_kept)?;
     shared.backend.drop_files_below(Family::Next, &first_kept)?;

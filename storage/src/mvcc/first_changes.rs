@@ -1,4 +1,5 @@
 //! Lets a list at a past revision find each key's old state with one lookup, however often the key has changed since.
+//! A store that has a key index seldom needs this.
 //!
 //! That state is in the undo record of the key's *first* change after the revision. A rewind gets there from the newest
 //! change, with a lookup for each change in between. But reading history in order costs a small part of a lookup for each

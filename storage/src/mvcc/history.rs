@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::event::{Event, EventKind, KeyValue};
-use super::layout::{self, Op, Record, UndoRecord};
+use super::layout::{self, Op, Record, UndoRecord, Value};
 use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::rewind::Source;
@@ -172,7 +172,10 @@ impl Reader<'_> {
         let (shared, compact) = (self.source.shared, self.compact);
         let [start, end] = [from, Revision::first_of(to + 1)].map(layout::revision_key);
         let span = Span { start: &start, end: Some(&end) };
-        let mut cursor = shared.backend.iterate(Family::Undo, span, Direction::Forward)?;
+        let mut cursor = match self.source.fills_cache {
+            true => shared.backend.iterate(Family::Undo, span, Direction::Forward)?,
+            false => shared.backend.iterate_once(Family::Undo, span, Direction::Forward)?,
+        };
         let (mut expected, mut warmed) = (from, Revision::default());
         while let Some((key, record)) = cursor.item() {
             let revision = shared.decode_revision(key)?;
@@ -185,7 +188,7 @@ impl Reader<'_> {
             }
             self.check_unbroken(revision, expected)?;
             expected.sub += 1;
-            if revision > warmed && shared.backend.are_reads_slow() {
+            if revision > warmed && self.source.fills_cache && shared.backend.are_reads_slow() {
                 warmed = warm::events(&*shared.backend, Span { start: key, ..span }, wants, warms_previous);
             }
             if visit(revision, record)?.is_break() {
@@ -215,9 +218,25 @@ impl Reader<'_> {
         if !wants(undo.key) {
             return Ok(None);
         }
-        let mut scratch = Vec::new();
+        let (cached, mut scratch, reference);
         let written = match undo.op {
-            Op::Put(_) => self.source.record_written_by(at, undo.key, at.main, &mut scratch)?,
+            Op::Put(meta) => {
+                cached = self.source.cached(at);
+                match &cached {
+                    Some(value) if value.is_separate => {
+                        // An event needs no hash.
+                        reference = layout::reference(value.bytes.len(), 0);
+                        Record::Live(meta, Value::Separate(&reference))
+                    }
+                    Some(value) => Record::Live(meta, Value::Inline(&value.bytes)),
+                    None => {
+                        scratch = Vec::new();
+                        let written = self.source.record_written_by(at, undo.key, at.main, &mut scratch)?;
+                        written.live().iter().for_each(|(meta, value)| self.source.remember_inline(meta, *value));
+                        written
+                    }
+                }
+            }
             Op::Delete => Record::Tombstone(at),
         };
         self.outline_with_record(at, &undo, &written).map(Some)
@@ -257,9 +276,8 @@ impl Reader<'_> {
 
     fn complete(&self, EventOutline { mut event, unread: [own, previous] }: EventOutline) -> ReadResult<Event> {
         let read = |value: Unread, revision| {
-            let mut bytes = Vec::new();
-            self.source.read_separate(value.put, revision, &mut bytes)?;
-            if bytes.len() == value.len { Ok(Bytes::from(bytes)) } else { Err(self.source.other_length(value.put)) }
+            let bytes = self.source.separate_value(value.put, revision)?;
+            if bytes.len() == value.len { Ok(bytes) } else { Err(self.source.other_length(value.put)) }
         };
         if let Some(value) = own {
             event.kv.value = read(value, event.kv.mod_revision)?;

@@ -216,16 +216,8 @@ impl KeyCounts {
         Ok(Some(RangeCount { count, at, covered: inside.covered, gaps: inside.gaps }))
     }
 
-    /// Returns a close upper bound for the current number of keys in `range`, without reading any key. Returns `None`
-    /// until maintenance has counted all keys. Also returns `None` after the queue has overflowed, until maintenance
-    /// has read the dropped changes from history.
-    pub fn at_most(&self, range: &KeyRange) -> Option<i64> {
-        let state = self.newest()?;
-        let changes: usize = state.between(state.revision, state.reached).map(|batch| batch.changes.len()).sum();
-        Some(state.intervals.around(range) + changes as i64)
-    }
-
-    /// Returns the current number of keys in the keyspace; `None` in the same cases as for [`KeyCounts::at_most`].
+    /// Returns the current number of keys in the keyspace. Returns `None` until maintenance has counted all keys, and after
+    /// the queue has overflowed, until maintenance has read the dropped changes from history.
     pub fn total(&self) -> Option<i64> {
         let state = self.newest()?;
         let growth: i64 = state.between(state.revision, state.reached).map(|batch| batch.growth).sum();

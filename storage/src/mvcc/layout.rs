@@ -303,6 +303,13 @@ pub fn decode_undo(revision: Revision, bytes: &[u8]) -> Option<UndoRecord<'_>> {
     Some(UndoRecord { key, op, previous: decode_record(rest)? })
 }
 
+/// Only the key of what [`decode_undo`] returns.
+pub(super) fn key_of_undo(bytes: &[u8]) -> Option<&[u8]> {
+    let mut rest = bytes.get(1..)?;
+    let key_len = take_varint(&mut rest)? as usize;
+    rest.get(..key_len)
+}
+
 /// Encodes a revision as a key of `log` or `fwd`, or as a value of `fwd`. The bytes sort in the order of the revisions.
 pub fn revision_key(revision: Revision) -> [u8; 12] {
     debug_assert!(revision.main >= 0 && (0..u32::MAX as i64).contains(&revision.sub));

@@ -7,7 +7,7 @@
 //!
 //! Reading order: `revision`, `event`, `range`, `layout` (the stored bytes), `rewind` and `read` (reads at a revision),
 //! `write` with `overlay`, `usage`, `large`, `history` with `key_history`, `pin`, `hash`, `compaction` with `garbage`,
-//! `key_counts`, `live_cursor` with `deleted_runs`, `first_changes`, `warm`, `import`.
+//! `key_counts`, `live_cursor` with `deleted_runs`, `first_changes`, `caches`, `warm`, `import`.
 
 pub mod event;
 pub mod hash;
@@ -19,11 +19,14 @@ pub mod tenants;
 pub mod times;
 pub mod warm;
 
+mod cached_scan;
+mod caches;
 mod compaction;
 mod deleted_runs;
 mod first_changes;
 mod garbage;
 mod history;
+mod indexer;
 mod key_counts;
 mod key_history;
 mod large;
@@ -47,9 +50,11 @@ use crate::backend::{self, Backend, BackendSize, Family, Span, VisitRow, WriteBa
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
+pub use caches::{CacheUsage, Caches};
 pub use event::{Event, EventKind, KeyValue};
 pub use garbage::{Merge, Merges};
 pub use history::{EventOutline, HistoryChunk};
+pub use indexer::Indexer;
 pub use key_history::KeyHistoryBounds;
 pub use large::{are_all_separate, note_all_separate};
 pub use pin::{OwnedTables, Pin, PinnedTables, VisitVersion};
@@ -61,6 +66,7 @@ pub use sorted_import::SortedImport;
 pub use usage::{ENTRY_BYTES, Usage};
 pub use write::{TxnChanges, TxnOptions, UnreadValue, Waiting, WriteTxn, Writer};
 
+use caches::store::StoreCaches;
 use deleted_runs::DeletedRuns;
 use garbage::Garbage;
 use key_counts::KeyCounts;
@@ -130,7 +136,6 @@ pub struct Keyspace {
     written_bytes: AtomicU64,
     /// See [`Keyspace::history_records_read`].
     history_records_read: AtomicU64,
-    cache_bytes_max: usize,
 }
 
 /// One state of the keyspace, shared by its readers and its writer.
@@ -159,29 +164,28 @@ struct KeyspaceState {
     garbage: Garbage,
     // The writer only adds to its queue. Readers and maintenance share the rest.
     key_counts: KeyCounts,
+    caches: StoreCaches,
 }
 
 impl Keyspace {
-    /// The default size of the writer's cache of recently changed records.
-    pub const CACHE_BYTES_MAX: usize = 16 << 20;
     /// The maximum number of attempts that [`Keyspace::read_current`] makes.
     pub const READ_CURRENT_TRIES: u32 = 8;
     /// The position of an empty store. As in etcd, it is at revision 1, and -1 means "never compacted".
     pub(crate) const EMPTY: Position = Position { applied: None, current_revision: 1, compact_revision: -1 };
 
-    /// Opens the keyspace in `backend`, or creates an empty one. Returns the keyspace and its only writer.
+    /// Opens the keyspace in `backend`, or creates an empty one, without caches. Returns it and its only writer.
     pub fn open(backend: Arc<dyn Backend>) -> Result<(Arc<Self>, Writer)> {
-        Self::open_with(backend, Self::CACHE_BYTES_MAX)
+        Self::open_with(backend, Caches::new(0, false))
     }
 
-    /// Like [`Keyspace::open`], with another size of the writer's cache.
-    pub fn open_with(backend: Arc<dyn Backend>, cache_bytes_max: usize) -> Result<(Arc<Self>, Writer)> {
-        let (shared, position, hash, meter) = KeyspaceState::open(backend)?;
-        let (shared, replaced) = (ArcSwap::from_pointee(shared), Mutex::default());
+    /// Like [`Keyspace::open`], with caches that other keyspaces may share. An [`Indexer`] maintains them.
+    pub fn open_with(backend: Arc<dyn Backend>, caches: Arc<Caches>) -> Result<(Arc<Self>, Writer)> {
+        let (shared, position, hash, meter) = KeyspaceState::open(backend, caches)?;
+        let (shared, replaced) = (ArcSwap::new(shared), Mutex::default());
         let (written_bytes, history_records_read) = Default::default();
-        let keyspace = Arc::new(Self { shared, replaced, written_bytes, history_records_read, cache_bytes_max });
+        let keyspace = Arc::new(Self { shared, replaced, written_bytes, history_records_read });
         let shared = keyspace.shared();
-        Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, meter, cache_bytes_max)))
+        Ok((keyspace.clone(), Writer::new(keyspace, shared, position, hash, meter)))
     }
 
     /// Replaces the state by the one in `backend`, which must be a later state of the same keyspace. The server
@@ -189,7 +193,7 @@ impl Keyspace {
     /// have begun continue in the old state. [`Keyspace::close_replaced`] removes the files of the old state
     /// afterwards.
     pub fn replace(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Result<Writer> {
-        let (shared, position, hash, meter) = KeyspaceState::open(backend)?;
+        let (shared, position, hash, meter) = KeyspaceState::open(backend, self.caches())?;
         let current = self.current_revision();
         if position.current_revision < current || position.compact_revision < self.compact_revision() {
             let what = format!(
@@ -199,11 +203,10 @@ impl Keyspace {
             return Err(StorageError::Invariant { what });
         }
         shared.key_counts.set_keys_per_interval(self.shared().key_counts.keys_per_interval());
-        let shared = Arc::new(shared);
         let before = self.shared.swap(shared.clone());
         before.backend.retire();
         self.replaced.lock().push(before);
-        Ok(Writer::new(self.clone(), shared, position, hash, meter, self.cache_bytes_max))
+        Ok(Writer::new(self.clone(), shared, position, hash, meter))
     }
 
     /// Closes replaced states that have no readers left, and removes their files. Call this
@@ -261,10 +264,9 @@ impl Keyspace {
         read(&self.read(0)?)
     }
 
-    /// A close upper bound for the number of keys in `range`. Reads no keys. Returns `None` if the key count index is
-    /// incomplete, that is, if it has not yet counted all keys or all changes.
-    pub fn keys_at_most(&self, range: &KeyRange) -> Option<i64> {
-        self.shared.load().key_counts.at_most(range)
+    /// The caches that it was opened with.
+    pub fn caches(&self) -> Arc<Caches> {
+        self.shared.load().caches.all.clone()
     }
 
     /// Number of keys; `None` if the key count index is incomplete. Reads no keys.
@@ -380,11 +382,12 @@ impl Keyspace {
 }
 
 impl KeyspaceState {
-    fn open(backend: Arc<dyn Backend>) -> Result<(Self, Position, u128, Meter)> {
+    fn open(backend: Arc<dyn Backend>, caches: Arc<Caches>) -> Result<(Arc<Self>, Position, u128, Meter)> {
         let format = check_format(&*backend)?;
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let shared = Self {
-            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let shared = Arc::new_cyclic(|own| Self {
+            id,
             backend,
             current_revision: AtomicI64::new(0),
             compact_revision: AtomicI64::new(0),
@@ -399,7 +402,8 @@ impl KeyspaceState {
             deleted_runs: DeletedRuns::default(),
             garbage: Garbage::default(),
             key_counts: KeyCounts::default(),
-        };
+            caches: StoreCaches::new(caches, id, own.clone()),
+        });
         let mut bytes = Vec::new();
         let position = match shared.backend.get(Family::Meta, layout::POSITION_KEY, &mut bytes)? {
             true => shared.decode_position(&bytes)?,
@@ -416,6 +420,7 @@ impl KeyspaceState {
         shared.committed_revision.store(position.current_revision, Ordering::Release);
         let meter = Meter::open(&shared, &position)?;
         shared.usage.store(&meter.usage);
+        shared.caches.add_changes(std::iter::empty(), &position, meter.usage.bytes(), &mut bytes);
         Ok((shared, position, hash, meter))
     }
 

@@ -23,8 +23,6 @@ use crate::backend::{Family, Mark, ValueRef, WriteBatch};
 /// Capacity of `changes` that is kept for the next batch.
 const CHANGES_KEPT_MAX: usize = 1 << 14;
 
-/// Deletes that follow this many changes of their transaction are not worth caching.
-const CACHED_DELETES_MAX: i64 = 128;
 /// `order` outlives at least this many changes after its last use.
 const ORDER_CHANGES_MIN: usize = 64;
 
@@ -59,8 +57,6 @@ struct Change {
     undo: ValueRef,
     /// The new value, if it is separate.
     separate: Option<ValueRef>,
-    /// Whether the key had a record before this change, in the backend or in this batch.
-    had_record: bool,
 }
 
 /// A savepoint: the size of the overlay when a transaction began.
@@ -140,8 +136,7 @@ impl Overlay {
         }
         // The batch has a newer record now, and this one may be large.
         self.ahead.remove(key);
-        let had_record = !matches!(previous, Record::None);
-        self.changes.push(Change { revision, record, undo: undo_at, separate, had_record });
+        self.changes.push(Change { revision, record, undo: undo_at, separate });
         self.batch.value(record)
     }
 
@@ -206,21 +201,19 @@ impl Overlay {
         inside.map(|((_, key), at)| (&key[..], at.map(|at| self.batch.value(at)))).collect()
     }
 
-    /// Prepares the commit. Calls `visit` with each changed key and its newest record, so that the writer can cache the
-    /// record. Skips a key that had no record before its last change, so that new keys do not evict keys that change
-    /// often. For the same reason, a key that was deleted together with many others is passed without its record. Then
-    /// clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the commit.
-    pub fn finish(&mut self, mut visit: impl FnMut(&[u8], Option<&[u8]>)) {
+    /// Each change in order: its key, its new record, and the value of that if it is separate.
+    pub fn changes(&self) -> impl Iterator<Item = (&[u8], Record<'_>, Option<&[u8]>)> {
+        self.changes.iter().map(|change| {
+            let record = layout::decode_record(self.batch.value(change.record)).expect("it was encoded for this batch");
+            let key = layout::key_of_undo(self.batch.value(change.undo)).expect("it was encoded for this batch");
+            (key, record, change.separate.map(|value| self.batch.value(value)))
+        })
+    }
+
+    /// Clears the overlay, except for `batch` and `key_changes`, which the writer still needs for the commit.
+    pub fn finish(&mut self) {
         self.order.take();
-        for (key, place) in self.newest.drain() {
-            let change = &self.changes[place];
-            if change.had_record {
-                let record = self.batch.value(change.record);
-                let is_one_of_many = change.revision.sub >= CACHED_DELETES_MAX
-                    && matches!(layout::decode_record(record), Some(Record::Tombstone(_)));
-                visit(&key, (!is_one_of_many).then_some(record));
-            }
-        }
+        self.newest.clear();
         // Emptying a table takes as long as it is large, and the next batch may have one change.
         self.newest.shrink_to(CHANGES_KEPT_MAX.min(2 * self.changes.len() + 8));
         self.ahead.clear();
@@ -293,9 +286,8 @@ mod tests {
         put(&mut overlay, "m", Revision::first_of(3), "three");
         put(&mut overlay, "k", Revision { main: 3, sub: 1 }, "five");
         assert_eq!(newest(&overlay), [r#"b"k" five"#, r#"b"m" three"#]);
-        let mut repeated = Vec::new();
-        overlay.finish(|key, _| repeated.push(key.to_vec()));
-        assert_eq!(repeated, [b"k"]);
+        assert!(overlay.changes().map(|(key, ..)| key).eq([b"k", b"m", b"k"]));
+        overlay.finish();
         assert!(newest(&overlay).is_empty());
     }
 }

@@ -5,13 +5,14 @@
 //!
 //! A read never blocks the writer. The read first finds the newest record of a key. If that record is newer than the
 //! wanted revision, the read follows the key's undo records back to that revision. An undo record says what one change
-//! replaced.
+//! replaced. Gets, ranges and counts first try the `caches`.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::cached_scan::{self, VisitLive};
 use super::event::KeyValue;
 use super::first_changes::Rewinder;
 use super::layout::{Meta, Record, Value};
@@ -125,7 +126,7 @@ impl ReadTxn {
         Self { is_rehearsal: true, ..self }
     }
 
-    /// Makes scans rewind each key through all its changes, as those of a write transaction do.
+    /// Makes scans read the backend and rewind each key through all its changes, as those of a write transaction do.
     pub fn as_writer_would(self) -> Self {
         Self { uses_notes: false, ..self }
     }
@@ -197,7 +198,7 @@ impl ReadTxn {
     fn source(&self) -> Source<'_> {
         let mut source = Source::new(&self.shared, None).within(self.steps_max, self.is_wanted.as_deref());
         (source.counts_tombstones, source.uses_notes) = (!self.is_rehearsal, self.uses_notes);
-        source.fills_cache = self.fills_cache;
+        (source.fills_cache, source.uses_caches) = (self.fills_cache, self.uses_notes);
         if self.is_rehearsal { source.counting() } else { source }
     }
 }
@@ -205,15 +206,12 @@ impl ReadTxn {
 /// Returns the key-value pair of `key` at `revision`; `None` if the key did not exist then. Without `wants_value`, the
 /// value is left empty.
 pub(super) fn get(source: &Source<'_>, key: &[u8], revision: i64, wants_value: bool) -> ReadResult<Option<KeyValue>> {
-    let (mut newest, mut scratch, mut found) = (Vec::new(), Vec::new(), None);
-    if source.newest(key, &mut newest)?
-        && let Some((meta, value)) = source.at_revision(key, &newest, revision, &mut scratch)?
-    {
-        let value = if wants_value { source.owned_value(&meta, value, revision)? } else { Bytes::new() };
-        found = Some(meta.pair(Bytes::copy_from_slice(key), value));
-    }
-    source.shared.check_floor(revision)?;
-    Ok(found)
+    let (range, mut found) = (KeyRange::point(Bytes::copy_from_slice(key)), None);
+    scan_through_caches(source, (&range, Direction::Forward), revision, wants_value, &mut |_, meta, value| {
+        found = Some((*meta, if wants_value { source.owned_value(meta, value, revision)? } else { Bytes::new() }));
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(found.map(|(meta, value)| meta.pair(range.start, value)))
 }
 
 /// Returns the key-value pairs in `range` at `revision`, filtered, ordered and limited as `options` say.
@@ -233,7 +231,7 @@ pub(super) fn read_range(
         _ => options.defers_values || source.overlay.is_none_or(|overlay| overlay.separate(meta.modified).is_none()),
     };
     let direction = if options.descending { Direction::Backward } else { Direction::Forward };
-    scan(source, range, direction, revision, &mut |key, meta, value| {
+    scan_through_caches(source, (range, direction), revision, !options.keys_only, &mut |key, meta, value| {
         result.count += 1;
         if result.more || !options.admits(meta.create_revision, meta.modified.main) {
             return Ok(ControlFlow::Continue(()));
@@ -279,10 +277,16 @@ pub(super) fn count(source: &Source<'_>, range: &KeyRange, revision: i64) -> Rea
     Ok(count)
 }
 
-/// Like [`count`], but visits every key of `range` and does not use the index.
+/// Like [`count`], but visits every key of `range` and does not use the key counts.
 pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: i64) -> ReadResult<i64> {
-    let (mut count, mut scratch, mut rewinder) =
-        (0, Vec::new(), Rewinder::new(source, range, Direction::Forward, revision));
+    let mut count = 0;
+    let rest = cached_scan::scan(source, (range, Direction::Forward), revision, false, &mut |_, _, _| {
+        count += 1;
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let Some(range) = &rest else { return Ok(count) };
+    source.shared.caches.note_use(1);
+    let (mut scratch, mut rewinder) = (Vec::new(), Rewinder::new(source, range, Direction::Forward, revision));
     source.newest_in(range, Direction::Forward, revision, &mut |key, record| {
         source.pass(record)?;
         let newest = source.shared.decode_record(key, record)?;
@@ -298,8 +302,26 @@ pub(super) fn count_by_reading(source: &Source<'_>, range: &KeyRange, revision: 
     Ok(count)
 }
 
-/// The callback of [`scan`].
-pub(super) type VisitLive<'a> = dyn FnMut(&[u8], &Meta, Value<'_>) -> ReadResult<ControlFlow<()>> + 'a;
+/// As [`scan`], but from the caches as far as they reach. Without `wants_values`, inline values may be empty.
+fn scan_through_caches(
+    source: &Source<'_>,
+    (range, direction): (&KeyRange, Direction),
+    revision: i64,
+    wants_values: bool,
+    visit: &mut VisitLive<'_>,
+) -> ReadResult<()> {
+    let Some(rest) = cached_scan::scan(source, (range, direction), revision, wants_values, visit)? else {
+        return Ok(());
+    };
+    let result = scan(source, &rest, direction, revision, &mut |key, meta, value| {
+        if wants_values {
+            source.remember_inline(meta, value);
+        }
+        visit(key, meta, value)
+    });
+    source.shared.caches.note_use(1 + source.steps_taken());
+    result
+}
 
 /// Calls `visit` for each key that exists in `range` at `revision`, in the order `direction`, until `visit` breaks. If
 /// `scan` returns an error, the caller must discard the pairs that were visited.

@@ -6,12 +6,12 @@
 //! with what the change replaced. To *rewind* a key is to follow its undo records back to an older revision. The undo
 //! records that a read needs never change, so rewinding needs neither a lock nor a snapshot of the backend.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
+use super::caches::values::CachedValue;
 use super::event::KeyValue;
 use super::layout::{self, Meta, Record, UndoRecord, Value};
 use super::live_cursor::LiveCursor;
@@ -19,7 +19,7 @@ use super::overlay::Overlay;
 use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::{KeyspaceState, ReadError, ReadResult};
-use crate::backend::{Cursor, Direction, Family, Span, readers};
+use crate::backend::{Cursor, Direction, Family, Span};
 use crate::error::{Result, StorageError};
 
 /// A cancellation check that a long read calls regularly. It returns false if nobody waits for the result any more.
@@ -57,17 +57,6 @@ const CHANGES_PER_STEP: usize = 16;
 /// Separate values are read in pieces of this size. That bounds the blocks in memory, and the time until a cancellation.
 const VALUE_PIECE_BYTES: usize = 1 << 20;
 
-/// One in so many pieces of a long list enters a full cache. With all of them, a list that is larger than the cache
-/// would evict what writes need, and its own beginning before it is read again. A list that fits gets there by repetition.
-const PIECES_PER_CACHED: u32 = 32;
-
-/// Chooses these pieces, so that a repeated list gets other ones each time.
-fn is_piece_cached() -> bool {
-    static PIECES: AtomicU32 = AtomicU32::new(0);
-    // Multiples of the golden ratio spread evenly.
-    PIECES.fetch_add(0x9E37_79B9, Ordering::Relaxed) < u32::MAX / PIECES_PER_CACHED
-}
-
 /// The data that one read sees: the backend and, in a write transaction, the write batch in progress.
 ///
 /// A source also limits the work of the read, which it measures in *steps*. Visiting a record is one step. An undo
@@ -80,6 +69,10 @@ pub(super) struct Source<'a> {
     pub overlay: Option<&'a Overlay>,
     /// Whether the blocks that the read loads should enter the backend's cache.
     pub fills_cache: bool,
+    /// Whether the key index and the value cache may answer. Whatever checks or copies the stored data does without them.
+    pub uses_caches: bool,
+    /// Whether this read may evict others' values and blocks. It is decided at the first miss.
+    is_chosen: OnceCell<bool>,
     /// Whether the writer reads, so that the backend has no revision above the committed one.
     pub is_writer: bool,
     /// Whether the tombstones that a scan passes count as steps.
@@ -105,6 +98,8 @@ impl<'a> Source<'a> {
             shared,
             overlay,
             fills_cache: true,
+            uses_caches: true,
+            is_chosen: OnceCell::new(),
             is_writer: overlay.is_some(),
             counts_tombstones: true,
             uses_notes: false,
@@ -116,9 +111,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Creates a source for background work that reads much data only once. Its scans do not fill the block cache.
+    /// Creates a source for background work that reads much data only once. It reads the backend, and fills no cache.
     pub fn uncached(shared: &'a KeyspaceState) -> Self {
-        Self { fills_cache: false, ..Self::new(shared, None) }
+        Self { fills_cache: false, uses_caches: false, ..Self::new(shared, None) }
     }
 
     /// Limits the read to `steps` steps. After those steps, the read continues only while `is_wanted` returns true. If
@@ -133,7 +128,42 @@ impl<'a> Source<'a> {
         Self { bytes_per_step: BYTES_PER_STEP_OF_COUNT, ..self }
     }
 
-    fn step(&self, steps: usize) -> ReadResult<()> {
+    /// Whether scans may use the key index, which lacks the changes of an overlay.
+    pub fn uses_index(&self) -> bool {
+        self.uses_caches && self.overlay.is_none()
+    }
+
+    /// The value of `put`, if it is cached.
+    #[inline]
+    pub fn cached(&self, put: Revision) -> Option<CachedValue> {
+        self.uses_caches.then(|| self.shared.caches.value(put, self.is_writer))?
+    }
+
+    /// Offers the cache a value that came from the backend with its record.
+    pub fn remember_inline(&self, meta: &Meta, value: Value<'_>) {
+        if let Value::Inline(value) = value {
+            self.remember(meta.modified, value, false);
+        }
+    }
+
+    fn remember(&self, put: Revision, value: &[u8], is_separate: bool) {
+        // The writer may have read a put that it goes on to abort.
+        if self.uses_caches
+            && self.fills_cache
+            && !self.is_writer
+            && (self.shared.caches.has_room() || self.is_chosen())
+        {
+            self.shared.caches.add_value(put, value, is_separate);
+        }
+    }
+
+    fn is_chosen(&self) -> bool {
+        *self.is_chosen.get_or_init(|| self.shared.caches.is_read_chosen())
+    }
+
+    /// Charges `steps`. Fails with `TooLong` if the read may take no more.
+    #[inline]
+    pub fn step(&self, steps: usize) -> ReadResult<()> {
         let mut left = self.steps_left.get();
         while left < steps {
             if self.is_wanted.is_none_or(|is_wanted| !is_wanted()) {
@@ -206,6 +236,11 @@ impl<'a> Source<'a> {
             out.clear();
             out.extend_from_slice(record.as_deref().unwrap_or_default());
             return Ok(record.is_some());
+        }
+        // Only for the writer. A reader could get a record whose undo record is not in the backend yet.
+        if let Some(record) = self.overlay.and_then(|_| self.shared.caches.newest(key)) {
+            *out = record.unwrap_or_default();
+            return Ok(!out.is_empty());
         }
         self.look_up(Family::Current, key, out)
     }
@@ -300,18 +335,32 @@ impl<'a> Source<'a> {
         revision: i64,
         found: &mut dyn FnMut(usize, &[u8]),
     ) -> ReadResult<()> {
-        let keys: Vec<_> = wanted.iter().map(|value| layout::revision_key(value.put)).collect();
+        let mut missed = Vec::new();
+        for value in wanted {
+            match self.cached(value.put) {
+                Some(cached) if cached.bytes.len() == value.len => found(value.place, &cached.bytes),
+                _ => missed.push(value),
+            }
+        }
+        if missed.is_empty() {
+            return Ok(());
+        }
+        let keys: Vec<_> = missed.iter().map(|value| layout::revision_key(value.put)).collect();
         let (keys, mut failure) = (keys.iter().map(|key| &key[..]).collect::<Vec<_>>(), None);
         let mut visit = |number: usize, value: Option<&[u8]>| {
-            let Unread { put, len, place, .. } = wanted[number];
+            let Unread { put, len, place, .. } = *missed[number];
             self.count_record();
             match value {
-                Some(value) if value.len() == len => found(place, value),
+                Some(value) if value.len() == len => {
+                    self.remember(put, value, true);
+                    found(place, value);
+                }
                 Some(_) => failure = Some(self.other_length(put)),
                 None => failure = Some(self.missing_value(put, revision)),
             }
         };
-        match !readers::is_in_bulk() || self.shared.backend.has_cache_room() || is_piece_cached() {
+        // The block cache need not have the values a second time, but it needs the indexes of their files.
+        match self.is_chosen() {
             true => self.shared.backend.get_many(Family::Large, &keys, &mut visit)?,
             false => self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?,
         }
@@ -323,16 +372,27 @@ impl<'a> Source<'a> {
         if let Value::Inline(value) = value {
             return Ok(Bytes::copy_from_slice(value));
         }
-        if let Some(value) = self.overlay.and_then(|overlay| overlay.values_ahead.get(&meta.modified)) {
+        self.pass_value(value.byte_len())?;
+        let read = self.separate_value(meta.modified, revision)?;
+        if read.len() == value.byte_len() { Ok(read) } else { Err(self.other_length(meta.modified)) }
+    }
+
+    /// The separate value of `put`. `revision` is used as in [`Source::undo`].
+    pub fn separate_value(&self, put: Revision, revision: i64) -> ReadResult<Bytes> {
+        if let Some(value) = self.overlay.and_then(|overlay| overlay.values_ahead.get(&put)) {
             return Ok(value.clone());
         }
+        if let Some(cached) = self.cached(put) {
+            return Ok(Bytes::from_owner(cached.bytes));
+        }
         let mut read = Vec::new();
-        self.value(meta, value, revision, &mut read)?;
+        self.read_separate(put, revision, &mut read)?;
+        self.remember(put, &read, true);
         Ok(read.into())
     }
 
     /// Reads the separate value of the put `at` into `out`. `revision` is used as in [`Source::undo`].
-    pub fn read_separate(&self, at: Revision, revision: i64, out: &mut Vec<u8>) -> ReadResult<()> {
+    fn read_separate(&self, at: Revision, revision: i64, out: &mut Vec<u8>) -> ReadResult<()> {
         if let Some(value) = self.overlay.and_then(|overlay| overlay.separate(at)) {
             value.clone_into(out);
         } else if !self.look_up(Family::Large, &layout::revision_key(at), out)? {

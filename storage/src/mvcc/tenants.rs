@@ -15,11 +15,6 @@ use crate::error::{Result, StorageError};
 /// Prefix of the rows of the directory that say that a tenant exists. The id follows, as u64 BE.
 pub const RECORD_PREFIX: &[u8] = b"tenant/";
 
-/// The size of the cache of records that the writer of `keyspace` was opened with.
-pub fn cache_bytes(keyspace: &Keyspace) -> usize {
-    keyspace.cache_bytes_max
-}
-
 /// The maintenance of a tenant's keyspace.
 pub struct Care(Arc<KeyspaceState>);
 
@@ -133,7 +128,7 @@ pub fn bump(backend: Arc<dyn Backend>, id: u64, by: i64) -> Result<()> {
     batch.delete(Family::Meta, layout::KEY_COUNTS_KEY);
     scope.write(&mut batch)?;
     // This counts the size anew.
-    Keyspace::open_with(scope, 0).map(drop)
+    Keyspace::open(scope).map(drop)
 }
 
 fn undecodable(path: &Path) -> StorageError {

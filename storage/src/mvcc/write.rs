@@ -12,10 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use hashbrown::DefaultHashBuilder;
 use hashbrown::hash_map::Entry;
-use quick_cache::Weighter;
-use quick_cache::unsync::Cache;
 
 use super::event::{Event, EventKind, KeyValue};
 use super::layout::{self, Meta, Op, Position, Record, Value};
@@ -29,9 +26,6 @@ use super::{Keyspace, KeyspaceState, ReadError, ReadResult, hash, read, warm};
 use crate::backend::{Direction, Family, Span, VisitRow, WriteBatch, scope};
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
-
-/// Memory that a cached record takes in addition to the bytes of its key and value.
-const CACHE_OVERHEAD_BYTES: usize = 128;
 
 /// The only way to change a keyspace.
 ///
@@ -47,10 +41,6 @@ pub struct Writer {
     keyspace: Arc<Keyspace>,
     /// The state that this writer changes. The keyspace may have replaced it since.
     shared: Arc<KeyspaceState>,
-    /// The newest records of keys that were changed more than once; new keys never enter, so that a
-    /// stream of them does not evict keys that change often. A cached record is the newest one in
-    /// the backend, or a tombstone that the backend may have dropped.
-    cache: Cache<Bytes, Bytes, ByBytes, DefaultHashBuilder>,
     overlay: Overlay,
     /// Key changes that counts have looked through since the batch began.
     counted_changes: usize,
@@ -69,20 +59,14 @@ pub struct Writer {
     committed_format: u32,
     /// See [`Writer::separate_values`].
     to_separate: Vec<Bytes>,
+    /// The keys whose values the sealed batch separates, with their new records.
+    separated: Vec<(Bytes, Meta, layout::Reference)>,
     /// See [`Keyspace::largest_record_bytes`].
     largest_record_bytes: u64,
     /// The error of a batch that could not be written. The state in the backend is unknown since then.
     failed: Option<StorageError>,
     /// A buffer to be reused.
     scratch: Vec<u8>,
-}
-
-struct ByBytes;
-
-impl Weighter<Bytes, Bytes> for ByBytes {
-    fn weight(&self, key: &Bytes, record: &Bytes) -> u64 {
-        (key.len() + record.len() + CACHE_OVERHEAD_BYTES) as u64
-    }
 }
 
 /// Whether the calling thread may wait for a disk.
@@ -157,14 +141,12 @@ impl Writer {
         position: Position,
         hash: u128,
         meter: Meter,
-        cache_bytes_max: usize,
     ) -> Self {
         let largest_record_bytes = shared.largest_record_bytes.load(Ordering::Relaxed);
         let format = shared.format.load(Ordering::Relaxed);
         Self {
             keyspace,
             shared,
-            cache: Cache::with(cache_bytes_max as u64, ByBytes, Default::default(), Default::default()),
             overlay: Overlay::default(),
             counted_changes: 0,
             latest: position,
@@ -175,6 +157,7 @@ impl Writer {
             format,
             committed_format: format,
             to_separate: Vec::new(),
+            separated: Vec::new(),
             largest_record_bytes,
             unpublished_bytes: 0,
             failed: None,
@@ -223,8 +206,15 @@ impl Writer {
     /// many single reads. The records are kept until the next call or the next commit.
     pub fn read_ahead(&mut self, keys: impl Iterator<Item = Bytes>) -> Result<()> {
         self.overlay.ahead.clear();
-        let is_known = |key: &Bytes| self.overlay.newest(key).is_some() || self.cache.peek(key).is_some();
-        let mut wanted: Vec<Bytes> = keys.filter(|key| !is_known(key)).collect();
+        let mut wanted = Vec::new();
+        for key in keys {
+            if self.overlay.newest(&key).is_none() {
+                match self.shared.caches.newest(&key) {
+                    Some(record) => drop(self.overlay.ahead.insert(key, record.map(Bytes::from))),
+                    None => wanted.push(key),
+                }
+            }
+        }
         if wanted.is_empty() {
             return Ok(());
         }
@@ -247,8 +237,8 @@ impl Writer {
                 None => {
                     // A key that is there already was checked when it was added.
                     let Entry::Vacant(place) = self.overlay.ahead.entry(key.clone()) else { continue };
-                    let record = match self.cache.get(key) {
-                        Some(record) => Some(record.clone()),
+                    let record = match self.shared.caches.newest(key) {
+                        Some(record) => record.map(Bytes::from),
                         None => match self.shared.backend.get_at_once(Family::Current, key)? {
                             Some(record) => record.map(Bytes::from),
                             None => return Ok(false),
@@ -267,6 +257,10 @@ impl Writer {
                 && self.overlay.separate(put).is_none()
                 && !self.overlay.values_ahead.contains_key(&put)
             {
+                if let Some(cached) = self.shared.caches.value(put, true) {
+                    self.overlay.values_ahead.insert(put, Bytes::from_owner(cached.bytes));
+                    continue;
+                }
                 match self.shared.backend.get_at_once(Family::Large, &layout::revision_key(put))? {
                     Some(Some(read)) if read.len() == len => {
                         self.overlay.values_ahead.insert(put, read.into());
@@ -333,6 +327,7 @@ impl Writer {
         let history_bytes = self.meter.usage.history_bytes;
         self.meter.compact(&self.shared, &mut self.overlay, before, &self.latest)?;
         self.shared.garbage.note_compacted(history_bytes - self.meter.usage.history_bytes);
+        self.shared.caches.note_compacted(history_bytes - self.meter.usage.history_bytes);
         Ok(())
     }
 
@@ -379,13 +374,7 @@ impl Writer {
     /// Fills in the value that the previous pair of `event` lacks. Call this before the next transaction or compaction.
     pub fn read_previous(&self, event: &mut Event, unread: UnreadValue) -> Result<()> {
         let previous = event.prev.as_mut().expect("the event has a previous pair");
-        if let Some(value) = self.overlay.values_ahead.get(&unread.written) {
-            previous.value = value.clone();
-            return Ok(());
-        }
-        let mut value = Vec::new();
-        self.source().read_separate(unread.written, self.latest.current_revision, &mut value)?;
-        previous.value = value.into();
+        previous.value = self.source().separate_value(unread.written, self.latest.current_revision)?;
         Ok(())
     }
 
@@ -445,7 +434,7 @@ impl Writer {
             });
         }
         self.latest.applied = Some(applied);
-        let has_separated = self.seal()?;
+        self.seal()?;
         let (backend, bytes) = (&self.shared.backend, self.overlay.batch.byte_len() as u64);
         let written = match waiting {
             Waiting::Allowed => backend.write(&mut self.overlay.batch).map(|()| true),
@@ -456,9 +445,6 @@ impl Writer {
         }
         self.unpublished_bytes += bytes;
         self.note_written();
-        if has_separated {
-            self.shared.garbage.note_new();
-        }
         Ok(true)
     }
 
@@ -470,16 +456,9 @@ impl Writer {
         self.unpublished_bytes += self.overlay.batch.byte_len() as u64;
         outer.add_rows_of(id, &mut self.overlay.batch);
         // Thousands of tenants must not each keep the buffers of their largest batch.
-        if self.cache.capacity() == 0 {
-            self.overlay = Overlay::with_key_changes(mem::take(&mut self.overlay.key_changes));
-            self.scratch = Vec::new();
-        }
+        self.overlay = Overlay::with_key_changes(mem::take(&mut self.overlay.key_changes));
+        self.scratch = Vec::new();
         Ok(())
-    }
-
-    /// Replaces the cache of records with an empty one of this size.
-    pub fn set_cache(&mut self, bytes_max: usize) {
-        self.cache = Cache::with(bytes_max as u64, ByBytes, Default::default(), Default::default());
     }
 
     /// Moves `rows`, which are those of the tenant `id`, into the batch. This writer cannot read them back.
@@ -489,14 +468,22 @@ impl Writer {
 
     /// Notes that the batch is in the backend.
     pub fn note_written(&mut self) {
+        // These records have published revisions, so the index gets them only now that their values are written.
+        if !self.separated.is_empty() {
+            let separated = mem::take(&mut self.separated);
+            let changes =
+                separated.iter().map(|(key, meta, it)| (&key[..], Record::Live(*meta, Value::Separate(it)), None));
+            self.shared.caches.add_changes(changes, &self.latest, self.meter.usage.bytes(), &mut self.scratch);
+            self.shared.garbage.note_new();
+        }
         // Pushed before the revision is published, so that a reader of that revision finds it.
         self.shared.key_counts.feed().push(self.latest.current_revision, &mut self.overlay.key_changes);
         self.shared.committed_revision.store(self.latest.current_revision, Ordering::Release);
         (self.committed, self.committed_usage, self.committed_format) = (self.latest, self.meter.usage, self.format);
     }
 
-    /// Adds the last rows to the batch, after which only its write may follow. Returns whether it separates values.
-    fn seal(&mut self) -> Result<bool> {
+    /// Adds the last rows to the batch, after which only its write may follow.
+    fn seal(&mut self) -> Result<()> {
         let position = layout::encode_position(&self.latest);
         self.overlay.batch.put(Family::Meta, layout::POSITION_KEY, &position);
         if self.latest.current_revision != self.committed.current_revision {
@@ -508,27 +495,26 @@ impl Writer {
             // Stored before any reader can see the record.
             self.shared.largest_record_bytes.store(self.largest_record_bytes, Ordering::Relaxed);
         }
-        let separated = self.write_separated().inspect_err(|error| self.failed = Some(error.clone()))?;
-        // This comes before the write, so that the memory of a large batch is free before the backend makes its copy.
-        let has_cache = self.cache.capacity() > 0;
-        self.overlay.finish(|key, record| match record {
-            _ if !has_cache => {}
-            // Copied, because the given bytes belong to much larger buffers.
-            Some(record) => self.cache.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record)),
-            None => drop(self.cache.remove(key)),
-        });
-        separated.iter().for_each(|key| drop(self.cache.remove(key)));
+        self.write_separated().inspect_err(|error| self.failed = Some(error.clone()))?;
+        // This comes before the write, because a pin reads a revision as soon as the backend has it.
+        self.shared.caches.add_changes(
+            self.overlay.changes(),
+            &self.latest,
+            self.meter.usage.bytes(),
+            &mut self.scratch,
+        );
+        // So does this, so that the memory of a large batch is free before the backend makes its copy.
+        self.overlay.finish();
         self.counted_changes = 0;
-        Ok(!separated.is_empty())
+        Ok(())
     }
 
-    /// Adds the rows for [`Writer::separate_values`] to the batch, and returns the keys that have new records. The overlay
-    /// does not index these records, so nothing but the commit may follow.
-    fn write_separated(&mut self) -> Result<Vec<Bytes>> {
+    /// Adds the rows for [`Writer::separate_values`] to the batch. The overlay does not index these records, so nothing but
+    /// the commit may follow.
+    fn write_separated(&mut self) -> Result<()> {
         let mut keys = mem::take(&mut self.to_separate);
         keys.sort_unstable();
         keys.dedup();
-        let mut separated = Vec::new();
         for key in keys {
             let Some(stored) = self.newest(&key)? else { continue };
             let inline = self.shared.decode_record(&key, &stored)?;
@@ -542,12 +528,12 @@ impl Writer {
             batch.put(Family::Large, &layout::revision_key(meta.modified), value);
             batch.put_with(Family::Current, &key, layout::HEAD_BYTES_MAX, |out| layout::encode_record(&record, out));
             self.meter.replace(&key, &record, &inline);
-            separated.push(key);
+            self.separated.push((key, meta, reference));
         }
-        if !separated.is_empty() {
+        if !self.separated.is_empty() {
             self.meter.note_in(&mut self.overlay, &self.latest);
         }
-        Ok(separated)
+        Ok(())
     }
 
     /// Makes what was committed visible to readers.
@@ -572,8 +558,8 @@ impl Writer {
         if let Some(record) = self.overlay.ahead.get(key) {
             return Ok(record.clone());
         }
-        if let Some(record) = self.cache.get(key) {
-            return Ok(Some(record.clone()));
+        if let Some(record) = self.shared.caches.newest(key) {
+            return Ok(record.map(Bytes::from));
         }
         let mut record = Vec::new();
         Ok(self.shared.backend.get(Family::Current, key, &mut record)?.then(|| record.into()))

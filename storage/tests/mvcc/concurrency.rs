@@ -9,7 +9,9 @@ use std::thread;
 use bytes::Bytes;
 use daymark_storage::LogId;
 use daymark_storage::backend::{Backend, MemBackend};
-use daymark_storage::mvcc::{EventKind, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Writer};
+use daymark_storage::mvcc::{
+    Caches, EventKind, Indexer, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Writer,
+};
 use daymark_test_support::size;
 
 const KEYS: usize = 7;
@@ -42,7 +44,18 @@ fn value_at(revision: i64) -> Option<Bytes> {
 }
 
 fn run(backend: Arc<dyn Backend>, revisions: i64) {
-    let (keyspace, writer) = Keyspace::open(backend).unwrap();
+    run_with(backend, Caches::new(0, false), revisions);
+}
+
+#[test]
+fn readers_see_whole_revisions_while_indexes_are_built() {
+    for bytes in [200 << 10, 16 << 20] {
+        run_with(MemBackend::new(), Caches::new(bytes, true), 1000);
+    }
+}
+
+fn run_with(backend: Arc<dyn Backend>, caches: Arc<Caches>, revisions: i64) {
+    let (keyspace, writer) = Keyspace::open_with(backend, caches).unwrap();
     keyspace.set_keys_per_interval(2);
     let (done, reads) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -62,7 +75,9 @@ fn run(backend: Arc<dyn Backend>, revisions: i64) {
             });
         }
         scope.spawn(|| {
+            let mut indexer = Indexer::new(keyspace.caches());
             while !done.load(Ordering::Relaxed) {
+                indexer.step(50);
                 keyspace.maintain_key_counts(3).unwrap();
                 thread::yield_now();
             }

@@ -9,27 +9,30 @@ use daymark_storage::LogId;
 use daymark_storage::backend::MemBackend;
 use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
 use daymark_storage::mvcc::{
-    KeyHistoryBounds, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer,
+    Caches, KeyHistoryBounds, KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, TxnOptions, WriteTxn, Writer,
     are_all_separate, note_all_separate,
 };
 use daymark_test_support::{cases, size};
 use proptest::prelude::*;
 
-struct Store {
-    backend: Arc<MemBackend>,
-    keyspace: Arc<Keyspace>,
-    writer: Writer,
+pub struct Store {
+    pub backend: Arc<MemBackend>,
+    pub keyspace: Arc<Keyspace>,
+    pub writer: Writer,
 }
 
 impl Store {
     fn new() -> Self {
-        let backend = MemBackend::new();
-        let (keyspace, writer) = Keyspace::open(backend.clone()).unwrap();
+        Self::open(MemBackend::new(), &Caches::new(0, false))
+    }
+
+    pub fn open(backend: Arc<MemBackend>, caches: &Arc<Caches>) -> Self {
+        let (keyspace, writer) = Keyspace::open_with(backend.clone(), caches.clone()).unwrap();
         Self { backend, keyspace, writer }
     }
 
     /// Runs one transaction, publishes it, and returns its revision.
-    fn write(&mut self, write: impl FnOnce(&mut WriteTxn<'_>)) -> i64 {
+    pub fn write(&mut self, write: impl FnOnce(&mut WriteTxn<'_>)) -> i64 {
         let mut txn = self.writer.begin();
         write(&mut txn);
         let revision = txn.finish().revision;
@@ -38,17 +41,17 @@ impl Store {
         revision
     }
 
-    fn put(&mut self, keys: impl IntoIterator<Item = Bytes>, value: &[u8]) -> i64 {
+    pub fn put(&mut self, keys: impl IntoIterator<Item = Bytes>, value: &[u8]) -> i64 {
         self.write(|txn| keys.into_iter().for_each(|key| drop(txn.put(key, value.to_vec().into(), 0).unwrap())))
     }
 
-    fn keys(&self, range: &KeyRange, descending: bool, revision: i64) -> Vec<Bytes> {
+    pub fn keys(&self, range: &KeyRange, descending: bool, revision: i64) -> Vec<Bytes> {
         let options = RangeOptions { descending, keys_only: true, ..RangeOptions::default() };
         self.keyspace.read(revision).unwrap().range(range, &options).unwrap().kvs.into_iter().map(|kv| kv.key).collect()
     }
 
     /// The rows that `work` looks up or passes.
-    fn cost(&mut self, work: impl FnOnce(&mut Self)) -> u64 {
+    pub fn cost(&mut self, work: impl FnOnce(&mut Self)) -> u64 {
         let rows = |store: &Self| store.backend.looked_up() + store.backend.rows_visited();
         let before = rows(self);
         work(self);
@@ -56,11 +59,11 @@ impl Store {
     }
 }
 
-fn key(number: u32) -> Bytes {
+pub fn key(number: u32) -> Bytes {
     format!("k/{number:06}").into()
 }
 
-fn between(first: u32, end: u32) -> KeyRange {
+pub fn between(first: u32, end: u32) -> KeyRange {
     KeyRange { start: key(first), end: RangeEnd::Before(key(end)) }
 }
 

@@ -406,29 +406,11 @@ fn no_total_is_returned_while_keys_are_recounted() {
     store.backend.write(&mut batch).unwrap();
     let keyspace = Store::open(store.backend).keyspace;
     keyspace.maintain_key_counts(4096).unwrap();
-    assert_eq!(keyspace.keys_at_most(&KeyRange::all()), Some(1_000));
+    assert_eq!(keyspace.key_count(), Some(1_000));
     // Splitting the intervals reads the keys, which shows that the counts are wrong.
     keyspace.set_keys_per_interval(16);
     keyspace.maintain_key_counts(4096).unwrap();
-    assert_eq!((keyspace.key_counts_rebuilt(), keyspace.keys_at_most(&KeyRange::all())), (1, None));
+    assert_eq!((keyspace.key_counts_rebuilt(), keyspace.key_count()), (1, None));
     while keyspace.maintain_key_counts(4096).unwrap() {}
-    assert_eq!(keyspace.keys_at_most(&KeyRange::all()), Some(500));
-}
-
-/// For callers that need to know whether a range is small.
-#[test]
-fn the_upper_bound_of_a_count_is_close_to_it() {
-    let mut store = Store::new();
-    store.put(0..20_000);
-    store.maintain();
-    store.delete(100..200);
-    for (range, keys) in [(part(0..10), 10), (part(50..5_000), 4_850), (all(), 19_900), (part(9..9), 0)] {
-        let at_most = store.keyspace.keys_at_most(&range).unwrap();
-        assert!(at_most >= keys && at_most <= keys + 2_500, "{at_most} for {keys}");
-    }
-    let Store { backend, .. } = store;
-    let mut batch = daymark_storage::backend::WriteBatch::default();
-    batch.delete(Family::Meta, layout::KEY_COUNTS_KEY);
-    backend.write(&mut batch).unwrap();
-    assert_eq!(Store::open(backend).keyspace.keys_at_most(&part(0..10)), None, "there is no index yet");
+    assert_eq!(keyspace.key_count(), Some(500));
 }

@@ -1,5 +1,5 @@
 //! Random sequences of all operations of a keyspace, compared with the model after each write batch. The same sequences
-//! run on both backends.
+//! run on both backends. Each start chooses other caches, whose indexes are built a few records at a time in between.
 //!
 //! A failing run prints its seed. `DAYMARK_SEED=<seed>` repeats it, `DAYMARK_CASES=<n>` sets how many seeds are run.
 
@@ -8,17 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use daymark_storage::LogId;
-use daymark_storage::backend::{Backend, Family, MemBackend, WriteBatch};
+use daymark_storage::backend::{Backend, Family, MemBackend, Span, WriteBatch, for_each};
 use daymark_storage::mvcc::hash::{self, verify};
 use daymark_storage::mvcc::layout::{self, Meta, Record, Value};
-use daymark_storage::mvcc::{KeyRange, Keyspace, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Writer};
+use daymark_storage::mvcc::{
+    Caches, Indexer, KeyRange, Keyspace, Pin, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Writer,
+};
 use daymark_test_support::{seeds, setting, size};
 
 use super::model::{Model, Version};
 
 #[test]
 fn mem_agrees_with_model() {
-    run_seeds(size(8, 60), 120, || Box::new(MemStore { backend: MemBackend::new() }));
+    run_seeds(size(12, 60), 120, || Box::new(MemStore { backend: MemBackend::new() }));
 }
 
 #[cfg(feature = "rocksdb")]
@@ -35,6 +37,10 @@ trait Store {
     fn crash(&mut self);
     /// Lets the backend do all of its background work.
     fn settle(&self);
+    /// Copies all rows into `copy`, and goes on with that. Returns false if it cannot.
+    fn adopt(&mut self, _copy: &Arc<MemBackend>) -> bool {
+        false
+    }
 }
 
 struct MemStore {
@@ -47,6 +53,21 @@ impl Store for MemStore {
     }
 
     fn reopen(&mut self) {}
+
+    fn adopt(&mut self, copy: &Arc<MemBackend>) -> bool {
+        let mut batch = WriteBatch::default();
+        for family in Family::ALL {
+            let put = &mut |key: &[u8], row: &[u8]| {
+                batch.put(family, key, row);
+                ControlFlow::Continue(())
+            };
+            for_each(&*self.backend, family, Span::ALL, put).unwrap();
+        }
+        copy.write(&mut batch).unwrap();
+        copy.flush().unwrap();
+        self.backend = copy.clone();
+        true
+    }
 
     fn crash(&mut self) {
         self.backend = self.backend.crash();
@@ -239,6 +260,9 @@ struct Run {
     random: Random,
     store: Box<dyn Store>,
     open: Option<(Arc<Keyspace>, Writer)>,
+    indexer: Option<Indexer>,
+    /// A pin that outlasts compactions, and its revision.
+    pinned: Option<(Pin, i64)>,
     model: Model,
     rows: std::collections::BTreeMap<Bytes, Bytes>,
     /// Write batches by log index, from 1 on, with the results of their transactions.
@@ -247,9 +271,10 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, store: Box<dyn Store>) -> Self {
-        let open = open(&*store);
-        let rows = Default::default();
-        Self { random: Random(seed), store, open: Some(open), model: Model::new(), rows, log: Vec::new() }
+        let mut random = Random(seed);
+        let open = open(&*store, &mut random);
+        let (rows, indexer, pinned) = Default::default();
+        Self { random, store, open: Some(open), indexer, pinned, model: Model::new(), rows, log: Vec::new() }
     }
 
     fn run(mut self, batches: u64) {
@@ -263,6 +288,8 @@ impl Run {
             if self.random.one_in(4) {
                 self.count_again();
             }
+            self.index_some();
+            self.check_pinned();
             self.check_reads();
             self.check_history();
             self.check_hash();
@@ -275,6 +302,9 @@ impl Run {
                 7 => self.restart(false),
                 8 => self.keyspace().reclaim().unwrap(),
                 9 => self.check_versions(),
+                10 => self.install(),
+                11 | 12 => self.pinned = Some((self.keyspace().pin(), self.model.revision)),
+                13 => self.pinned = None,
                 _ => {}
             }
         }
@@ -300,10 +330,31 @@ impl Run {
         &self.open.as_ref().unwrap().0
     }
 
+    fn index_some(&mut self) {
+        let (caches, records) = (self.keyspace().caches(), 1 << self.random.below(10));
+        self.indexer.get_or_insert_with(|| Indexer::new(caches)).step(records);
+    }
+
+    /// Replaces the state, as a Raft snapshot does. The new one shares the caches with what the old one has left.
+    fn install(&mut self) {
+        let copy = MemBackend::new();
+        if self.store.adopt(&copy) {
+            let (keyspace, writer) = self.open.as_mut().unwrap();
+            *writer = keyspace.replace(copy).unwrap();
+        }
+    }
+
+    fn check_pinned(&self) {
+        let Some((pin, revision)) = &self.pinned else { return };
+        let (all, options) = (KeyRange::all(), RangeOptions::default());
+        assert_eq!(pin.read(*revision).range(&all, &options).unwrap(), self.model.range(&all, &options, *revision));
+    }
+
     fn write_batch(&mut self) {
         let mut commands = Vec::new();
         let mut changes = Vec::new();
         for _ in 0..self.random.below(5) {
+            self.index_some();
             let command = self.command();
             let expected = self.expected_keys(&command);
             let (_, writer) = self.open.as_mut().unwrap();
@@ -507,7 +558,7 @@ impl Run {
     /// Opens the store again and replays the log, which must give the same results as the first time.
     fn restart(&mut self, crash: bool) {
         let durable = self.keyspace().durable_applied().unwrap();
-        self.open = None;
+        (self.open, self.indexer, self.pinned) = (None, None, None);
         if self.random.one_in(4) {
             // A store of a version without hashes.
             let mut batch = WriteBatch::default();
@@ -531,7 +582,7 @@ impl Run {
         } else {
             self.store.reopen()
         }
-        let (keyspace, mut writer) = open(&*self.store);
+        let (keyspace, mut writer) = open(&*self.store, &mut self.random);
         assert!(keyspace.applied() >= durable, "what was durable is there");
         if crash {
             assert_eq!(keyspace.applied(), durable, "what was not is not");
@@ -568,9 +619,12 @@ fn model_hash(model: &Model, revision: i64) -> u128 {
     sum
 }
 
-/// With a cache so small that it always evicts, and small intervals of the key count index.
-fn open(store: &dyn Store) -> (Arc<Keyspace>, Writer) {
-    let (keyspace, writer) = Keyspace::open_with(store.backend(), 1000).unwrap();
+/// With small intervals of the key count index. The caches are none, values alone, so small that the index is given up, so
+/// small that values are evicted, or ample.
+fn open(store: &dyn Store, random: &mut Random) -> (Arc<Keyspace>, Writer) {
+    let choices = [(0, false), (1 << 20, false), (24 << 10, true), (60 << 10, true), (1 << 20, true), (64 << 20, true)];
+    let (bytes, has_indexes) = choices[random.below(6) as usize];
+    let (keyspace, writer) = Keyspace::open_with(store.backend(), Caches::new(bytes, has_indexes)).unwrap();
     keyspace.set_keys_per_interval(2);
     (keyspace, writer)
 }

@@ -1,5 +1,6 @@
 //! The keyspace: against a naive model, under concurrent readers, and through crashes.
 
+mod caches;
 mod concurrency;
 mod costs;
 mod counts;

@@ -81,25 +81,6 @@ fn records_read_ahead_equal_those_read_by_a_put() {
 }
 
 #[test]
-fn records_in_memory_are_not_read_ahead() {
-    let (backend, _, mut writer) = new();
-    for round in 1..4 {
-        put(&mut writer, "hot", "1");
-        commit(&mut writer, round);
-    }
-    put(&mut writer, "under way", "1");
-    let before = backend.looked_up();
-    writer.read_ahead(["hot", "new", "under way", "hot"].map(b).into_iter()).unwrap();
-    assert_eq!(backend.looked_up() - before, 1, "only the key that neither the batch nor the cache knows");
-    for (key, replaces) in [("hot", true), ("new", false), ("under way", true), ("hot", true)] {
-        let mut txn = writer.begin();
-        assert_eq!(txn.put(b(key), b("2"), 0).unwrap().is_some(), replaces, "{key}");
-        txn.finish();
-    }
-    assert_eq!(backend.looked_up() - before, 1, "each of them was known by then");
-}
-
-#[test]
 fn records_read_ahead_serve_a_compare_and_a_later_put() {
     let (backend, _, mut writer) = new();
     for key in ["a", "b", "c"] {

@@ -92,7 +92,7 @@ impl TenantImport {
 
     /// The revision of a tenant that was written.
     pub fn revision(&mut self, id: u64) -> Result<i64> {
-        Ok(Keyspace::open_with(self.scope(id)?, 0)?.0.current_revision())
+        Ok(Keyspace::open(self.scope(id)?)?.0.current_revision())
     }
 
     /// Raises the revision of a tenant that was copied.
@@ -145,7 +145,7 @@ impl TenantImport {
 
     /// Passes a plain snapshot of the tenant `id`, with its checksum, to `write`.
     pub fn export(&mut self, id: u64, write: &mut PieceWriter<'_>) -> Result<()> {
-        let (disk, (keyspace, _)) = (RealDisk::new(), Keyspace::open_with(self.scope(id)?, 0)?);
+        let (disk, (keyspace, _)) = (RealDisk::new(), Keyspace::open(self.scope(id)?)?);
         let export = Export {
             disk: &disk,
             dir: &self.dir,

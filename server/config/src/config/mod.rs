@@ -161,6 +161,8 @@ pub struct Config {
     pub scrub_interval: Duration,
     /// Whether the first net thread also runs Raft, and whether busy net threads change their scheduling policy.
     pub shares_core: bool,
+    /// Whether stores get an index of their keys in memory.
+    pub has_key_index: bool,
     pub tenants: TenantFlags,
 }
 
@@ -310,6 +312,7 @@ impl Config {
             cores: NonZeroUsize::new(number(given, "daymark-cores")? as usize),
             net_threads: number(given, "daymark-net-threads")?.min(limits::NET_THREADS_MAX as u64) as usize,
             scrub_interval: duration(given, "daymark-scrub-interval"),
+            has_key_index: truth(given, "daymark-key-index"),
             shares_core: truth(given, "daymark-share-core"),
             tenants: TenantFlags { domains: domains(given)?, kamaji: truth(given, "daymark-kamaji"), proxy_names },
             name,

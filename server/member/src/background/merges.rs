@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use daymark_state::published::Published;
 use daymark_storage::mvcc::Merge;
 
-/// Merges take at most a quarter of the time: each is followed by a pause of this many times its duration. There is no
-/// pause after an urgent one.
-const PAUSE_FACTOR: u32 = 3;
+/// Merges take at most this part of all cores. So on a smaller host, each is followed by a pause unless it was urgent.
+const CORES_PER_MERGE: usize = 8;
 /// The pause after a merge that has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(10);
 
@@ -48,7 +47,8 @@ impl Merger {
             let failed = |error: &_| tracing::warn!(%error, family, "garbage stays in the files, to be tried again");
             merges.run(&merge).inspect_err(failed).ok()?;
             tracing::debug!(family, took = ?begun.elapsed(), "merged files with garbage");
-            Some(Instant::now() + if is_urgent { Duration::ZERO } else { PAUSE_FACTOR * begun.elapsed() })
+            let factor = (CORES_PER_MERGE.div_ceil(daymark_storage::cores::count().max(2)) - 1) as u32;
+            Some(Instant::now() + if is_urgent { Duration::ZERO } else { factor * begun.elapsed() })
         };
         match thread::Builder::new().name("merge".into()).spawn(work) {
             Ok(running) => self.running = Some(running),

@@ -18,8 +18,8 @@ mod transport;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{Identity, Kind, MemberAttributes};
@@ -51,6 +51,7 @@ use crate::pool::long_work::LongWork;
 use crate::pool::pieces::PoolReader;
 use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
+use crate::propose::combiner::Combiner;
 use crate::propose::deletes::{Deletes, Reserved};
 use crate::read::Reader;
 use crate::services::auth::Auth;
@@ -90,6 +91,8 @@ pub struct Shared {
 pub struct SharedWork {
     /// The disk space and memory that are reserved for deletes in progress.
     pub reserved: Arc<Reserved>,
+    /// Joins the command batches of the net threads, if there are several.
+    pub combiner: Arc<OnceLock<Arc<Combiner>>>,
     /// Held while this member, as leader, changes the member list.
     pub member_changes: Arc<Mutex<()>>,
     /// How many writes that add data were applied when this member last raised the alarm about its quota.
@@ -243,7 +246,7 @@ impl Frontend {
             ),
             None => (
                 Reader::new(published.clone(), raft.clone(), settings.clone(), answers.clone(), pool.clone(), thread),
-                Proposer::new(published.clone(), raft.clone(), settings.clone(), thread),
+                Proposer::new(published.clone(), raft.clone(), settings.clone(), thread, &shared.work.combiner),
             ),
         };
         let (reader, proposer) = (Rc::new(reader), Rc::new(proposer));

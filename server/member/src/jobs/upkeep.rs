@@ -1,6 +1,6 @@
 //! [`StoreUpkeep`], the maintenance of the data of all stores, on a thread that may wait for the disk: opening tenants
-//! after a start, key counts, compacted history, the rows of deleted tenants, and merges. It visits only tenants that
-//! have changed.
+//! after a start, key counts, key indexes, compacted history, the rows of deleted tenants, and merges. It visits only
+//! tenants that have changed.
 //!
 //! Rows may be dropped only once the compaction or the deletion is durable. A flush for each would mean several a second
 //! with a thousand API servers, so they wait together for the next flush. Space then returns by merges: of one tenant's
@@ -15,13 +15,15 @@ use std::time::{Duration, Instant};
 use daymark_state::apply::registry::{Registry, Slot};
 use daymark_state::published::{DiskSpace, Published};
 use daymark_storage::backend::Family;
-use daymark_storage::mvcc::Merge;
 use daymark_storage::mvcc::tenants::Care;
+use daymark_storage::mvcc::{Indexer, Merge};
 use daymark_storage::{Result, StorageError};
 
 use crate::background::key_counts::KeyCountKeeper;
 use crate::background::merges::Merger;
 
+/// One step adds so many records to key indexes, which takes 5 to 20 ms.
+const INDEXED_PER_STEP: usize = 16_384;
 /// One step opens tenants for at most this long.
 const OPENING_TIME_MAX: Duration = Duration::from_millis(25);
 /// How long compacted history, and a deleted tenant, wait for a flush before they cause one.
@@ -55,6 +57,7 @@ struct Known {
 /// Maintains the data of all stores.
 pub struct StoreUpkeep {
     key_counts: KeyCountKeeper,
+    indexer: Indexer,
     merger: Merger,
     /// When tenant zero's garbage is next looked at.
     next_look: Instant,
@@ -68,6 +71,7 @@ impl StoreUpkeep {
     pub fn new(zero: Arc<Published>, registry: Arc<Registry>) -> Self {
         Self {
             key_counts: KeyCountKeeper::default(),
+            indexer: Indexer::new(zero.keyspace.caches()),
             merger: Merger::default(),
             next_look: Instant::now(),
             has_zero_merged: false,
@@ -80,6 +84,9 @@ impl StoreUpkeep {
         let zero = self.tenants.zero.clone();
         self.key_counts.step(&zero)?;
         self.tenants.step()?;
+        if self.indexer.step(INDEXED_PER_STEP) {
+            zero.activity.note();
+        }
         if let Some(has_succeeded) = self.merger.take_ended().filter(|_| !self.has_zero_merged) {
             self.tenants.note_merged(has_succeeded)?;
         }

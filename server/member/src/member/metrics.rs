@@ -52,6 +52,7 @@ pub(super) fn source(
         watchers(&watched, tenant_metrics::watchers(&tenants), out);
         let records = published.keyspace.history_records_read();
         out.counter("daymark_watch_records_read_total", "records read for watchers that were behind", records);
+        caches(published, out);
         bookmarks(published, out);
         tenant_metrics::expose(&tenants, published.is_auth_enabled(), out);
         published.counters.expose(metrics, out);
@@ -63,6 +64,17 @@ pub(super) fn source(
         certificates.expose(out);
         out.counter("daymark_log_lines_dropped_total", "dropped log lines", crate::logging::dropped_lines());
     })
+}
+
+fn caches(published: &Published, out: &mut Exposition) {
+    let usage = published.keyspace.caches().usage();
+    out.gauge("daymark_key_index_bytes", "memory of the key indexes of all stores", usage.index_bytes);
+    out.gauge(
+        "daymark_key_index_too_large",
+        "stores whose key index exceeds the memory budget",
+        usage.stores_too_large,
+    );
+    out.gauge("daymark_value_cache_bytes", "memory of the cached values of all stores", usage.value_bytes);
 }
 
 fn raft(shared: &Shared, out: &mut Exposition) {

@@ -102,9 +102,12 @@ pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause before a member repeats the publication of its name and client URLs.
 pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The most net threads that a member has by default. Each one makes its own command batches and encodes events for
-/// itself, so further threads make a write more expensive.
-const NET_THREADS_DEFAULT_MAX: usize = 4;
+/// From so many cores on, Raft's thread serves no clients. That costs each entry two wake-ups, but no list delays it.
+const LARGE_HOST_CORES: usize = 8;
+/// The most net threads that a smaller host has by default.
+const SMALL_HOST_NET_THREADS: usize = 4;
+/// A further one needs this much memory, because each has its own pool and encodes events for itself.
+const MEMORY_BYTES_PER_NET_THREAD: u64 = 512 << 20;
 
 /// What a member waits for while it checks `--initial-cluster`.
 const PEERS: &str = "the addresses and the answers of the other members";
@@ -458,10 +461,14 @@ pub fn assume_cores(config: &Config) {
     }
 }
 
-/// The number of net threads: the configured one, or else one less than there are cores, between one and four.
+/// The number of net threads: the configured one, or else one for two cores. A small host has one for each core but one.
 pub fn net_threads(config: &Config) -> usize {
     match config.net_threads {
-        0 => (cores(config) - 1).clamp(1, NET_THREADS_DEFAULT_MAX),
+        0 => {
+            let of_memory = (machine::memory_bytes() / MEMORY_BYTES_PER_NET_THREAD) as usize;
+            let of_small_host = (cores(config) - 1).clamp(1, SMALL_HOST_NET_THREADS);
+            (cores(config) / 2).min(of_memory).clamp(of_small_host, limits::NET_THREADS_MAX)
+        }
         given => given,
     }
 }

@@ -36,7 +36,7 @@ use super::console::Console;
 use super::own_address::OwnAddress;
 use super::report::Reporter;
 use super::sampling;
-use super::{LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE};
+use super::{LARGE_HOST_CORES, LEASE_CHECKPOINT_INTERVAL, PUBLISH_RETRY_PAUSE};
 use super::{cores, metrics, storage, texts};
 use crate::background::formats::Formats;
 use crate::background::peer_monitor::PeerMonitor;
@@ -170,7 +170,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         tenant_domains: config.tenants.domains.clone().into(),
         proxy_names: config.tenants.proxy_names.clone(),
         threads: net_threads,
-        host: raft.host().filter(|_| config.shares_core),
+        host: raft.host().filter(|_| config.shares_core && cores(config) < LARGE_HOST_CORES),
         adapts_policy: config.shares_core,
         transport: config.transport,
         txn_ops_max: config.max_txn_ops,

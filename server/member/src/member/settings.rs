@@ -119,6 +119,7 @@ fn log_service(config: &Config) {
         "daymark-memory-budget-bytes" = memory_budget(config),
         "daymark-cores" = cores(config),
         "daymark-net-threads" = net_threads(config),
+        "daymark-key-index" = config.has_key_index,
         "daymark-take-over" = config.takes_over,
         "daymark-scrub-interval" = duration_text(config.scrub_interval),
         "daymark-share-core" = config.shares_core,

@@ -13,7 +13,7 @@ use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::Published;
 use daymark_storage::backend::{Backend, MemBackend};
 use daymark_storage::disk::{DirLock, Disk};
-use daymark_storage::mvcc::Keyspace;
+use daymark_storage::mvcc::{Caches, Keyspace};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{self, SnapshotStore};
 use daymark_storage::wal::{self, Identity, Recovered, Vote, Wal, WalOptions};
@@ -120,7 +120,8 @@ impl Storage {
         let log_ms = begun.elapsed().as_millis() as u64;
         let place = snapshot::recover(&*disk, &member_dir(config))?;
         let backend = medium.open_backend(place.dir, memory)?;
-        let (keyspace, writer) = Keyspace::open_with(backend, memory.record_cache_bytes as usize)?;
+        let caches = Caches::new(memory.read_cache_bytes as usize, config.has_key_index);
+        let (keyspace, writer) = Keyspace::open_with(backend, caches)?;
         let (revision, state_ms) = (keyspace.current_revision(), begun.elapsed().as_millis() as u64 - log_ms);
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         // After a crash, some entries are in the log only. The revision rises as they are applied.

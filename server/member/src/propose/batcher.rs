@@ -62,7 +62,24 @@ const FULL_BATCHES_WANTED: usize = 4;
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The callback that passes a finished batch to Raft.
-pub type Propose = Box<dyn Fn(CommandBatch)>;
+pub type Propose = Box<dyn Fn(ClosedBatch)>;
+
+/// A batch on its way to Raft.
+pub struct ClosedBatch {
+    /// See [`CommandBatch::payload`].
+    pub payload: Vec<u8>,
+    pub reply_to: ReplyTo,
+    pub commands: usize,
+    pub weight: usize,
+    /// Whether it must neither wait for other threads' batches, nor share their entry.
+    pub goes_alone: bool,
+}
+
+impl From<ClosedBatch> for CommandBatch {
+    fn from(batch: ClosedBatch) -> Self {
+        Self { payload: batch.payload, waiter: Box::new(batch.reply_to) }
+    }
+}
 
 /// Collects the commands of one net thread into batches, proposes them, and hands out the answers.
 pub struct Batcher {
@@ -99,8 +116,6 @@ struct Batches {
     /// clock.
     turn: Option<Instant>,
     is_leaderless: bool,
-    /// The hashes of the keys that [`Batcher::note_rewrite`] has got for `open`.
-    rewritten: Vec<u64>,
 }
 
 #[derive(Default)]
@@ -111,6 +126,8 @@ struct Batch {
     callers: Vec<Caller>,
     /// The sum of the weights of the commands.
     weight: usize,
+    /// The hashes of the keys that [`Batcher::note_rewrite`] has got.
+    rewritten: Vec<u64>,
     /// When the first command arrived.
     since: Option<Instant>,
     /// Set if a command is traced.
@@ -231,7 +248,7 @@ impl Batcher {
 
     /// Notes that the next command writes the stored value of `key` again. Returns whether the open batch may do so, too.
     pub fn note_rewrite(&self, key: &[u8]) -> bool {
-        let rewritten = &mut self.state.borrow_mut().rewritten;
+        let rewritten = &mut self.state.borrow_mut().open.rewritten;
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
         let is_repeated = rewritten.len() >= COMMAND_BATCH_COUNT_MAX || rewritten.contains(&hash);
         rewritten.extend((!is_repeated).then_some(hash));
@@ -473,12 +490,8 @@ impl Batcher {
     /// Proposes full batches and, at the end of a turn, the open one, as far as the limit on batches in flight allows.
     fn seal(&self, ends_turn: bool) {
         loop {
-            let sealed = self.state.borrow_mut().seal(ends_turn);
-            let Some((batch, payload, clock)) = sealed else { return };
-            (self.propose)(CommandBatch {
-                payload,
-                waiter: Box::new(ReplyTo { mailbox: self.mailbox.clone(), batch, clock }),
-            });
+            let Some(batch) = self.state.borrow_mut().seal(ends_turn, &self.mailbox) else { return };
+            (self.propose)(batch);
         }
     }
 }
@@ -492,7 +505,6 @@ impl Batches {
     }
 
     fn close_open(&mut self) {
-        self.rewritten.clear();
         let mut batch = self.open.take();
         batch.share.insert(self.memory.share()).grow_unchecked(batch.bytes.len() + batch.callers.len() * CALL_BYTES);
         self.full.push_back(batch);
@@ -515,19 +527,18 @@ impl Batches {
         self.distance.next_due().filter(|_| is_further && self.has_room())
     }
 
-    /// The number, the bytes and the clock of the next batch that may be proposed.
-    fn seal(&mut self, ends_turn: bool) -> Option<(u64, Vec<u8>, Option<Arc<BatchClock>>)> {
+    /// The next batch that may be proposed.
+    fn seal(&mut self, ends_turn: bool, mailbox: &Arc<Mailbox>) -> Option<ClosedBatch> {
         if !self.has_room() {
             return None;
         }
-        let Batch { bytes, callers, since, clock, .. } = match self.next_full() {
+        let Batch { bytes, callers, since, clock, weight, rewritten, .. } = match self.next_full() {
             Some(batch) => batch,
             None if ends_turn
                 && !self.open.callers.is_empty()
                 && self.open_due().is_none_or(|due| due <= Instant::now()) =>
             {
                 self.backlog.pause();
-                self.rewritten.clear();
                 self.open.take()
             }
             None => return None,
@@ -535,8 +546,12 @@ impl Batches {
         self.waiting_bytes -= bytes.len();
         let number = self.next_number;
         self.next_number += 1;
-        self.in_flight.push_back(InFlight { number, callers, since, proposed: self.distance.note_proposed() });
-        Some((number, bytes, clock))
+        let (commands, proposed) = (callers.len(), self.distance.note_proposed());
+        self.in_flight.push_back(InFlight { number, callers, since, proposed });
+        let reply_to = ReplyTo { mailbox: mailbox.clone(), batch: number, clock };
+        // Another thread may rewrite the same keys, which neither weight accounts for.
+        let goes_alone = proposed.is_some() || !rewritten.is_empty();
+        Some(ClosedBatch { payload: bytes, reply_to, commands, weight, goes_alone })
     }
 
     /// Takes the first full batch, without the commands that would be answered too late. The pace may have been unknown

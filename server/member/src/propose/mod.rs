@@ -3,17 +3,18 @@
 //! called a command. The service gets the result once this member has applied the command. If the command is not
 //! applied in time, the service gets the same error as in etcd.
 //!
-//! [`batcher`] combines commands into log entries. [`deletes`] reserves memory and disk space before a large delete is
-//! proposed. Callers must check permissions first.
+//! [`batcher`] combines commands into batches, and [`combiner`] those of several threads into log entries. [`deletes`]
+//! reserves memory and disk space before a large delete is proposed. Callers must check permissions first.
 
 pub mod batcher;
+pub mod combiner;
 pub mod deletes;
 mod distance;
 mod size;
 
 use std::any::Any;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use daymark_core::command::{Identity, Kind};
@@ -25,7 +26,8 @@ use daymark_state::published::mailbox::CommandResult;
 use prost::Message;
 
 use crate::config::requests::Settings;
-use batcher::{Batcher, Submitted, Terms};
+use batcher::{Batcher, ClosedBatch, Submitted, Terms};
+use combiner::Combiner;
 
 /// A command batch with this many commands is full.
 pub const COMMAND_BATCH_COUNT_MAX: usize = 1024;
@@ -44,16 +46,30 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the proposer of the net thread with the index `thread`.
-    pub fn new(published: Arc<Published>, raft: Handle, settings: Arc<Settings>, thread: usize) -> Self {
+    /// Creates the proposer of the net thread with the index `thread`. All threads pass the same `combiner`.
+    pub fn new(
+        published: Arc<Published>,
+        raft: Handle,
+        settings: Arc<Settings>,
+        thread: usize,
+        combiner: &OnceLock<Arc<Combiner>>,
+    ) -> Self {
         let (mailbox, to_raft, shared) = (published.threads[thread].clone(), raft.clone(), published.clone());
-        let propose = Box::new(move |batch| {
-            to_raft.propose(batch);
+        // Reservations may need memory at the same time.
+        let weight_max = (settings.delete_memory_bytes_max / 2).min(COMMAND_BATCH_WEIGHT_MAX) as usize;
+        let combiner = (published.threads.len() > 1).then(|| {
+            let raft = raft.clone();
+            combiner.get_or_init(|| Combiner::new(weight_max, move |entry| raft.propose(entry))).clone()
+        });
+        let propose = Box::new(move |batch: ClosedBatch| {
+            match &combiner {
+                Some(combiner) => combiner.submit(batch),
+                None => to_raft.propose(batch.into()),
+            }
             shared.activity.note();
         });
         let batcher = Batcher::new(mailbox, settings.request_timeout(), propose);
-        // Reservations may need memory at the same time.
-        batcher.set_weight_max((settings.delete_memory_bytes_max / 2).min(COMMAND_BATCH_WEIGHT_MAX) as usize);
+        batcher.set_weight_max(weight_max);
         let batcher =
             Rc::new(batcher.within(published.waiting_writes.clone()).with_revokes_first(settings.revokes_first));
         Self { batcher, tenant: published.tenant_id(), published, raft, settings }

@@ -6,7 +6,6 @@
 //! Every member must reach the same state, so this code reads the clock only for logs and metrics. The applier never
 //! proposes a command and never waits for a client.
 
-mod busiest;
 mod counts;
 mod log_lines;
 mod quick;
@@ -40,7 +39,7 @@ use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
 
 use crate::published::Published;
-use crate::published::mailbox::{Answer, BatchReplies, Mailbox, ReplyTo};
+use crate::published::mailbox::{Answer, BatchReplies, JoinedReplyTo, Mailbox, ReplyTo};
 
 use log_lines::AuthLine;
 use registry::Registry;
@@ -91,7 +90,9 @@ pub struct Applier {
     opened: Instant,
     commands: u64,
     command_bytes: u64,
-    replies: Vec<(Box<ReplyTo>, BatchReplies)>,
+    /// See [`JoinedReplyTo::guard`].
+    guards: Vec<Box<dyn Send>>,
+    replies: Vec<(ReplyTo, Vec<Answer>)>,
     /// Reused for the commands of each entry.
     decoded: Vec<(Option<Identity>, Command)>,
     /// For each net thread, by number: whether to wake it. Reused for each write batch.
@@ -122,6 +123,7 @@ impl Applier {
             opened: Instant::now(),
             commands: 0,
             command_bytes: 0,
+            guards: Vec::new(),
             replies: Vec::new(),
             decoded: Vec::new(),
             wakes,
@@ -372,11 +374,18 @@ impl Applier {
     /// Keeps the replies of an entry until its write batch is committed.
     fn keep_replies(&mut self, id: LogId, waiter: Option<Box<dyn Waiter>>, results: Vec<Answer>) -> Result<()> {
         let Some(waiter) = waiter else { return Ok(()) };
-        let to = (waiter as Box<dyn Any>).downcast::<ReplyTo>();
-        let to =
-            to.map_err(|_| StorageError::Invariant { what: format!("entry {id} has a waiter of unknown type") })?;
-        let batch = to.batch;
-        self.replies.push((to, BatchReplies { batch, results: Ok(results) }));
+        match (waiter as Box<dyn Any>).downcast::<ReplyTo>().map_err(|other| other.downcast::<JoinedReplyTo>()) {
+            Ok(to) => self.replies.push((*to, results)),
+            Err(Ok(joined)) => {
+                let mut results = results.into_iter();
+                self.replies
+                    .extend(joined.parts.into_iter().map(|(to, count)| (to, results.by_ref().take(count).collect())));
+                self.guards.push(joined.guard);
+            }
+            Err(Err(_)) => {
+                return Err(StorageError::Invariant { what: format!("entry {id} has a waiter of unknown type") });
+            }
+        }
         Ok(())
     }
 
@@ -451,11 +460,12 @@ impl Applier {
 
     /// Sends the replies, and wakes the net threads.
     fn send_replies(&mut self) {
-        for (to, replies) in self.replies.drain(..) {
+        self.guards.clear();
+        for (to, results) in self.replies.drain(..) {
             if let Some(clock) = &to.clock {
                 clock.stamp(|times| &mut times.applied);
             }
-            to.mailbox.push_replies(replies);
+            to.mailbox.push_replies(BatchReplies { batch: to.batch, results: Ok(results) });
             match self.published.mailboxes.iter().position(|mailbox| Arc::ptr_eq(mailbox, &to.mailbox)) {
                 Some(thread) => self.wakes[thread] = true,
                 None => to.mailbox.wake(),

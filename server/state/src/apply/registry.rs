@@ -96,8 +96,7 @@ impl Slot {
             if self.tenancy.is_closed() {
                 return Err(StorageError::Stopped);
             }
-            // The block cache serves all tenants. Only the busiest gets a cache of records.
-            let (keyspace, writer) = Keyspace::open_with(scope, 0)?;
+            let (keyspace, writer) = Keyspace::open_with(scope, self.zero.keyspace.caches())?;
             let mut opened = Space::open(writer, self.zero.for_tenant(self.tenancy.clone(), keyspace))?;
             opened.state.set_limits(&mut opened.writer, limits(&self.tenancy.record()));
             self.opened.get_or_init(|| opened.published.clone());

@@ -16,10 +16,9 @@ use daymark_core::error::Error;
 use daymark_core::parts::{self, Overlap};
 use daymark_core::request::Reply;
 use daymark_storage::backend::scope::DIRECTORY;
-use daymark_storage::mvcc::{self, Event, Writer};
+use daymark_storage::mvcc::{Event, Writer};
 use daymark_storage::{LogId, Result};
 
-use super::busiest::Busiest;
 use super::quick;
 use super::registry::{self, Registry, Slot};
 use super::space::Space;
@@ -43,30 +42,15 @@ pub(super) struct Tenants {
     pub previous_bytes_left: usize,
     /// Whether one of them [has news](super::state::ReplicatedState::has_news).
     has_news: bool,
-    busiest: Busiest,
-    /// The tenant whose writer has a cache, and its size: that of tenant zero's, which a host hardly uses.
-    cached: Option<u64>,
-    cache_bytes: usize,
 }
 
 impl Tenants {
     /// Reads the directory beside the data of `zero`.
     pub fn open(zero: &Space) -> Result<Self> {
         let (registry, directory) = (Arc::new(Registry::new(zero.published.clone())), Directory::default());
-        let cache_bytes = mvcc::tenants::cache_bytes(&zero.published.keyspace);
-        let (touched, batch_bytes, counted_changes, has_news, busiest, cached) = Default::default();
-        let mut tenants = Self {
-            registry,
-            directory,
-            touched,
-            batch_bytes,
-            counted_changes,
-            has_news,
-            busiest,
-            cached,
-            cache_bytes,
-            previous_bytes_left: 0,
-        };
+        let (touched, batch_bytes, counted_changes, has_news) = Default::default();
+        let mut tenants =
+            Self { registry, directory, touched, batch_bytes, counted_changes, has_news, previous_bytes_left: 0 };
         tenants.reopen(zero)?;
         Ok(tenants)
     }
@@ -75,7 +59,6 @@ impl Tenants {
     pub fn reopen(&mut self, zero: &Space) -> Result<()> {
         self.directory = Directory::open(&*zero.writer.keyspace().backend())?;
         self.registry.reset(&self.directory);
-        (self.busiest, self.cached) = Default::default();
         Ok(())
     }
 
@@ -136,7 +119,6 @@ impl Tenants {
                 return Ok(Err(error));
             }
         }
-        self.busiest.count(id);
         self.change(id, |Space { writer, state, .. }| {
             state.begin_entry(entry);
             state.unix_secs = unix_secs;
@@ -267,14 +249,6 @@ impl Tenants {
         if self.has_changed_directory() {
             let changed = std::mem::take(&mut self.directory.changed);
             self.registry.follow(&self.directory, &changed);
-        }
-        if self.cached != self.busiest.id() {
-            let earlier = std::mem::replace(&mut self.cached, self.busiest.id());
-            for (id, bytes) in [(earlier, 0), (self.cached, self.cache_bytes)] {
-                if let Some(slot) = id.and_then(|id| self.registry.get(id)) {
-                    slot.space()?.writer.set_cache(bytes);
-                }
-            }
         }
         Ok(())
     }

@@ -117,6 +117,29 @@ impl Waiter for ReplyTo {
     }
 }
 
+/// The return addresses of an entry that has the command batches of several net threads.
+pub struct JoinedReplyTo {
+    /// In the order of the entry, each with the number of its commands.
+    pub parts: Vec<(ReplyTo, usize)>,
+    /// Dropped once the entry is answered.
+    pub guard: Box<dyn Send>,
+}
+
+impl Waiter for JoinedReplyTo {
+    fn fail(self: Box<Self>, why: ProposeError) {
+        self.parts.into_iter().for_each(|(to, _)| Box::new(to).fail(why));
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.parts.iter().all(|(to, _)| to.is_given_up())
+    }
+
+    fn observer(&self) -> Option<Observer> {
+        let observers: Vec<_> = self.parts.iter().filter_map(|(to, _)| to.observer()).collect();
+        (!observers.is_empty()).then(|| Box::new(move |stage| observers.iter().for_each(|it| it(stage))) as Observer)
+    }
+}
+
 /// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of command
 /// batches that have failed.
 pub struct Mailbox {

@@ -34,7 +34,12 @@ impl Cursor {
 
     /// The entry that the cursor is at.
     pub fn entry(&self) -> Option<*const u8> {
-        self.entries[..self.len as usize].get(self.place as usize).copied()
+        self.ahead(0)
+    }
+
+    /// The entry so many `places` further, if it is in the same leaf.
+    pub fn ahead(&self, places: usize) -> Option<*const u8> {
+        self.entries[..self.len as usize].get(self.place as usize + places).copied()
     }
 
     fn tree<'a>(&self) -> &'a Tree {

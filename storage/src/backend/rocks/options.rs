@@ -45,6 +45,8 @@ const NO_REWRITE_AFTER_VIEWS: &str = "bottommost_file_compaction_delay=429496729
 /// A machine gets one thread for each compaction, and the rate below, for each so many cores, up to [`SHARES_MAX`] times.
 const CORES_PER_SHARE: usize = 4;
 const SHARES_MAX: usize = 4;
+/// It gets further threads as far as the budget has this much for each.
+const BUDGET_BYTES_PER_THREAD: usize = 64 << 20;
 
 /// Maximum rate of flushes and compactions. A disk answers a sync of the log only when everything that it has received
 /// is durable. Where this was measured, that took 1.3 ms per MiB, so a flush of 90 MB at once delayed all writes by 100
@@ -96,9 +98,9 @@ impl RocksOptions {
     /// The default of `memory_budget_bytes`. In a small store, nearly all of the budget caches current values.
     pub const MEMORY_BUDGET_BYTES: usize = 256 << 20;
     /// Maximum size of the memtables. After a crash their content is replayed from the Raft log. At this size that is
-    /// some 200,000 puts of 256 B, which take half a second. Larger memtables mean fewer compactions, smaller ones
+    /// some 150,000 puts of 256 B, which take under 0.5 s. Larger memtables mean fewer compactions, smaller ones
     /// faster restarts.
-    const MEMTABLE_BYTES_MAX: usize = 96 << 20;
+    const MEMTABLE_BYTES_MAX: usize = 68 << 20;
     /// Minimum size of the memtables.
     const MEMTABLE_BYTES_MIN: usize = 4 << 20;
     /// The memtables take at most the size of the volume divided by this, because ten flushes and
@@ -169,7 +171,8 @@ pub(super) fn database_options(
     env.set_high_priority_background_threads(flushes);
     env.set_low_priority_background_threads(1);
     // One compaction runs at a time, because a member keeps free space for one. Its parts run side by side.
-    o.set_max_subcompactions(shares as u32);
+    let threads = (options.cores / CORES_PER_SHARE).min(options.memory_budget_bytes / BUDGET_BYTES_PER_THREAD);
+    o.set_max_subcompactions((threads as u32).max(shares as u32));
     // Our memtable allows only one writer.
     o.set_allow_concurrent_memtable_write(false);
     o.set_enable_write_thread_adaptive_yield(false);
@@ -350,7 +353,7 @@ mod tests {
     #[test]
     fn memtables_fit_the_volume() {
         let bytes = |volume_mib: u64| RocksOptions::new("/db").memtable_bytes(volume_mib << 20);
-        assert_eq!([64, 256, 1024, 1 << 20].map(bytes), [4 << 20, 8 << 20, 32 << 20, 96 << 20]);
+        assert_eq!([64, 256, 1024, 1 << 20].map(bytes), [4 << 20, 8 << 20, 32 << 20, 68 << 20]);
         let little = RocksOptions { memory_budget_bytes: 0, ..RocksOptions::new("/db") };
         assert_eq!(little.memtable_bytes(u64::MAX), 4 << 20);
     }

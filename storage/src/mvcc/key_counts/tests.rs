@@ -26,7 +26,7 @@ fn the_index_survives_the_deletion_of_very_many_keys() {
     txn.delete_range(&KeyRange { start: key(0), end: RangeEnd::Before(key(2_400)) }).unwrap();
     txn.finish();
     commit(&mut writer, 2);
-    assert_eq!(keyspace.keys_at_most(&KeyRange::all()), None, "there is a gap");
+    assert_eq!(keyspace.key_count(), None, "there is a gap");
     keyspace.maintain_key_counts(1).unwrap();
-    assert_eq!(keyspace.keys_at_most(&KeyRange::all()), Some(2_600));
+    assert_eq!(keyspace.key_count(), Some(2_600));
 }

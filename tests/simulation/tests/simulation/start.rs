@@ -35,7 +35,7 @@ use daymark_state::published::mailbox::Mailbox;
 use daymark_state::published::members::Role;
 use daymark_state::watch::{Options as WatchOptions, catch_up};
 use daymark_storage::disk::Disk;
-use daymark_storage::mvcc::Keyspace;
+use daymark_storage::mvcc::{Caches, Keyspace};
 use daymark_storage::snapshot::{self, SnapshotStore};
 use daymark_storage::wal::{Identity, StepOutcome, Wal, WalOptions, WalWorker};
 use rand::rngs::StdRng;
@@ -110,7 +110,10 @@ impl Start {
         spawn_local(write_log(worker, log.clone(), process.clone(), pace, random.random(), on_fatal.clone()));
 
         let place = snapshot::recover(&*disk, Path::new(DIR))?;
-        let (keyspace, writer) = Keyspace::open(Rows::open_to_write(&disk, &place.dir, &process.fault.rot)?)?;
+        // Members differ: one has no key index, one soon gives it up, and one has all in memory.
+        let caches = [(1 << 20, false), (48 << 10, true), (16 << 20, true)][id as usize % 3];
+        let rows = Rows::open_to_write(&disk, &place.dir, &process.fault.rot)?;
+        let (keyspace, writer) = Keyspace::open_with(rows, Caches::new(caches.0, caches.1))?;
         let mailboxes = vec![Mailbox::new(32 << 20)];
         let tokens = Tokens::new(setup.tokens.clone(), Duration::ZERO);
         let published = Published::with_tokens(keyspace.clone(), CLUSTER, id, mailboxes, tokens);

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(7);
 fn batcher() -> (Rc<Batcher>, Arc<Mailbox>, Sent) {
     let (mailbox, sent) = (Mailbox::new(1 << 20), Sent::default());
     let to = sent.clone();
-    let propose = Box::new(move |batch| to.borrow_mut().push(batch));
+    let propose = Box::new(move |batch: ClosedBatch| to.borrow_mut().push(batch.into()));
     (Rc::new(Batcher::new(mailbox.clone(), TIMEOUT, propose)), mailbox, sent)
 }
 
