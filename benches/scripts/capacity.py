@@ -3,7 +3,7 @@
 watch events must stay below a second.
 
 The members use TLS and are scraped every 15 s. All objects are stored, and are aged by random updates and compactions. Short
-probes raise the number of nodes until one fails twice. A long run on a new cluster then confirms the result, or lowers it: it
+probes raise the number of nodes until one fails twice. Long runs on a new cluster then confirm the result, or lower it. Each
 has Kubernetes' compaction every five minutes, a snapshot of a follower as a backup, and the start of an API server, which
 lists everything from the leader.
 Finally, at half of the nodes, the script compares the p99 during such lists with the p99 without them.
@@ -31,6 +31,7 @@ from members import (
     run,
 )
 from objects import PODS_ON_NODE
+from stages import Collector
 from steady import wait_for_rest
 
 P99_US_MAX = 100_000
@@ -45,8 +46,8 @@ COLORS = {"etcd": "#c2571a", "daymark": "#1f62b5"}
 class ControlPlane:
     """Three running members. Their store can only grow."""
 
-    def __init__(self, options: argparse.Namespace, members: Sequence[TlsMember], certificates: Certificates) -> None:
-        self.options, self.members, self.nodes = options, members, 0
+    def __init__(self, options: argparse.Namespace, members: Sequence[TlsMember], certificates: Certificates, collector: Collector | None) -> None:
+        self.options, self.members, self.nodes, self.collector = options, members, 0, collector
         self.tls = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("api-server"), "--key", certificates.key("api-server")]
 
     def play(self, *flags: object) -> Report:
@@ -73,11 +74,13 @@ class ControlPlane:
         run([self.options.daymark, "etcdctl", "--endpoints", follower.client_url(), *self.tls, "snapshot", "save", f"{follower.dir}.db"])
 
     def long_run(self) -> Report:
+        begun, read_bytes = time.time_ns(), sum(member.read_bytes() for member in self.members)
         with ThreadPoolExecutor() as background:
             backup = background.submit(self.back_up, self.options.seconds / 10)
             report = self.play("--duration", self.options.seconds)
             backup.result()
-        return report
+        read_mb = (sum(member.read_bytes() for member in self.members) - read_bytes) / 1e6
+        return {**report, "more": {"read_mb": read_mb, **(self.collector.slowest_percent(begun) if self.collector else {})}}
 
     def scrape(self, stopped: threading.Event) -> None:
         while not stopped.wait(SCRAPE_SECONDS):
@@ -91,6 +94,8 @@ class ControlPlane:
 def control_plane(options: argparse.Namespace, kind: str, nodes: int) -> Iterator[ControlPlane]:
     with tempfile.TemporaryDirectory(prefix="daymark-capacity-", dir=options.dir) as root, contextlib.ExitStack() as cleanup:
         certificates, flags = Certificates(root), [*KUBEADM_FLAGS, *(ETCD_TUNING if kind == "etcd" else ())]
+        collector = Collector(cleanup) if options.stages and kind == "daymark" else None
+        flags += collector.flags if collector else []
         members = [TlsMember(kind, getattr(options, kind), root, f"m{number}", certificates, flags) for number in range(3)]
         for member in members:
             cleanup.callback(member.kill)
@@ -98,7 +103,7 @@ def control_plane(options: argparse.Namespace, kind: str, nodes: int) -> Iterato
             member.spawn(members)
         for member in members:
             member.wait()
-        plane, stopped = ControlPlane(options, members, certificates), threading.Event()
+        plane, stopped = ControlPlane(options, members, certificates, collector), threading.Event()
         threading.Thread(target=plane.scrape, args=(stopped,)).start()
         cleanup.callback(stopped.set)
         plane.grow(nodes)
@@ -109,7 +114,7 @@ def measure(options: argparse.Namespace, kind: str, results: Results) -> tuple[i
     """Returns the confirmed number of nodes, and the report of its long run."""
     def is_carried(name: str, nodes: int, report: Report) -> bool:
         failed, event_p99_us = report["failed"] + report["watch"]["events_missing"], report["watch"]["latency_micros"]["p99"]
-        values = {**figures(report), "failed": failed, "event_p99_us": event_p99_us}
+        values = {**figures(report), **report.get("more", {}), "failed": failed, "event_p99_us": event_p99_us}
         if listed := report["kinds"].get("cache fill"):
             values["list_seconds"] = listed["latency_micros"]["max"] / 1e6
         results.add(kind, f"{name} {nodes}", values)
@@ -123,14 +128,14 @@ def measure(options: argparse.Namespace, kind: str, results: Results) -> tuple[i
                 plane.grow(math.ceil(nodes * STEP))
     while True:
         with control_plane(options, kind, nodes) as plane:
-            confirmed = plane.long_run()
-        if is_carried("long run", nodes, confirmed):
-            break
+            if all(is_carried("long run", nodes, confirmed := plane.long_run()) for _ in range(options.runs)):
+                break
         if (nodes := int(nodes / STEP)) < 2:
             raise SystemExit(f"{kind} carries no load on this machine")
-    with control_plane(options, kind, nodes // 2) as plane:
-        for name, restart_every in (("without lists", 0), ("during lists", 1)) * 3:
-            is_carried(name, plane.nodes, plane.probe(restart_every))
+    if options.lists:
+        with control_plane(options, kind, nodes // 2) as plane:
+            for name, restart_every in (("without lists", 0), ("during lists", 1)) * 3:
+                is_carried(name, plane.nodes, plane.probe(restart_every))
     results.add(kind, "capacity", {"nodes": nodes})
     return nodes, confirmed
 
@@ -159,6 +164,10 @@ def main() -> None:
     parser.add_argument("--etcd-nodes", type=int, default=500, help="where etcd's search begins")
     parser.add_argument("--daymark-nodes", type=int, default=4000, help="where Daymark's search begins")
     parser.add_argument("--search", action=argparse.BooleanOptionalAction, default=True, help="--no-search begins with the long run")
+    parser.add_argument("--lists", action=argparse.BooleanOptionalAction, default=True, help="--no-lists ends with the long runs")
+    parser.add_argument("--runs", type=int, default=3, help="the long runs that must all pass")
+    parser.add_argument("--stages", action="store_true", help="attribute the slowest percent of Daymark's writes to their stages")
+    parser.add_argument("--only", choices=COLORS, help="measure one store")
     parser.add_argument("--probe-seconds", type=int, default=30)
     parser.add_argument("--seconds", type=int, default=600, help="the length of a long run; 600 has two compactions and one start")
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
@@ -169,7 +178,7 @@ def main() -> None:
     options = parser.parse_args()
     clean_up_at_sigterm()
     results = Results()
-    runs = {kind: measure(options, kind, results) for kind in COLORS}
+    runs = {kind: measure(options, kind, results) for kind in ([options.only] if options.only else COLORS)}
     if options.json:
         results.write(options.json, {"seconds": options.seconds, "probe_seconds": options.probe_seconds})
     if options.plot:

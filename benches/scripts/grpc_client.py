@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 DATA, HEADERS, RESET, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
 END_STREAM = ACK = 1
 END_HEADERS = 4
+CANCEL = 8
 INITIAL_WINDOW_SIZE = b"\0\4"
 DEFAULT_WINDOW = 65_535
 OWN_WINDOW = 1 << 30
@@ -19,6 +20,10 @@ def varint(number: int) -> bytes:
 def field(tag: int, value: int | bytes) -> bytes:
     """One field in protobuf. A message is the concatenation of its fields."""
     return varint(8 * tag) + varint(value) if isinstance(value, int) else varint(8 * tag + 2) + varint(len(value)) + value
+
+
+def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload
 
 
 class Connection:
@@ -39,7 +44,8 @@ class Connection:
         self.socket.close()
 
     def call(self, method: str, request: bytes, at_least: int = 1, consume: Callable[[bytes], object] = len) -> None:
-        """Gives each piece of the response to `consume`. Fails if there are fewer bytes than `at_least`, as after an error."""
+        """Gives each piece of the response to `consume`. Fails if there are fewer bytes than `at_least`, as after an error.
+        A watch is cancelled once it has so many."""
         self.stream, self.stream_window, self.is_open, self.response_bytes = self.stream + 2, self.initial_window, True, 0
         headers = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": f"/etcdserverpb.{method}",
                    "te": "trailers", "content-type": "application/grpc", **self.metadata}
@@ -52,13 +58,17 @@ class Connection:
                 self.connection_window -= size
                 self.stream_window -= size
                 rest = rest[size:]
+            elif method == "Watch/Watch" and self.response_bytes >= at_least:
+                self._send(RESET, 0, self.stream, CANCEL.to_bytes(4))
+                self.file.flush()
+                return
             else:
                 self._receive(consume)
         if self.response_bytes < at_least:
             raise ConnectionError(f"{method} returned {self.response_bytes} bytes instead of {at_least}: {self.trailers!r}")
 
     def _send(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        self.file.write(len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload)
+        self.file.write(frame(kind, flags, stream, payload))
 
     def _receive(self, consume: Callable[[bytes], object]) -> None:
         self.file.flush()
@@ -66,8 +76,9 @@ class Connection:
             raise ConnectionError("the server closed the connection")
         kind, flags, stream, payload = head[3], head[4], int.from_bytes(head[5:]), self.file.read(int.from_bytes(head[:3]))
         if kind == DATA:
-            consume(payload)
-            self.response_bytes += len(payload)
+            if stream == self.stream:
+                consume(payload)
+                self.response_bytes += len(payload)
             self.unacknowledged += len(payload)
             if self.unacknowledged >= OWN_WINDOW // 16:
                 for owner in (0, stream):

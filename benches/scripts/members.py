@@ -8,6 +8,7 @@ import functools
 import glob
 import json
 import os
+import pathlib
 import platform
 import random
 import re
@@ -189,6 +190,19 @@ class Server:
             raise OSError(error, os.strerror(error))
         return time.clock_gettime(clock.value)
 
+    def thread_nanos(self) -> collections.Counter[str]:
+        """The CPU time of its present threads in nanoseconds, by name."""
+        times: collections.Counter[str] = collections.Counter()
+        for task in pathlib.Path(f"/proc/{self.running().pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                times[(task / "comm").read_text().strip()] += int((task / "schedstat").read_text().split()[0])
+        return times
+
+    def read_bytes(self) -> int:
+        """What it has read from the disk since its start, which excludes the page cache."""
+        with open(f"/proc/{self.running().pid}/io") as counts:
+            return next(int(line.split()[1]) for line in counts if line.startswith("read_bytes:"))
+
     def context_switches(self) -> int:
         """How often its present threads have left a core, because they waited or were interrupted."""
         total = 0
@@ -295,6 +309,15 @@ class Results:
 
     def median(self, load: str, figure: str, side: str) -> float:
         return statistics.median(self.loads[load][figure][side])
+
+    def table(self, control: str, side: str) -> str:
+        """The medians of two sides and their ratios, in Markdown."""
+        rows = [f"{machine()}:\n\n| load | figure | {control} | {side} | ratio |\n|---|---|---|---|---|"]
+        for load, figures in self.loads.items():
+            for figure in (figure for figure, sides in figures.items() if {control, side} <= sides.keys()):
+                first, second = self.median(load, figure, control), self.median(load, figure, side)
+                rows.append(f"| {load} | {figure} | {first:.4g} | {second:.4g} | {f'{second / first:.2f}' if first else ''} |")
+        return "\n".join(rows)
 
     def write(self, path: str, about: Mapping[str, Any]) -> None:
         """Writes all figures, and what they were measured with, as JSON."""

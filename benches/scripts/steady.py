@@ -2,10 +2,10 @@
 """Compares the CPU time of etcd and Daymark on a store that has been in use, including the background work that each
 operation causes. Prints the medians in microseconds per object.
 
-  pods      batched updates with compactions and scrapes; then lists, a sort, a filter, a snapshot, its restore, and a new member
-  lists     only the lists of Pods, which were written once in random order, with a warm page cache
-  leases    the keys and the count of Kubernetes Leases that were renewed 30 times
-  past      a list at a past revision, and a snapshot with history
+  pods      batched updates with compactions and scrapes; then a sort, a filter, a snapshot, its restore, and a new member
+  past      a snapshot with history
+
+reads.py measures lists and watches.
 """
 import argparse
 import contextlib
@@ -25,7 +25,6 @@ from members import (
     Server,
     clean_up_at_sigterm,
     default_daymark,
-    machine,
     run,
 )
 
@@ -62,20 +61,23 @@ def wait_for_rest(server: Server) -> None:
 class Store:
     """One member with objects of one kind."""
 
-    def __init__(self, options: argparse.Namespace, kind: str, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, options: argparse.Namespace, kind: str, cleanup: contextlib.ExitStack, *flags: str) -> None:
         self.options, self.kind, self.cleanup = options, kind, cleanup
         self.root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="daymark-steady-", dir=options.dir))
-        self.server = self.member("m")
+        self.server = self.member("m", *flags)
         self.server.start()
-        self.tenant = "blue" if options.tenant and kind == "daymark" else ""
+        self.tenant = "blue" if options.tenant and kind != "etcd" else ""
         if self.tenant:
             run([options.daymark, "tenant", "create", self.tenant, "--allow-unprotected", "--endpoints", self.server.address()])
-        metadata = {"daymark-tenant": self.tenant} if self.tenant else {}
-        self.connection = cleanup.enter_context(contextlib.closing(Connection(self.server.client, metadata)))
+        self.connection = self.connect()
         self.random = random.Random(1)
         self.text = pod_text(self.random)
         self.keys: list[bytes] = []
         self.value_bytes = 0
+
+    def connect(self) -> Connection:
+        metadata = {"daymark-tenant": self.tenant} if self.tenant else {}
+        return self.cleanup.enter_context(contextlib.closing(Connection(self.server.client, metadata)))
 
     def member(self, name: str, *flags: str) -> Server:
         tuning = ETCD_TUNING if self.kind == "etcd" else ()
@@ -120,11 +122,6 @@ class Store:
 
     def stream(self) -> None:
         self.read(b"", len(self.keys) * self.value_bytes, "KV/RangeStream")
-
-    def list_costs(self) -> Figures:
-        # Some machines drop idle pages from the page cache within minutes.
-        self.pages()
-        return {"list": self.cost(self.pages, 3), "range_stream": self.cost(self.stream, 3)}
 
     def cost(self, work: Callable[[], object], times: int = 1) -> float:
         before = self.server.cpu_seconds()
@@ -172,7 +169,6 @@ def pods(store: Store) -> Figures:
     recent = field(MIN_MOD_REVISION, store.revision())
     return {"update": update,
             "disk_mb": store.server.disk_bytes() / 1e6,
-            **store.list_costs(),
             "sort_with_limit": store.cost(lambda: store.read(field(LIMIT, 1) + NEWEST_FIRST, POD_BYTES), 3),
             "filter": store.cost(lambda: store.read(recent, POD_BYTES), 3),
             "snapshot": store.cost(store.save),
@@ -180,33 +176,16 @@ def pods(store: Store) -> Figures:
             "join_seconds": store.join_seconds()}
 
 
-def lists(store: Store) -> Figures:
-    store.fill(store.options.pods, POD_BYTES)
-    wait_for_rest(store.server)
-    return store.list_costs()
-
-
-def leases(store: Store) -> Figures:
-    count = store.options.pods // 8
-    store.fill(count, LEASE_BYTES)
-    for _ in range(30):
-        store.update(count)
-    wait_for_rest(store.server)
-    return {"keys": store.cost(lambda: store.read(field(KEYS_ONLY, 1), count * len(store.keys[0])), 50),
-            "count": store.cost(lambda: store.read(field(COUNT_ONLY, 1)), 50)}
-
-
 def past(store: Store) -> Figures:
     count = store.options.pods * 5 // 2
     store.fill(count, LEASE_BYTES)
-    first = field(REVISION, store.revision())
     for _ in range(3):
         store.update(count)
     wait_for_rest(store.server)
-    return {"list": store.cost(lambda: store.pages(first)), "current_list": store.cost(store.pages), "snapshot": store.cost(store.save)}
+    return {"snapshot": store.cost(store.save)}
 
 
-LOADS = {"pods": pods, "lists": lists, "leases": leases, "past": past}
+LOADS = {"pods": pods, "past": past}
 KINDS: Sequence[str] = ("etcd", "daymark")
 
 
@@ -232,11 +211,7 @@ def main() -> None:
     if options.json:
         results.write(options.json, {"pods": options.pods, "tenant": options.tenant})
     if not options.only:
-        print(f"{machine()}:\n\n| load | figure | etcd | Daymark | ratio |\n|---|---|---|---|---|")
-        for load, figures in results.loads.items():
-            for figure in figures:
-                etcd, daymark = (results.median(load, figure, kind) for kind in KINDS)
-                print(f"| {load} | {figure} | {etcd:.3g} | {daymark:.3g} | {daymark / etcd:.2f} |")
+        print(results.table(*KINDS))
 
 
 if __name__ == "__main__":

@@ -69,11 +69,14 @@ fn a_used_store_is_compared_with_etcd() {
     if etcd::oracle_or_skip("a_used_store_is_compared_with_etcd").is_none() {
         return;
     }
-    let (_, costs) = script("steady.py", &["--pods=400", "--rounds=1", "--load=leases", "--load=past"]);
+    let (_, costs) = script("steady.py", &["--pods=400", "--rounds=1", "--load=past"]);
+    let (_, reads) = script("reads.py", &["--pods=1600", "--rounds=1", "--load=pods", "--load=leases"]);
+    let (_, serial) = script("serial.py", &["--nodes=20", "--rounds=1", "--seconds=1"]);
     let sizes = ["--no-search", "--etcd-nodes=20", "--daymark-nodes=20", "--seconds=3", "--probe-seconds=1"];
-    let (_, capacity) = script("capacity.py", &sizes);
+    let (_, capacity) = script("capacity.py", &[&sizes[..], &["--runs=1", "--stages"]].concat());
     for side in ["etcd", "daymark"] {
-        assert!(first(&costs, "past", "list", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
+assert!(first(&reads, "leases", "catch_up", side) > 0.0 && first(&serial, "mix", "busiest_us", side) > 0.0);
+        assert!(first(&costs, "past", "snapshot", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
     }
 }
 
