@@ -140,7 +140,7 @@ async fn write(endpoint: String, n: usize, state: Arc<Mutex<State>>, stop: Arc<A
         match outcome {
             Ok(()) => {}
             Err(error) if error.is_transient() => return,
-            Err(error) if error.outcome_unknown() => return,
+            Err(error) if matches!(error.clone().into(), daymark_client::Error::OutcomeUnknown(_)) => return,
             Err(error) => return state.lock().await.refusals.push(format!("client {n} was refused: {error}")),
         }
     }

@@ -128,7 +128,6 @@ impl From<ClientError> for Error {
             | ClientError::WatchCanceled(text) => text.clone(),
             other => other.to_string(),
         };
-        let incident = Incident::from_message(&text);
         match error.refusal() {
             Some(Refusal::NoLeader) => return Self::NoLeader,
             Some(Refusal::Compacted) => return Self::Compacted,
@@ -142,10 +141,10 @@ impl From<ClientError> for Error {
         match error {
             ClientError::Config(_) | ClientError::Local(_) => Self::Local(text),
             ClientError::Unreachable(reason) => Self::Unreachable { endpoints: Vec::new(), reason },
-            _ if incident == Some(Incident::NoSpace) => Self::NoSpace,
-            // The server does not say which branch of a transaction it has executed.
-            _ if incident == Some(Incident::ResponseLost) => Self::OutcomeUnknown(text),
-            error if error.outcome_unknown() => Self::OutcomeUnknown(text),
+            error if error.outcome_unknown() => match Incident::from_message(&text) {
+                Some(Incident::NoSpace) => Self::NoSpace,
+                _ => Self::OutcomeUnknown(text),
+            },
             ClientError::Refused { code: Code::PermissionDenied | Code::Unauthenticated, .. } => Self::Denied(text),
             ClientError::Refused { code, message } => Self::Refused { code, message },
             _ => Self::Refused { code: Code::FailedPrecondition, message: text },
@@ -175,6 +174,7 @@ mod tests {
         ] {
             let error = ClientError::from(Status::new(code, text));
             assert!(!matches!(Error::of_read(error.clone()), Error::OutcomeUnknown(_)), "{text}");
+            assert_eq!(error.outcome_unknown(), is_unknown, "{text}");
             let error = Error::from(error);
             assert_eq!((error.is_transient(), error.outcome_unknown()), (is_transient, is_unknown), "{text}");
         }

@@ -94,13 +94,15 @@ impl ClientError {
         message.strip_suffix(']')?.rsplit_once(" [").map(|(_, limit)| limit).filter(|it| it.starts_with("tenant="))
     }
 
-    /// Whether a write that failed with this error may have been executed.
+    /// Whether a write that failed with this error may have been executed. That includes the error for an exceeded
+    /// quota, because the write that exceeds it is executed.
     pub fn outcome_unknown(&self) -> bool {
         match self {
             _ if self.refusal().is_some() => false,
             Self::Unavailable(_) | Self::TimedOut(_) | Self::Protocol(_) => true,
-            Self::Refused { code, .. } => {
+            Self::Refused { code, message } => {
                 matches!(code, Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal)
+                    || Incident::from_message(message).is_some()
             }
             _ => false,
         }

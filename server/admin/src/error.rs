@@ -172,7 +172,12 @@ impl From<ClientError> for Error {
         let kind = match &error {
             ClientError::Config(_) => ErrorKind::InvalidArgument,
             ClientError::Local(_) => ErrorKind::Io,
-            _ if error.is_retryable() || error.outcome_unknown() => ErrorKind::Unavailable,
+            _ if error.is_retryable() => ErrorKind::Unavailable,
+            // The write may have been executed, but another attempt would get the same response.
+            _ if matches!(server_error(&error), Some(ServerError::NoSpace | ServerError::AnswerLost)) => {
+                ErrorKind::FailedPrecondition
+            }
+            _ if error.outcome_unknown() => ErrorKind::Unavailable,
             _ if daymark_client::tenant::is_unknown(&error) || has_code(Code::NotFound) => ErrorKind::NotFound,
             _ if has_code(Code::PermissionDenied) || has_code(Code::Unauthenticated) => ErrorKind::PermissionDenied,
             _ => ErrorKind::FailedPrecondition,

@@ -373,7 +373,9 @@ async fn create_in(fleet: &Fleet, cell: &str, request: CreateTenantRequest) -> R
         Err(error) if is_repeated && server_error(&error) == Some(ServerError::TenantExists) => {
             cell.find(&name).await?.and_then(|listed| listed.tenant).filter(is_resident).ok_or(error)?
         }
-        Err(error) if error.outcome_unknown() => return Err(error).context("repeat this command"),
+        Err(error) if error.outcome_unknown() && server_error(&error) != Some(ServerError::NoSpace) => {
+            return Err(error).context("repeat this command");
+        }
         Err(error) => {
             fleet.release(&name).await?;
             return Err(error).with_context(|| format!("the cell {}", cell.name));

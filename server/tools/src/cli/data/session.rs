@@ -94,7 +94,8 @@ fn explain(flags: &ClientFlags, error: ClientError, who_may: &'static str) -> an
     let (text, is_of_tenant) = (error.to_string(), error.limit().is_some());
     let refusal = server_error(&error);
     let unknown = daymark_core::error::Code::Unknown as u8;
-    let has_responded = matches!(error, ClientError::Refused { code, .. } if code as u8 == unknown);
+    let has_responded = matches!(error, ClientError::Refused { code, .. } if code as u8 == unknown)
+        || matches!(refusal, Some(ServerError::NoSpace | ServerError::AnswerLost));
     let error = flags.explain(error, who_may);
     match REMEDIES.iter().find(|(known, _)| refusal.as_ref() == Some(known) && !is_of_tenant) {
         Some((_, remedy)) => anyhow!("{text}; {remedy}"),
