@@ -8,8 +8,10 @@
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::process::{self, Child, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -21,6 +23,7 @@ use daymark_core::text;
 use daymark_core::values::duration_text;
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::data::printer::Printer;
 use super::output::{self, Form};
@@ -53,6 +56,10 @@ enum Command {
         /// Also print, at this interval, the revision up to which all events are printed.
         #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["peek", "until_caught_up"])]
         progress: Option<Duration>,
+        /// Instead of printing, run this program for each revision, with the events on its standard input. They are
+        /// acknowledged if it exits with 0. Otherwise the command fails.
+        #[arg(last = true, conflicts_with_all = ["peek", "progress"])]
+        program: Vec<OsString>,
     },
     /// Acknowledge the events up to a revision.
     Advance { name: String, revision: i64 },
@@ -137,8 +144,8 @@ impl BookmarkArgs {
                 vec![bookmarks.create_with(&create.name, create.range(), create.options(), create.origin()).await?]
             }
             Command::Watch { name, peek: true, .. } => return self.peek(bookmarks, name).await,
-            Command::Watch { name, until_caught_up, progress, .. } => {
-                return self.watch(bookmarks, name, *until_caught_up, *progress).await;
+            Command::Watch { name, until_caught_up, progress, program, .. } => {
+                return self.watch(bookmarks, name, *until_caught_up, *progress, program).await;
             }
             Command::Advance { name, revision } => {
                 vec![bookmarks.advance(&bookmarks.get(name).await?, *revision).await?]
@@ -156,6 +163,7 @@ impl BookmarkArgs {
         name: &str,
         until_caught_up: bool,
         progress: Option<Duration>,
+        program: &[OsString],
     ) -> anyhow::Result<()> {
         let bookmark = bookmarks.get(name).await?;
         let mut watcher = bookmarks.watch(&bookmark);
@@ -164,6 +172,15 @@ impl BookmarkArgs {
         }
         loop {
             match watcher.next().await? {
+                Update::Events(events) if !program.is_empty() => {
+                    let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
+                    for events in events.chunk_by(|one, next| revision_of(one) == revision_of(next)) {
+                        let revision = revision_of(&events[0]);
+                        let handled = run_program(program, self.events_text(events)?).await;
+                        handled.with_context(|| format!("revision {revision} is not acknowledged"))?;
+                        bookmarks.advance(&bookmark, revision).await?;
+                    }
+                }
                 Update::Events(events) => {
                     print(self.events_text(&events)?).await?;
                     bookmarks.advance(&bookmark, watcher.revision()).await?;
@@ -204,6 +221,33 @@ impl BookmarkArgs {
 async fn print(text: Vec<u8>) -> anyhow::Result<()> {
     // The connection runs on this thread, and has to answer pings while the reader of a pipe is slow.
     Ok(tokio::task::spawn_blocking(move || io::stdout().write_all(&text).and_then(|()| io::stdout().flush())).await??)
+}
+
+/// Runs `program`, which must not be empty, with `input` on its standard input. Fails unless it exits with 0.
+async fn run_program(program: &[OsString], input: Vec<u8>) -> anyhow::Result<()> {
+    let name = program[0].display();
+    let mut exits = signal(SignalKind::child())?;
+    let child = process::Command::new(&program[0]).args(&program[1..]).stdin(Stdio::piped()).spawn();
+    let mut child = KillOnDrop(child.with_context(|| format!("cannot run {name}"))?);
+    let mut stdin = child.0.stdin.take().expect("it is a pipe");
+    // Only the exit status counts, because a program need not read its input.
+    tokio::task::spawn_blocking(move || stdin.write_all(&input));
+    loop {
+        if let Some(status) = child.0.try_wait()? {
+            ensure!(status.success(), "{name} failed ({status})");
+            return Ok(());
+        }
+        exits.recv().await;
+    }
+}
+
+/// Ends the program when the command times out.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+    }
 }
 
 impl CreateArgs {

@@ -61,6 +61,7 @@ check --service --for-restart
 restart --command 'ssh {host} systemctl restart daymark'
 bookmark create scheduler jobs/ --prefix
 bookmark watch scheduler
+bookmark watch scheduler -w json -- ./handle-events
 bookmark list
 bookmark advance scheduler 48211
 bookmark delete scheduler
