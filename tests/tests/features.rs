@@ -5,6 +5,7 @@
 //! than for a time.
 
 mod backups;
+mod bookmarks;
 mod client;
 mod clusters;
 mod data_directory;

@@ -107,7 +107,8 @@ pub struct CreateRequest {
     pub prev_kv: bool,
     #[prost(int64, tag = "5")]
     pub lease: i64,
-    /// 0 means no bound on revisions and seconds, and 256 MiB for bytes.
+    /// 0 means no bound on revisions and seconds, and 256 MiB for bytes. If the bookmark has a higher bound on bytes, 0
+    /// lowers it only to 256 MiB more than the bookmark holds.
     #[prost(message, optional, tag = "6")]
     pub max_lag: ::core::option::Option<Lag>,
     /// Unless it is 0, the first revision that the consumer needs. The bookmark is advanced to the revision before it,
@@ -228,12 +229,12 @@ pub struct WatchStart {
     /// Unless it is 0, the bookmark must have this id.
     #[prost(int64, tag = "2")]
     pub id: i64,
-    /// The first revision to send, for a consumer that has received more than it has acknowledged. It must be above the
-    /// revision of the bookmark. 0 means the first one that is not acknowledged.
+    /// The first revision to send, for a consumer that has received more than it has acknowledged. The watch fails if an
+    /// event from there on is acknowledged. 0 means the first one that is not acknowledged.
     #[prost(int64, tag = "3")]
     pub start_revision: i64,
-    /// Splits large responses as etcd's watch does. All parts but the last have `fragment` set. The revision in their
-    /// header may be acknowledged only after the last part.
+    /// Splits large responses as etcd's watch does. All parts but the last have `fragment` set. Their header has the last
+    /// complete revision, so it is safe to acknowledge.
     #[prost(bool, tag = "4")]
     pub fragment: bool,
     /// Unless it is 0, a consumer that has caught up gets a response without events at this interval. Less than 100 counts

@@ -60,7 +60,8 @@ pub struct BookmarkOptions {
     /// The bookmark is deleted when this lease ends; 0 for no lease.
     pub lease: i64,
     /// Bounds on the unacknowledged events. The bookmark is lost when it exceeds one of them. A field of 0 sets no
-    /// bound, except for `bytes`, where 0 means 256 MiB.
+    /// bound, except for `bytes`, where 0 means 256 MiB. A higher bound of an existing bookmark is then lowered
+    /// only to 256 MiB more than the bookmark holds.
     pub max_lag: Lag,
 }
 
@@ -147,10 +148,11 @@ impl Bookmarks {
         if start_revision == 0 || (bookmark.state() == State::Active && bookmark.revision == revision) {
             return Ok(bookmark);
         }
-        // Daymark 0.2.0 has ignored the start revision. It can still advance the bookmark, but not move it back.
+        // Daymark 0.2.0 ignores the start revision. It can still advance the bookmark, but not move it back.
         let bookmark = Box::pin(self.advance(&bookmark, revision)).await?;
         if bookmark.revision > revision {
-            return Err(out_of_range("the bookmark has advanced beyond the start revision"));
+            // Every version refuses this watch if it would skip an event.
+            Box::pin(self.watch_from(&bookmark, revision + 1).next()).await?;
         }
         Ok(bookmark)
     }
@@ -258,8 +260,8 @@ impl Bookmarks {
         self.watch_from(bookmark, 0)
     }
 
-    /// As [`Bookmarks::watch`], for a consumer that stores its own position. `start_revision` must be above the
-    /// revision of the bookmark.
+    /// As [`Bookmarks::watch`], for a consumer that stores its own position. The watch fails if an event from
+    /// `start_revision` on has been acknowledged.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, bookmark::Bookmarks};

@@ -9,7 +9,12 @@ async fn a_migration_keeps_every_revision_and_stops_the_source() {
     let old = members(1).start();
     let mut new = members(1).build();
     let source = connect(&old, 0).await;
+    ok(&old, "bookmark create consumer a");
     let first = source.put("a", "1").await;
+    for value in ["1", "2", "3"] {
+        source.put("b", value).await;
+    }
+    ok(&old, &format!("bookmark advance consumer {}", source.header().await.revision));
     let file = old.home().join("snapshot.db").display().to_string();
     let line = format!("migrate --snapshot {file} --to {}", new.endpoint(0));
     let mut migration = Running::start(&mut old.command(0, &line));
@@ -25,7 +30,9 @@ async fn a_migration_keeps_every_revision_and_stops_the_source() {
     assert!(source.refused(put("a", "lost")).await.message.contains("has moved"));
     let target = connect(&new, 0).await;
     assert_eq!(target.put("a", "4").await, last + 1);
-    assert_eq!(texts(&target.watch(first).await.events(4).await), ["a=1", "a=2", "a=3", "a=4"]);
+    assert_eq!(texts(&target.watch(first).await.events(7).await), ["a=1", "b=1", "b=2", "b=3", "a=2", "a=3", "a=4"]);
+    new.ask(0, &format!("bookmark create consumer a --start-revision {first}")).expect(1, &["has advanced beyond"]);
+    ok(&new, &format!("bookmark create consumer a --start-revision {}", first + 1));
 }
 
 #[test]

@@ -121,6 +121,10 @@ impl Copier {
             }
             let is_behind = copy.state() == State::New || copy.revision < original.revision;
             if original.state() == State::Active && is_behind && original.revision <= revision {
+                // A consumer may resume from its last event. The copy learns by advancing that no other one follows.
+                if copy.state() == State::New {
+                    self.new.rewind_with(&copy, self.last_dropped(original).await?, Vec::new()).await?;
+                }
                 self.new.advance(&copy, original.revision).await?;
             }
             // Until the switch, a lease may be granted again in the new cluster, which would delete the copy.
@@ -150,6 +154,24 @@ impl Copier {
         let (options, mut origin) = (BookmarkOptions { prev_kv: original.prev_kv, lease, max_lag }, Origin::default());
         (origin.id, origin.owner) = (original.id, original.owner.clone());
         self.new.create_with(&original.name, range, options, origin).await
+    }
+
+    /// The lowest revision after which `original` holds all events. Only the refusal of a watch reveals it.
+    async fn last_dropped(&self, original: &Bookmark) -> Result<i64> {
+        let mut refused = 0;
+        let mut accepted = original.revision;
+        // It is usually near, so the steps begin small.
+        let mut step = 1_i64;
+        while accepted - refused > 1 {
+            let after = (accepted - step).max(refused.midpoint(accepted));
+            match self.old.watch_from(original, after + 1).next().await {
+                Ok(_) => accepted = after,
+                Err(error) if error.refusal() == Some(Refusal::BookmarkAhead) => refused = after,
+                Err(error) => return Err(error.into()),
+            }
+            step = step.saturating_mul(16);
+        }
+        Ok(accepted)
     }
 
     /// Moves `copy` back to the revision of `original`, with the events that `original` holds.

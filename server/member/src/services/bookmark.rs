@@ -59,7 +59,7 @@ impl Bookmarks {
     pub async fn create(&self, identity: Option<Identity>, mut request: pb::CreateRequest) -> Result<Reply, Error> {
         let max_lag = request.max_lag.get_or_insert_default();
         if max_lag.bytes == 0 {
-            max_lag.bytes = LAG_BYTES_DEFAULT;
+            max_lag.bytes = self.default_lag_bytes(&request.name).await?;
         }
         // A command never has a start revision. The commands that follow it move the bookmark.
         let start_revision = std::mem::take(&mut request.start_revision);
@@ -92,6 +92,15 @@ impl Bookmarks {
         }
     }
 
+    /// The maximum lag in bytes for a request that gives none. A higher maximum is lowered only as far as leaves the
+    /// default room for new events. Otherwise a consumer would lose its backlog by restarting.
+    async fn default_lag_bytes(&self, name: &str) -> Result<i64, Error> {
+        self.reader.read_barrier().await?;
+        let existing = self.with_lag(name).await?.unwrap_or_default();
+        let needed = existing.lag.unwrap_or_default().bytes + LAG_BYTES_DEFAULT;
+        Ok(existing.max_lag.unwrap_or_default().bytes.clamp(LAG_BYTES_DEFAULT, needed))
+    }
+
     /// Advances `bookmark` to the revision before `start_revision`. If that is refused, and the same call has created
     /// the bookmark (`is_created`), this deletes it, so that it holds no events for nobody.
     async fn start_at(
@@ -106,7 +115,9 @@ impl Bookmarks {
             pb::AdvanceRequest { name: bookmark.name, id: bookmark.id, revision: (start_revision - 1).max(1) };
         match self.advance(identity.clone(), &advance).await {
             Ok(Reply::BookmarkAdvance(pb::AdvanceResponse { header, bookmark: Some(bookmark) })) => {
-                let is_ahead = bookmark.revision > advance.revision;
+                let is_ahead = bookmark.revision > advance.revision
+                    && !live(self.record(&advance.name).await?.as_ref(), advance.id)?
+                        .holds_events_from(advance.revision + 1);
                 if is_ahead {
                     Err(Error::BookmarkAhead)
                 } else {
@@ -193,6 +204,18 @@ impl Bookmarks {
         self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await
     }
 
+    /// Reads a bookmark with its lag.
+    async fn with_lag(&self, name: &str) -> Result<Option<pb::Bookmark>, Error> {
+        let name = name.to_owned();
+        let read = self.reader.rows(move |keyspace| {
+            let pin = keyspace.pin();
+            let tables = pin.tables()?;
+            let Some(record) = rows::record(&tables, &name)? else { return Ok(None) };
+            Ok(Some((rows::journal(&tables, record.journal)?, record)))
+        });
+        Ok(read.await?.map(|(journal, record)| record.with_lag(journal.as_ref(), unix_secs() as i64)))
+    }
+
     /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member
     /// may not have applied the first bookmark yet.
     async fn was_any_created(&self) -> Result<bool, Error> {
@@ -233,16 +256,9 @@ impl Bookmarks {
             authorize::confirm(&table, caller)?;
             bookmarks.retain(|bookmark| authorize::bookmark(&table, caller, bookmark).is_ok());
         } else {
-            let name = request.name.clone();
-            let read = self.reader.rows(move |keyspace| {
-                let pin = keyspace.pin();
-                let tables = pin.tables()?;
-                let record = rows::record(&tables, &name)?.ok_or(Error::BookmarkNotFound)?;
-                Ok((rows::journal(&tables, record.journal)?, record))
-            });
-            let (journal, record) = read.await?;
-            authorize::bookmark(&self.published.auth.load(), caller, &record.bookmark)?;
-            bookmarks.push(record.with_lag(journal.as_ref(), unix_secs() as i64));
+            let bookmark = self.with_lag(&request.name).await?.ok_or(Error::BookmarkNotFound)?;
+            authorize::bookmark(&self.published.auth.load(), caller, &bookmark)?;
+            bookmarks.push(bookmark);
         }
         Ok(pb::ListResponse { header: self.reader.current_header(), bookmarks })
     }

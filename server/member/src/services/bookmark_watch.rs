@@ -135,7 +135,7 @@ impl BookmarkWatches {
                 return Ok(());
             }
             self.load_small_page(&position).await?;
-            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv, position.start.fragment);
+            let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv);
             let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES)?;
             self.send(page, &mut position, sink, &backlog);
             if position.next_revision <= watcher.after {
@@ -224,12 +224,14 @@ impl BookmarkWatches {
         sink.push(response);
     }
 
-    /// Sends the `events` of the next revision.
+    /// Sends the `events` of the next revision. Only the last fragment has that revision in its header, because a
+    /// consumer may acknowledge any header.
     fn send_large(&self, events: Vec<Piece>, position: &mut Position, sink: &Sink) {
-        let (engine, prefix) =
-            (self.engine.borrow(), encode::message(&self.progress(position.next_revision)).remove(0));
+        let engine = self.engine.borrow();
+        let revision = position.next_revision;
+        let prefix = |complete| encode::message(&self.progress(complete)).remove(0);
         let bytes_max = if position.start.fragment { engine.options.fragment_bytes } else { usize::MAX };
-        for message in encode::long_fragments(prefix, &events, bytes_max) {
+        for message in encode::long_fragments(prefix(revision - 1), prefix(revision), &events, bytes_max) {
             (engine.on_events)(sink, message.byte_len(), false, &|| position.range.clone());
             sink.push_long(message);
         }
@@ -288,7 +290,7 @@ impl Position {
         let record = rows::record(tables, &self.start.name)?;
         let record = live(record.as_ref(), self.start.id)?;
         // A watch without a start revision skips acknowledged events. A watch with one must not skip any.
-        if record.bookmark.revision >= self.next_revision && self.start.start_revision != 0 {
+        if !record.holds_events_from(self.next_revision) && self.start.start_revision != 0 {
             return Err(Error::BookmarkAhead);
         }
         let from = self.next_revision.max(record.bookmark.revision + 1);

@@ -34,11 +34,10 @@ pub struct BookmarkWatcher {
 impl BookmarkWatcher {
     /// Starts a watcher that sends to `sink` the events of `range` after the current revision. The events include their
     /// previous values if `prev_kv` is set. `sink` must have been passed to [`share_backlog`] before.
-    /// With `fragment`, large responses are split.
-    pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool, fragment: bool) -> Self {
+    /// The watcher falls behind at a revision that may need fragments.
+    pub fn start(engine: &Rc<RefCell<Engine>>, sink: &Sink, range: &KeyRange, prev_kv: bool) -> Self {
         let mut flags = Flags::default();
         flags.set(Flags::PREV_KV, prev_kv);
-        flags.set(Flags::FRAGMENT, fragment);
         let mut this = engine.borrow_mut();
         let stream = this.open(sink.clone());
         this.subscribe();

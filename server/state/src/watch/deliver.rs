@@ -85,6 +85,14 @@ impl Engine {
                 self.watchers[key].state = WatcherState::Parked;
                 continue;
             }
+            // The fragments of a bookmark have other headers than etcd's, so its service sends them.
+            if watcher.flags.has(Flags::BOOKMARK) && payload.byte_len() > self.options.fragment_bytes / 2 {
+                watcher.next_revision = revision;
+                stream.changed.notify_one();
+                leave_live(&mut self.groups, &mut self.watchers, key);
+                self.watchers[key].state = WatcherState::HandedBack;
+                continue;
+            }
             watcher.next_revision = revision + 1;
             watcher.flags.set(Flags::QUIET, false);
             watcher.flags.set(Flags::FUTURE, false);

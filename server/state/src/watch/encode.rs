@@ -134,8 +134,14 @@ impl Payload {
 }
 
 /// As [`Payload::fragments`], for `events` that are read while they are sent. No client accepts a message above 2 GiB,
-/// so such a response is split whatever `bytes_max` is.
-pub fn long_fragments(prefix: Bytes, events: &[Piece], bytes_max: usize) -> impl Iterator<Item = LongMessage> {
+/// so such a response is split whatever `bytes_max` is. The last message begins with `prefix`, and the others with
+/// `partial_prefix`, which must not be longer.
+pub fn long_fragments(
+    partial_prefix: Bytes,
+    prefix: Bytes,
+    events: &[Piece],
+    bytes_max: usize,
+) -> impl Iterator<Item = LongMessage> {
     let bytes_max = bytes_max.min(limits::RESPONSE_BYTES_MAX).saturating_sub(prefix.len() + FRAGMENT.len());
     let mut events = events.iter().cloned().peekable();
     std::iter::from_fn(move || {
@@ -143,7 +149,10 @@ pub fn long_fragments(prefix: Bytes, events: &[Piece], bytes_max: usize) -> impl
         while let Some(piece) = events.next_if(|piece| message.byte_len() + piece.byte_len() < bytes_max) {
             message.push(piece);
         }
-        Some(message.after(if events.peek().is_some() { FRAGMENT } else { &[] }).after(prefix.clone()))
+        Some(match events.peek() {
+            Some(_) => message.after(FRAGMENT).after(partial_prefix.clone()),
+            None => message.after(prefix.clone()),
+        })
     })
 }
 

@@ -72,9 +72,8 @@ impl GroupEvents {
         let watcher = &mut engine.watchers[key];
         let (sink, group) = (&engine.streams[watcher.stream].sink, watcher.group);
         let prefix = engine.headers.prefixes(engine.keyspace.current_revision()).get(watcher.watch_id);
-        for message in
-            encode::long_fragments(prefix, &self.pieces, engine.groups.fragment_bytes(group, &engine.options))
-        {
+        let bytes_max = engine.groups.fragment_bytes(group, &engine.options);
+        for message in encode::long_fragments(prefix.clone(), prefix, &self.pieces, bytes_max) {
             (engine.on_events)(sink, message.byte_len(), false, &|| engine.groups.rows[group].interest.range());
             sink.push_long(message);
         }

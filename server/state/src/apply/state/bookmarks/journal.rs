@@ -134,6 +134,23 @@ impl Journal {
         Ok(totals)
     }
 
+    /// Returns the last revision in `after + 1..=through` that has an event. There must be one, `after` must suit
+    /// [`Journal::totals_at`], and `totals` are those at `through`.
+    pub fn last_event(&self, writer: &Writer, mut after: i64, through: i64, totals: Totals) -> Result<i64> {
+        let mut last = through.min(self.record.last_revision);
+        // Rows cannot be read backwards, so this is a binary search. The first guess usually ends it.
+        let mut guess = last - 1;
+        while guess > after {
+            if self.totals_at(writer, guess)? == totals {
+                last = guess;
+            } else {
+                after = guess;
+            }
+            guess = after.midpoint(last);
+        }
+        Ok(last)
+    }
+
     /// Deletes the events that all bookmarks have acknowledged, the oldest first. Each event costs its size plus
     /// `ROW_BYTES`. Subtracts that cost from `budget`, and stops when `budget` reaches 0.
     pub fn trim(&mut self, writer: &mut Writer, budget: &mut usize) -> Result<()> {

@@ -327,7 +327,14 @@ impl Bookmarks {
         }
         if *revision >= record.bookmark.revision {
             let journal = record.journal;
-            record.acknowledged = self.journals[&journal].totals_at(writer, *revision)?;
+            let totals = self.journals[&journal].totals_at(writer, *revision)?;
+            let empty_after = if totals == record.acknowledged {
+                record.bookmark.revision - record.empty_revisions
+            } else {
+                self.journals[&journal].last_event(writer, record.bookmark.revision, *revision, totals)?
+            };
+            record.empty_revisions = *revision - empty_after;
+            record.acknowledged = totals;
             record.bookmark.revision = *revision;
             record.bookmark.set_state(State::Active);
             if *revision >= record.behind_revision || record.acknowledged == self.journals[&journal].record.totals {

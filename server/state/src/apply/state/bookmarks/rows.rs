@@ -65,6 +65,10 @@ pub struct Record {
     /// The time of the tick that set `behind_revision`, in seconds since 1970. The lag in seconds counts from then.
     #[prost(int64, tag = "5")]
     pub behind_unix_secs: i64,
+    /// This many revisions up to the acknowledged one are known to have no event of the range. A member that runs
+    /// 0.5.0 resets it to 0, so members may differ in it, and no outcome of a command may depend on it.
+    #[prost(int64, tag = "6")]
+    pub empty_revisions: i64,
 }
 
 /// The stored description of a journal. The events themselves are separate rows, see [`EventRow`].
@@ -105,6 +109,11 @@ impl Record {
     /// Returns the lag above which the bookmark becomes lost. A field that is 0 sets no limit.
     pub fn max_lag(&self) -> Lag {
         self.bookmark.max_lag.unwrap_or_default()
+    }
+
+    /// Whether the bookmark holds all events of its range from `revision` on.
+    pub fn holds_events_from(&self, revision: i64) -> bool {
+        revision > self.bookmark.revision - self.empty_revisions
     }
 
     /// Whether the bookmark is lost.

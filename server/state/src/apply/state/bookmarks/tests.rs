@@ -173,6 +173,7 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut member, mut other, mut history) = (Member::new(), Member::new(), Vec::new());
         let mut before: Vec<Bookmark> = Vec::new();
+        let mut origins = BTreeMap::new();
         for _ in 0..300 {
             let command = match before.get(rng.random_range(0..20)) {
                 Some(bookmark) => random_rewind(&mut rng, &history, bookmark),
@@ -196,6 +197,14 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
                 if !record.is_lost() {
                     assert_eq!(bookmark.lag, Some(lag), "seed {seed}");
                     assert_eq!(read_pages(&member.keyspace, record, rng.random_range(1..200)), bytes, "seed {seed}");
+                    if bookmark.state() == State::New {
+                        origins.insert(bookmark.id, bookmark.revision);
+                    }
+                    let of_range = history.iter().filter(|event| range.contains(&event.kv.key));
+                    let acknowledged =
+                        of_range.map(|event| event.kv.mod_revision).filter(|at| *at <= bookmark.revision);
+                    let gone = acknowledged.fold(origins[&bookmark.id], i64::max);
+                    assert!(!record.holds_events_from(gone) && record.holds_events_from(gone + 1), "seed {seed}");
                     checked += lag.revisions;
                     let moved_back = |old: &Bookmark| old.id == bookmark.id && old.revision > bookmark.revision;
                     rewound += usize::from(before.iter().any(moved_back));
