@@ -1,10 +1,11 @@
 //! A scheduler with two levels. An agent offers its free CPUs in `offers/AGENT`. A framework takes some and writes
-//! `tasks/AGENT/TASK` in one transaction. The agent runs the task, and gives the CPUs back.
+//! `tasks/AGENT/TASK` in one transaction. The agent runs the task, and gives the CPUs back. Both keep their caches
+//! in `checkpoints/`, so that they restart without a list.
 //! Usage: `scheduler agent ENDPOINTS NAME CPUS`, `scheduler framework ENDPOINTS NAME TASKS`
 
 use std::time::Duration;
 
-use daymark_client::{Client, Config, Controller, Error, Next, Stm};
+use daymark_client::{Client, Config, Controller, Error, Next, Stm, Store};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -16,6 +17,14 @@ async fn main() -> anyhow::Result<()> {
         "framework" => Ok(framework(&client, name, count.parse()?).await?),
         _ => anyhow::bail!("the role is `agent` or `framework`"),
     }
+}
+
+async fn open_store(client: &Client, prefix: &str, instance: &str) -> Result<Store<i64>, Error> {
+    let store = client.store(prefix).json().checkpoint(instance, format!("checkpoints/{instance}")).await?;
+    if let Some(reason) = store.list_reason() {
+        eprintln!("listed {prefix}, because {reason}");
+    }
+    Ok(store)
 }
 
 /// Changes an offer, unless that would make it negative.
@@ -31,7 +40,7 @@ async fn agent(client: &Client, name: &str, cpus: i64) -> Result<(), Error> {
     let offer = format!("offers/{name}");
     // After a restart the offer exists, and tasks hold a part of the CPUs.
     client.stm(async |tx| Ok(tx.get(&offer).await?.is_some() || adjust(&tx, &offer, cpus).await?)).await?;
-    let tasks = client.store(format!("tasks/{name}/")).json::<i64>().await?;
+    let tasks = open_store(client, &format!("tasks/{name}/"), &format!("agent-{name}")).await?;
     let running = Controller::new(&tasks).workers(cpus as usize).run(async |task, client| {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let finish = client.stm(async |tx| {
@@ -46,7 +55,7 @@ async fn agent(client: &Client, name: &str, cpus: i64) -> Result<(), Error> {
 }
 
 async fn framework(client: &Client, name: &str, tasks: i64) -> Result<(), Error> {
-    let offers = client.store("offers/").json::<i64>().await?;
+    let offers = open_store(client, "offers/", &format!("framework-{name}")).await?;
     for task in 0..tasks {
         let (cpus, task) = (task % 3 + 1, format!("{name}-{task}"));
         loop {

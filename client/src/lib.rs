@@ -47,6 +47,7 @@ pub use builder::ClientBuilder;
 pub use daymark_api as api;
 pub use high_level::{
     attempt::CallReport,
+    checkpoint::ListReason,
     controller::{Controller, Next, Reconciled},
     entry::{Entry, Key},
     events::{Event, Events},

@@ -133,6 +133,8 @@ pub struct Events {
     /// Every change that was acknowledged before this time has been returned.
     complete_at: Option<Instant>,
     failure: Option<Error>,
+    /// Whether a verification has found another history.
+    is_replaced: bool,
 }
 
 /// The result of a check's read: at the time `begun`, the revision of the cluster was at most `revision`.
@@ -168,6 +170,7 @@ impl Events {
             stall_ticks_max: STALL_TICKS_MIN,
             complete_at: None,
             failure: None,
+            is_replaced: false,
         }
     }
 
@@ -213,6 +216,11 @@ impl Events {
     /// `None` until the first check has passed.
     pub(crate) fn complete_at(&self) -> Option<Instant> {
         self.complete_at
+    }
+
+    /// Whether the watch has failed because the cluster has other events than those that were returned.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.is_replaced
     }
 
     /// Rises whenever a stream of the watch opens or breaks.
@@ -292,6 +300,7 @@ impl Events {
                     .spawn(async move { caller.persist(|| verify(&caller, range.clone(), seen.clone())).await });
             }
             let verified = self.verifying.join_next().await.expect("there is one verification");
+            self.is_replaced = matches!(verified, Ok(Err(Error::Compacted)));
             verified.map_err(|error| Error::Local(error.to_string()))??;
         }
         self.verified_stream = stream;
@@ -344,7 +353,7 @@ impl Events {
 }
 
 /// Fails with [`Error::Compacted`] if `range` has another history than `seen`, whatever the id of its cluster is.
-async fn verify(caller: &Caller, range: KeyRange, mut seen: Fingerprint) -> Result<(), Error> {
+pub(super) async fn verify(caller: &Caller, range: KeyRange, mut seen: Fingerprint) -> Result<(), Error> {
     let key = range.clone().into_wire().0;
     let answer = caller.range(RangeRequest { key: key.clone(), keys_only: true, ..Default::default() }).await?;
     seen.cluster_id = answer.header.unwrap_or_default().cluster_id;

@@ -36,7 +36,7 @@ const POSITIONS: &str = ".feed/";
 /// in a transaction.
 const BATCH_EVENTS_MAX: usize = 32;
 /// Time without a response after which the feed opens another stream, because its member may be frozen.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A quiet range has a response at this interval, so that its stream stays open.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -401,6 +401,6 @@ async fn has_bookmark(namespace: &Namespace, name: &str) -> Result<bool, Error> 
 }
 
 /// The names of bookmarks are global, so they begin with the prefix of the namespace.
-fn bookmark_name(namespace: &Namespace, name: &str) -> String {
+pub(super) fn bookmark_name(namespace: &Namespace, name: &str) -> String {
     format!("{}{name}", namespace.prefix.escape_ascii())
 }

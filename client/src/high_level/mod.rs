@@ -3,6 +3,8 @@
 //! crate.
 
 pub(crate) mod attempt;
+pub(crate) mod checkpoint;
+mod checkpoint_file;
 pub(crate) mod controller;
 pub(crate) mod entry;
 pub(crate) mod events;

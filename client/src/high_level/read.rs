@@ -2,6 +2,7 @@
 //! a future ([`Get`], [`List`]) on which the caller can set a revision or JSON decoding before awaiting it.
 
 use std::{
+    cmp::Reverse,
     ops::Deref,
     pin::Pin,
     task::{Context, Poll},
@@ -20,12 +21,14 @@ use super::{
     observe::Observation,
     task::Lazy,
 };
-use crate::low_level::{key_range::KeyRange, refusal::Refusal};
+use crate::low_level::{history::Fingerprint, key_range::KeyRange, refusal::Refusal};
 
 /// The number of keys in the first page of a list.
 const PAGE_KEYS: i64 = 1000;
 /// After a timeout, pages grow by this factor, and stay below the page that timed out by the same factor.
 const PAGE_FACTOR: i64 = 4;
+/// The number of keys in the fingerprint of a list.
+const SAMPLED_KEYS: usize = 16;
 /// The directories of a namespace in which this library keeps markers and positions.
 const LIBRARY_DIRECTORIES: [&[u8]; 3] = [b".stm", b".feed", b".mirror"];
 
@@ -168,6 +171,14 @@ pub struct Listing<T = Bytes> {
 }
 
 impl Listing {
+    /// Identifies the listed state by its newest keys.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let mut newest: Vec<_> = self.iter().collect();
+        newest.sort_unstable_by_key(|entry| Reverse(entry.mod_revision));
+        let newest: Vec<_> = newest.into_iter().take(SAMPLED_KEYS).map(Entry::to_wire).collect();
+        Fingerprint::of(0, self.revision, &newest)
+    }
+
     /// Decodes the values of a list of `prefix`.
     fn decode<T>(self, prefix: &[u8], decoder: Decoder<T>) -> Result<Listing<T>, Error> {
         let decoded = self.entries.into_iter().map(|entry| entry.decode(decoder));

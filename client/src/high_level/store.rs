@@ -1,12 +1,14 @@
 //! [`Store`], a local cache of the keys under a prefix, like an informer in Kubernetes. [`Namespace::store`] opens it.
 //! A background task lists the keys, watches them from that revision, and lists them again if the history is gone.
-//! Callers read the cache without a request to the cluster, or subscribe to its [`Changes`].
+//! Callers read the cache without a request to the cluster, or subscribe to its [`Changes`]. With a [`Checkpoint`],
+//! the task gets the keys from there instead of listing them.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, HashMap, VecDeque, hash_map},
     fmt,
+    future::pending,
     panic::catch_unwind,
+    path::PathBuf,
     pin::Pin,
     sync::{Arc, Mutex, Weak},
     task::{Context, Poll},
@@ -14,10 +16,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde_core::de::DeserializeOwned;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
+    checkpoint::{Checkpoint, ListReason, Unsaved},
     entry::{Decoder, Entry, Key, from_json},
     events::Events,
     failure::Error,
@@ -27,7 +31,7 @@ use super::{
     task::{Lazy, Lifetime, lifetime, lock},
 };
 use crate::low_level::{
-    history::{Fingerprint, Hash, digest},
+    history::{Hash, digest},
     key_range::KeyRange,
 };
 
@@ -36,12 +40,17 @@ const BACKLOG_MAX: usize = 1 << 16;
 /// After a broken stream, a store of up to this many keys compares all of them with the cluster. A larger one compares
 /// their number and the newest ones, so that the restart of a member does not make all its clients list again.
 const COMPARED_KEYS_MAX: usize = 1000;
-const SAMPLED_KEYS: usize = 16;
 
 impl Namespace {
     /// Opens a cache of all keys with a prefix. See [`Store`] for an example.
     pub fn store(&self, prefix: impl AsRef<[u8]>) -> OpenStore {
-        OpenStore { namespace: self.clone(), prefix: Key::new(prefix), decoder: Ok, future: Lazy::new() }
+        OpenStore {
+            namespace: self.clone(),
+            prefix: Key::new(prefix),
+            decoder: Ok,
+            checkpoint: None,
+            future: Lazy::new(),
+        }
     }
 }
 
@@ -53,6 +62,8 @@ pub struct OpenStore<T = Bytes> {
     namespace: Namespace,
     prefix: Key,
     decoder: Decoder<T>,
+    /// Its name and its directory.
+    checkpoint: Option<(String, PathBuf)>,
     future: Lazy<Store<T>>,
 }
 
@@ -80,7 +91,33 @@ impl<T> OpenStore<T> {
     /// # Ok(()) }
     /// ```
     pub fn decode<U>(self, decoder: fn(Bytes) -> Result<U, String>) -> OpenStore<U> {
-        OpenStore { namespace: self.namespace, prefix: self.prefix, decoder, future: Lazy::new() }
+        OpenStore {
+            namespace: self.namespace,
+            prefix: self.prefix,
+            decoder,
+            checkpoint: self.checkpoint,
+            future: Lazy::new(),
+        }
+    }
+
+    /// Keeps a copy of the keys in `directory`, so that the store receives only the changes that it has missed when it
+    /// is opened again, even after a compaction. If that is not possible, it lists the keys and logs a [`ListReason`].
+    ///
+    /// The cluster keeps the missed changes in the [bookmark](crate::bookmark) `.store/NAME`, for a day and up to
+    /// 256 MiB. Each running store needs its own name and directory. The copy is not encrypted, but only the user of
+    /// this process can read it.
+    ///
+    /// Opening fails with [`Error::Local`] if the directory cannot be created, is writable by all users, or is in use.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let jobs = client.store("jobs/").checkpoint("scheduler-1", "/var/lib/scheduler/jobs").await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn checkpoint(mut self, name: &str, directory: impl Into<PathBuf>) -> Self {
+        self.checkpoint = Some((name.to_owned(), directory.into()));
+        self
     }
 }
 
@@ -88,8 +125,8 @@ impl<T: Send + Sync + 'static> Future for OpenStore<T> {
     type Output = Result<Store<T>, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { namespace, prefix, decoder, future } = self.get_mut();
-        future.poll(cx, || Store::open(namespace.clone(), prefix.clone(), *decoder))
+        let Self { namespace, prefix, decoder, checkpoint, future } = self.get_mut();
+        future.poll(cx, || Store::open(namespace.clone(), prefix.clone(), *decoder, checkpoint.take()))
     }
 }
 
@@ -170,14 +207,24 @@ pub struct Changes<T = Bytes> {
 }
 
 impl<T: Send + Sync + 'static> Store<T> {
-    async fn open(namespace: Namespace, prefix: Key, decoder: Decoder<T>) -> Result<Self, Error> {
+    async fn open(
+        namespace: Namespace,
+        prefix: Key,
+        decoder: Decoder<T>,
+        checkpoint: Option<(String, PathBuf)>,
+    ) -> Result<Self, Error> {
+        let mut checkpoint = match checkpoint {
+            Some((name, directory)) => Some(Checkpoint::open(&namespace, &prefix, &name, directory).await?),
+            None => None,
+        };
         let complete_at = Instant::now();
-        let listing = namespace.list(&prefix).await?;
+        let (listing, list_reason) = load(&namespace, &prefix, checkpoint.as_mut(), false).await?;
         let cache = Cache {
             items: BTreeMap::new(),
             digest_sum: 0,
             revision: 0,
             complete_at,
+            list_reason,
             refusal: None,
             refusals: 0,
             backlogs: Vec::new(),
@@ -186,9 +233,24 @@ impl<T: Send + Sync + 'static> Store<T> {
         let reflector = Arc::new(Reflector { namespace, prefix, decoder, cache, changed, wanted });
         let events = reflector.replace(listing, complete_at);
         let ((task, end), running) = (lifetime(), reflector.clone());
-        tokio::spawn(async move { end.limit(running.run(events)).await });
+        tokio::spawn(async move { end.limit(running.run(events, checkpoint)).await });
         Ok(Self { reflector, task: Arc::new(task) })
     }
+}
+
+/// Returns all keys, and why they had to be listed. It is boxed, so that it is compiled once and not for each store.
+fn load<'a>(
+    namespace: &'a Namespace,
+    prefix: &'a Key,
+    checkpoint: Option<&'a mut Checkpoint>,
+    is_replaced: bool,
+) -> BoxFuture<'a, Result<(Listing, Option<ListReason>), Error>> {
+    Box::pin(async move {
+        match checkpoint {
+            Some(checkpoint) => checkpoint.load(is_replaced).await,
+            None => Ok((namespace.list(prefix).await?, Some(ListReason::NoCheckpoint))),
+        }
+    })
 }
 
 impl<T> Store<T> {
@@ -245,6 +307,12 @@ impl<T> Store<T> {
         lock(&self.reflector.cache).revision
     }
 
+    /// Why the store had to list its keys when it last loaded them, or `None` if it resumed from its
+    /// [checkpoint](OpenStore::checkpoint). See [`ListReason`] for an example.
+    pub fn list_reason(&self) -> Option<ListReason> {
+        lock(&self.reflector.cache).list_reason
+    }
+
     /// An upper bound on how stale the cache is: it contains every write that was acknowledged longer ago than this.
     /// The age stays near one second while the cluster is reachable, and grows otherwise.
     pub fn age(&self) -> Duration {
@@ -257,15 +325,7 @@ impl<T> Store<T> {
     /// The error with which the cluster refuses the store's next attempt, such as [`Error::Denied`]. A later call may
     /// succeed.
     pub async fn sync(&self) -> Result<(), Error> {
-        let (asked, mut refusals) = (Instant::now(), lock(&self.reflector.cache).refusals);
-        let is_synced = |cache: &Cache<T>| {
-            if cache.complete_at >= asked {
-                return Some(());
-            }
-            self.reflector.wanted.notify_one();
-            None
-        };
-        self.reflector.wait_for(&mut refusals, is_synced).await
+        self.reflector.sync().await
     }
 
     /// Subscribes to the store. See [`Changes`] for an example.
@@ -335,6 +395,7 @@ struct Cache<T> {
     digest_sum: u64,
     revision: i64,
     complete_at: Instant,
+    list_reason: Option<ListReason>,
     /// Why the cluster has refused the last attempt, until the store makes progress again.
     refusal: Option<Error>,
     /// The number of refused attempts, by which a reader tells a new refusal from one that it knows.
@@ -353,29 +414,62 @@ fn fingerprint(entry: &Entry) -> u64 {
 }
 
 impl<T> Reflector<T> {
-    /// Keeps the cache current, and never returns.
-    async fn run(&self, mut events: Events) {
-        let (caller, mut failures) = (&self.namespace.caller, 0);
+    /// Keeps the cache and the checkpoint current, and never returns.
+    async fn run(&self, mut events: Events, mut checkpoint: Option<Checkpoint>) {
+        let mut failures = 0;
         loop {
-            let error = self.follow(&mut events, &mut failures).await;
-            if !matches!(error, Error::Compacted) {
-                self.report(&error);
-                caller.pause(&mut failures, &error).await;
-                events = events.resumed();
-                continue;
+            let unsaved = checkpoint.as_ref().and_then(Checkpoint::unsaved);
+            let saving = async {
+                match &mut checkpoint {
+                    Some(checkpoint) => checkpoint.keep_saving(|| self.sync()).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                () = self.follow_while_possible(&mut events, &mut failures, unsaved.as_deref()) => {}
+                () = saving => {}
             }
-            tracing::info!(prefix = %self.prefix, "the history is gone; listing again");
             events = loop {
                 let begun = Instant::now();
-                match self.namespace.list(&self.prefix).await {
-                    Ok(listing) => break self.replace(listing, begun),
+                match load(&self.namespace, &self.prefix, checkpoint.as_mut(), events.is_replaced()).await {
+                    Ok((listing, reason)) => {
+                        lock(&self.cache).list_reason = reason;
+                        break self.replace(listing, begun);
+                    }
                     Err(error) => {
                         self.report(&error);
-                        caller.pause(&mut failures, &error).await;
+                        self.namespace.caller.pause(&mut failures, &error).await;
                     }
                 }
             };
         }
+    }
+
+    /// Applies events until their history is gone.
+    async fn follow_while_possible(&self, events: &mut Events, failures: &mut u32, unsaved: Option<&Mutex<Unsaved>>) {
+        loop {
+            let error = self.follow(events, failures, unsaved).await;
+            if matches!(error, Error::Compacted) {
+                return tracing::info!(prefix = %self.prefix, "the history is gone; loading the keys again");
+            }
+            self.report(&error);
+            self.namespace.caller.pause(failures, &error).await;
+            *events = events.resumed();
+        }
+    }
+
+    /// See [`Store::sync`].
+    async fn sync(&self) -> Result<(), Error> {
+        let asked = Instant::now();
+        let mut refusals = lock(&self.cache).refusals;
+        let is_synced = |cache: &Cache<T>| {
+            if cache.complete_at >= asked {
+                return Some(());
+            }
+            self.wanted.notify_one();
+            None
+        };
+        self.wait_for(&mut refusals, is_synced).await
     }
 
     /// Passes a failed attempt on to the readers, unless its cause is an outage.
@@ -393,7 +487,7 @@ impl<T> Reflector<T> {
         self.changed.notify_waiters();
     }
 
-    async fn follow(&self, events: &mut Events, failures: &mut u32) -> Error {
+    async fn follow(&self, events: &mut Events, failures: &mut u32, unsaved: Option<&Mutex<Unsaved>>) -> Error {
         loop {
             {
                 let cache = lock(&self.cache);
@@ -407,6 +501,9 @@ impl<T> Reflector<T> {
                     continue;
                 }
             };
+            if let (Some(unsaved), Ok(batch)) = (unsaved, &batch) {
+                lock(unsaved).extend(batch);
+            }
             let items = match batch {
                 Ok(batch) => batch.into_iter().map(|event| (event.key, event.entry.map(|entry| self.item(entry)))),
                 Err(error) => return error,
@@ -420,10 +517,7 @@ impl<T> Reflector<T> {
     ///
     /// Returns the watch that continues the list.
     fn replace(&self, listing: Listing, begun: Instant) -> Events {
-        let mut newest: Vec<_> = listing.iter().collect();
-        newest.sort_unstable_by_key(|entry| Reverse(entry.mod_revision));
-        let newest: Vec<_> = newest.into_iter().take(SAMPLED_KEYS).map(Entry::to_wire).collect();
-        let seen = Fingerprint::of(0, listing.revision, &newest);
+        let seen = listing.fingerprint();
         let mut known: BTreeMap<Key, u64> =
             lock(&self.cache).items.iter().map(|(key, item)| (key.clone(), item.fingerprint)).collect();
         let changed = listing.entries.into_iter().filter(|entry| known.remove(&entry.key) != Some(fingerprint(entry)));

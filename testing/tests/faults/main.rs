@@ -1,5 +1,6 @@
 //! Servers and links, and the client library behind them.
 
+mod checkpoints;
 mod library;
 mod links;
 mod released;

@@ -30,7 +30,7 @@ fn start(cluster: &Cluster, command: &str) -> Process {
     let mut words = command.split(' ');
     let binary = profile_directory().join("examples").join(words.next().unwrap());
     assert!(binary.is_file(), "{} is missing: run ./test.sh --system, which builds it", binary.display());
-    Process(Command::new(binary).args(words).stdout(Stdio::piped()).spawn().unwrap())
+    Process(Command::new(binary).args(words).current_dir(cluster.home()).stdout(Stdio::piped()).spawn().unwrap())
 }
 
 /// Waits for a successful end, and returns the output.
