@@ -55,10 +55,13 @@ check_go() {
     unformatted=$(sources '*.go' | xargs "$("$go" env GOROOT)/bin/gofmt" -l)
     [ -z "$unformatted" ] || fail "run gofmt -w on ${unformatted//$'\n'/ }"
     # Those for Kubernetes are compiled in a copy of its module, where vet would go through most of Kubernetes.
-    for module in tests/clients/go tests/tools/mixes tests/tools/robustness; do
+    for module in consumers/go tests/clients/go tests/tools/mixes tests/tools/robustness; do
         # Compiled as the tests need it, so that it is compiled once.
         (cd "$module" && "$go" vet -mod=readonly -trimpath ./...)
     done
+    mkdir -p "$lint_dir/stubs"
+    consumers/go/generate.sh "$lint_dir/stubs"
+    diff -r {"$lint_dir/stubs",consumers/go}/daymarkpb || fail "the Go stubs are stale: run consumers/go/generate.sh"
 }
 
 # Each crate that may be published can be packaged, with its metadata, its README and its licence.

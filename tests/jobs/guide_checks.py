@@ -3,6 +3,8 @@ and looks for the results that the page promises. It changes only sample values,
 import json
 import os
 import re
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -152,9 +154,56 @@ def bookmarks(guide: Guide, reader: Reader) -> None:
     a = alone(reader)
     # The events come twice, because --peek does not acknowledge them.
     Terminal(a, guide.take("bookmark create")).interrupt_at("(?s)worker.*waiting.*running.*waiting.*running")
+    Terminal(a, guide.take("-- tee")).interrupt_at("dGFza3MvMg==")
+    go_consumer(guide, reader)
+    python_consumer(guide, a)
     put(a, "jobs/1", "earlier")
     a.run(guide.take("--start-revision", {"1042": str(revision(a))}))
     assert "earlier" in a.run("daymark bookmark watch scheduler --peek")
+
+
+def go_consumer(guide: Guide, reader: Reader) -> None:
+    """A new project outside the checkout, with TLS and a user."""
+    b = reader.machine("b")
+    authority, member = reader.page["Create and renew certificates"]
+    b.run(authority.text + member.text_for(b.name, b.address))
+    Terminal(b, """daymark --listen-client-urls https://127.0.0.1:2379 --advertise-client-urls https://127.0.0.1:2379 \
+        --cert-file b.crt --key-file b.key --trusted-ca-file ca.crt --client-cert-auth""").expect("ready to serve client requests")
+    b.run(f"""export ETCDCTL_ENDPOINTS=https://127.0.0.1:2379 ETCDCTL_CACERT=$PWD/ca.crt ETCDCTL_CERT=$PWD/client.crt
+        export ETCDCTL_KEY=$PWD/client.key CLONE={page.ROOT}
+        daymark user add root:{PASSWORD}; daymark auth enable; daymark put jobs/1 waiting""")
+    # A site has no network, so the modules come from the cache that tests/tools/install.sh has filled.
+    ask = '. scripts/common.sh; install_go; "$go" env GOROOT GOMODCACHE GOCACHE'
+    root, modules, cache = subprocess.check_output(["bash", "-c", ask], cwd=page.ROOT, text=True).splitlines()
+    b.run(f"export PATH={root}/bin:$PATH GOMODCACHE={modules} GOCACHE={cache} GOPROXY=off GOSUMDB=off GOFLAGS=-trimpath")
+    b.run(guide.take("go mod init"))
+    (program,) = re.findall(r"(?s)```go\n(.*?)```", page.GUIDES["bookmarks"].read_text())
+    (b.directory / "home/billing/main.go").write_text(program)
+    b.run("cd billing\n" + guide.take("go build"))
+    b.run(guide.take("role add"))
+    billing = Terminal(b, "cd billing\n" + guide.take("./billing"))
+    billing.expect("PUT jobs/1")
+    b.run("daymark del jobs/1")
+    eventually("the invoice", lambda: value(b, "invoices/jobs/1") == "open")
+    billing.interrupt_at("DELETE jobs/1")
+    Terminal(b, f"""ETCDCTL_PASSWORD=secret PYTHONPATH={TOOLS}/client-python {sys.executable} $CLONE/consumers/python/consume.py \
+        indexer jobs/ --cacert ca.crt --cert client.crt --key client.key --user billing""").interrupt_at("listing all keys")
+    owners = [bookmark["owner"] for bookmark in json.loads(b.run("daymark bookmark list -w json"))["bookmarks"]]
+    assert owners == ["billing", "billing"], owners
+
+
+def python_consumer(guide: Guide, a: Machine) -> None:
+    guide.skip("pip install", "tests/tools/install.sh installs these versions")
+    a.run(f"export CLONE={page.ROOT} PYTHONPATH={TOOLS}/client-python PATH={Path(sys.executable).parent}:$PATH")
+    command = guide.take("consume.py")
+    indexer = Terminal(a, command)
+    indexer.expect("LIST tasks/1 running\nLIST tasks/2 waiting")
+    a.run("systemctl restart daymark")
+    put(a, "tasks/3", "live")
+    eventually("the acknowledgement", lambda: not a.run("daymark bookmark watch indexer --peek"))
+    indexer.interrupt_at("tasks/3 live")
+    a.run("daymark del tasks/1; daymark put other key; daymark compact --yes")
+    Terminal(a, command).interrupt_at("^DELETE tasks/1")
 
 
 @check

@@ -75,7 +75,7 @@ def main() -> None:
     parser.add_argument("--released", type=path, help="the program that is upgraded; default: the same")
     parser.add_argument("--page", type=path, default=page.PAGE)
     parser.add_argument("--only", choices=[WHOLE_PAGE, *VARIANTS, *GUIDES])
-    parser.add_argument("--guides", action="store_true", help="needs `tests/tools/install.sh etcd api-server`")
+    parser.add_argument("--guides", action="store_true", help="needs `tests/tools/install.sh etcd api-server consumers`")
     parser.add_argument("--site", type=path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.site:

@@ -5,6 +5,7 @@
 #
 #   ci             the default: all that ./test.sh --system needs
 #   clients        the etcd clients for Python, Node and Rust
+#   consumers      the Go consumer of bookmarks, and the packages for the Python one
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
 #   measuring      these and etcd's load generator, for benches/scripts/compare.py and the guard
@@ -115,6 +116,17 @@ install_go_client() {
     say "building the checks with etcd's Go client"
     build_go "$source" . "$dir/checks" || fail "the checks with etcd's Go client could not be built"
     stamp "$source"/* >"$dir/built-from"
+}
+
+install_go_consumer() {
+    local source="$here/consumers/go" dir="$tools_dir/consumer-go"
+    local files=("$source"/{go.*,*.go,daymarkpb/*,internal/*/*})
+    is_built "$dir" "${files[@]}" && return 0
+    say "building the tests of the Go module for bookmarks"
+    build_go "$source" ./internal/tally "$dir/tally" &&
+        (cd "$source" && "$go" test -c -vet=off -mod=readonly -trimpath -o "$dir/tests" .) </dev/null >&2 ||
+        fail "the tests of the Go module could not be built"
+    stamp "${files[@]}" >"$dir/built-from"
 }
 
 install_h2spec() {
@@ -381,6 +393,7 @@ install_ci() {
     install_etcd_3_7
     install_benchmark
     install_go_client
+    install_go_consumer
     install_h2spec
     install_judge
     install_etcd_tests
@@ -394,6 +407,13 @@ for group; do
     case $group in
     ci) install_ci ;;
     clients) install_python_clients; install_node_client; install_rust_client ;;
+    consumers)
+        install_go
+        install_go_consumer
+        install_python_clients
+        # This also downloads what the guide's `go mod tidy` needs.
+        (cd "$here/consumers/go" && "$go" mod tidy -diff) </dev/null >&2 || fail "go mod tidy fails or changes consumers/go"
+        ;;
     traces) install_go; install_collector ;;
     etcd) install_go; install_etcd_3_7 ;;
     etcd-3.6) install_go; install_etcd_3_6 ;;

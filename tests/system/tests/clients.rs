@@ -240,6 +240,19 @@ fn go_clientv3() {
     client_passes(&Client { test, command, environment: Vec::new(), stages: GO, remedy: SYSTEM });
 }
 
+/// The tests of `consumers/go`.
+#[test]
+fn go_bookmarks() {
+    let tests = tool("consumer-go/tests");
+    if !tests.exists() {
+        return skip::missing_tool("go_bookmarks", &tests.display().to_string(), SYSTEM);
+    }
+    let server = Server::start(&Program::daymark(), &[]);
+    assert!(
+        Command::new(tests).env("DAYMARK_TEST_ENDPOINT", server.endpoint()).status().expect("they start").success()
+    );
+}
+
 #[test]
 fn rust_etcd_client() {
     let command = vec![tool("client-rust/target/release/daymark-client-checks")];

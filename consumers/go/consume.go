@@ -1,0 +1,271 @@
+// Package bookmarks consumes the changes of a key prefix in Daymark, without missing any across restarts and
+// compactions. It uses the connection, the credentials and the types of etcd's clientv3.
+//
+// A consumer has a bookmark, for which the cluster retains unhandled events, and a position in the key ".feed/NAME".
+// Both are those of a feed in Daymark's Rust client, so either can continue the other's work.
+package bookmarks
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+
+	"daymark/bookmarks/daymarkpb"
+)
+
+const (
+	// Three writes for each event still fit into the default limit of 128 operations in a transaction.
+	batchEventsMax = 32
+	pageKeysMax    = 256
+)
+
+// ErrLost means that events are missing: the bookmark exceeded its maximum lag or was deleted, or the cluster was
+// restored from a backup. It persists until [Delete] is called.
+var ErrLost = errors.New("the bookmark is lost")
+
+// A Handler processes a batch. Calls never overlap.
+type Handler func(ctx context.Context, batch *Batch) error
+
+// Consume passes the existing keys with the prefix to handle, and then every change, in order. A later call with the
+// same name continues after the last batch that was handled. An existing bookmark keeps its options.
+//
+// A batch counts as handled once handle has committed it or returned nil. So the writes in [Batch.Commit] happen exactly
+// once, and all other effects at least once.
+//
+// Consume waits out outages, and logs them with the client's logger. It also continues at the stored position if handle
+// returns [ErrConflict] or a transient gRPC error. It returns any other error of handle, the error of ctx, [ErrLost],
+// or the error with which the cluster refuses it.
+//
+// The user must be allowed to read the prefix, and to read and write ".feed/NAME". Keys are absolute, even if the
+// client's KV has a namespace.
+func Consume(ctx context.Context, client *clientv3.Client, name, prefix string, handle Handler) error {
+	if name == "" {
+		return errors.New("a consumer needs a name")
+	}
+	c := newConsumer(client, name)
+	keys := clientv3.OpGet(prefix, clientv3.WithPrefix())
+	c.key = keys.KeyBytes()
+	c.rangeEnd = keys.RangeBytes()
+	c.handle = handle
+	for {
+		err := c.resume(clientv3.WithRequireLeader(ctx))
+		if errors.Is(err, ErrConflict) || isTransient(err) {
+			err = c.pause(ctx, err)
+		}
+		if err != nil {
+			return fmt.Errorf("consumer %q: %w", name, err)
+		}
+	}
+}
+
+// Delete removes a consumer's bookmark and position, if they exist. Its next [Consume] begins with the existing keys.
+func Delete(ctx context.Context, client *clientv3.Client, name string) error {
+	c := newConsumer(client, name)
+	// The bookmark goes first, so that a half-deleted consumer still reports ErrLost.
+	_, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.DeleteResponse, error) {
+		return c.bookmarks.Delete(ctx, &daymarkpb.DeleteRequest{Name: name})
+	})
+	if err == nil || code(err) == codes.NotFound {
+		_, err = c.do(ctx, clientv3.OpDelete(c.positionKey))
+	}
+	return err
+}
+
+type consumer struct {
+	client        *clientv3.Client
+	kv            clientv3.KV
+	bookmarks     daymarkpb.BookmarksClient
+	name          string
+	positionKey   string
+	key, rangeEnd []byte
+	handle        Handler
+
+	// 0 until the first attempt has found the bookmark. It never changes afterwards.
+	bookmarkID int64
+	// What positionKey held when it was last read or written, and its mod revision.
+	position         position
+	positionRevision int64
+	// How long a watch may be silent. It doubles with each timeout, because a fragment is slow on a narrow link.
+	silenceMax time.Duration
+}
+
+func newConsumer(client *clientv3.Client, name string) *consumer {
+	return &consumer{
+		client:      client,
+		kv:          clientv3.NewKV(client),
+		bookmarks:   daymarkpb.NewBookmarksClient(client.ActiveConnection()),
+		name:        name,
+		positionKey: positionsPrefix + name,
+		silenceMax:  timeoutMin,
+	}
+}
+
+// resume consumes from the stored position until something fails.
+func (c *consumer) resume(ctx context.Context) error {
+	bookmark, err := c.open(ctx)
+	if err != nil {
+		return err
+	}
+	if err := c.list(ctx, bookmark.Revision); err != nil {
+		return err
+	}
+	return c.watch(ctx)
+}
+
+// open returns the bookmark and reads the position. It creates them only for a new consumer, so that no loss is hidden.
+func (c *consumer) open(ctx context.Context) (*daymarkpb.Bookmark, error) {
+	stored, err := c.do(ctx, clientv3.OpGet(c.positionKey))
+	if err != nil {
+		return nil, fmt.Errorf("reading %q: %w", c.positionKey, err)
+	}
+	isNew := c.bookmarkID == 0 && len(stored.Get().Kvs) == 0
+	bookmark, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.Bookmark, error) {
+		found, err := c.bookmarks.List(ctx, &daymarkpb.ListRequest{Name: c.name})
+		if err == nil {
+			return found.Bookmarks[0], nil
+		}
+		if !isNew || code(err) != codes.NotFound {
+			return nil, err
+		}
+		created, err := c.bookmarks.Create(ctx, &daymarkpb.CreateRequest{Name: c.name, Key: c.key, RangeEnd: c.rangeEnd})
+		return created.GetBookmark(), err
+	})
+	switch {
+	case code(err) == codes.NotFound:
+		return nil, fmt.Errorf("%w: it was deleted, or the cluster was restored", ErrLost)
+	case code(err) == codes.Unimplemented:
+		return nil, fmt.Errorf("the server does not support bookmarks, which need Daymark: %w", err)
+	case err != nil:
+		return nil, fmt.Errorf("opening the bookmark of %q: %w", c.key, err)
+	case bookmark.State == daymarkpb.Bookmark_LOST:
+		return nil, fmt.Errorf("%w: %s", ErrLost, bookmark.LostReason)
+	case !bytes.Equal(bookmark.Key, c.key) || !bytes.Equal(bookmark.RangeEnd, c.rangeEnd):
+		return nil, fmt.Errorf("the bookmark exists with another range, from %q to %q", bookmark.Key, bookmark.RangeEnd)
+	case c.bookmarkID != 0 && bookmark.Id != c.bookmarkID:
+		return nil, errReplaced
+	}
+	if isNew {
+		// This succeeds only while the key is missing.
+		first := c.newBatch(nil, position{bookmarkID: bookmark.Id})
+		if err := first.Commit(ctx); err != nil && !errors.Is(err, ErrConflict) {
+			return nil, err
+		}
+	}
+	c.bookmarkID = bookmark.Id
+	return bookmark, c.readPosition(ctx)
+}
+
+// list delivers the keys as they were at revision, after which the bookmark holds all events.
+//
+// Starting again after a compaction would repeat keys, and a slow handler would never finish. So the list continues
+// in the current state instead, without the keys that have changed since: their events follow.
+func (c *consumer) list(ctx context.Context, revision int64) error {
+	readAt := revision
+	pageKeys := int64(pageKeysMax)
+	for c.position.isListing() {
+		from := max(string(c.key), string(c.position.nextKey))
+		response, err := c.do(ctx, clientv3.OpGet(from,
+			clientv3.WithRange(string(c.rangeEnd)), clientv3.WithRev(readAt), clientv3.WithLimit(pageKeys)))
+		switch {
+		case errors.Is(err, rpctypes.ErrCompacted):
+			readAt = 0
+			continue
+		case errors.Is(err, rpctypes.ErrFutureRev):
+			// The cluster was restored. The next attempt finds out what is left.
+			return ErrConflict
+		case code(err) == codes.ResourceExhausted && pageKeys > 1:
+			pageKeys /= 2
+			continue
+		case err != nil:
+			return fmt.Errorf("listing %q: %w", c.key, err)
+		}
+		if err := c.deliverPage(ctx, response.Get(), revision); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *consumer) deliverPage(ctx context.Context, page *clientv3.GetResponse, revision int64) error {
+	var events []*clientv3.Event
+	end := position{bookmarkID: c.bookmarkID}
+	for _, pair := range page.Kvs {
+		if len(events) == batchEventsMax {
+			if err := c.deliver(ctx, events, end); err != nil {
+				return err
+			}
+			events = nil
+		}
+		if pair.ModRevision <= revision && !isPosition(pair.Key) {
+			events = append(events, &clientv3.Event{Type: mvccpb.Event_PUT, Kv: pair})
+		}
+		end.nextKey = append(bytes.Clone(pair.Key), 0)
+	}
+	if !page.More {
+		end = position{bookmarkID: c.bookmarkID, handled: endOf(revision)}
+	}
+	return c.deliver(ctx, events, end)
+}
+
+// deliverRevisions delivers the events that come after the position. They must be whole revisions, so that every stream
+// numbers them alike.
+func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Event) error {
+	var events []*clientv3.Event
+	keys := map[string]bool{}
+	end := position{bookmarkID: c.bookmarkID}
+	for _, event := range received {
+		if isPosition(event.Kv.Key) {
+			continue
+		}
+		if len(events) == batchEventsMax || keys[string(event.Kv.Key)] {
+			if err := c.deliver(ctx, events, end); err != nil {
+				return err
+			}
+			events = nil
+			clear(keys)
+		}
+		end.handled = end.handled.next(event.Kv.ModRevision)
+		if end.handled.isAfter(c.position.handled) {
+			events = append(events, event)
+			keys[string(event.Kv.Key)] = true
+		}
+	}
+	if len(events) == 0 {
+		return nil
+	}
+	return c.deliver(ctx, events, end)
+}
+
+// deliver calls the handler, and succeeds only if the stored position is end afterwards.
+func (c *consumer) deliver(ctx context.Context, events []*clientv3.Event, end position) error {
+	batch := c.newBatch(events, end)
+	if len(events) > 0 {
+		if err := c.handle(ctx, batch); err != nil {
+			return err
+		}
+	}
+	if !batch.isTaken {
+		if err := batch.Commit(ctx); err != nil {
+			return err
+		}
+	}
+	if batch.committedAt != 0 {
+		c.position = end
+		c.positionRevision = batch.committedAt
+		return nil
+	}
+	if err := c.readPosition(ctx); err != nil {
+		return err
+	}
+	if c.position.encode() != end.encode() {
+		return ErrConflict
+	}
+	return nil
+}

@@ -1,0 +1,161 @@
+package bookmarks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"daymark/bookmarks/daymarkpb"
+)
+
+var errStop = errors.New("the handler fails")
+
+// fixture is a consumer whose name and prefix are those of its test.
+type fixture struct {
+	*testing.T
+	client *clientv3.Client
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+// setUp needs a new member, which `./test.sh --system clients::go_bookmarks` starts.
+func setUp(t *testing.T) fixture {
+	endpoint := os.Getenv("DAYMARK_TEST_ENDPOINT")
+	if endpoint == "" {
+		t.Fatal("set DAYMARK_TEST_ENDPOINT to an empty member")
+	}
+	client := must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}}))
+	t.Cleanup(func() { client.Close() })
+	return fixture{t, client}
+}
+
+func (f fixture) put(key, value string) int64 {
+	return must(f.client.Put(f.Context(), f.Name()+"/"+key, value)).Header.Revision
+}
+
+func (f fixture) consume(handle Handler) error {
+	ctx, cancel := context.WithTimeout(f.Context(), time.Minute)
+	defer cancel()
+	return Consume(ctx, f.client, f.Name(), f.Name()+"/", handle)
+}
+
+// expect commits batches until it has as many values as it wants. A listed value has a star.
+func (f fixture) expect(want ...string) {
+	f.Helper()
+	var got []string
+	err := f.consume(func(ctx context.Context, batch *Batch) error {
+		for _, event := range batch.Events {
+			got = append(got, string(event.Kv.Value)+map[bool]string{true: "*"}[batch.Listed])
+		}
+		if len(got) < len(want) {
+			return nil
+		}
+		return errors.Join(batch.Commit(ctx), errStop)
+	})
+	if !errors.Is(err, errStop) || !slices.Equal(got, want) {
+		f.Fatalf("got %q and %v, want %q", got, err, want)
+	}
+}
+
+func (f fixture) expectError(want error) {
+	f.Helper()
+	if err := f.consume(func(context.Context, *Batch) error { return errStop }); !errors.Is(err, want) {
+		f.Fatalf("got %v, want %v", err, want)
+	}
+}
+
+func TestListResumesAfterCompaction(t *testing.T) {
+	f := setUp(t)
+	var listed []string
+	for number := range 400 {
+		key := fmt.Sprintf("%03d", number)
+		f.put(key, key)
+		listed = append(listed, key+"*")
+	}
+	f.expect(listed[:32]...)
+	f.put("032", "early")
+	f.expect(listed[32:64]...)
+	must(f.client.Compact(t.Context(), f.put("064", "late")))
+	f.expect(append(listed[65:], "early", "late")...)
+}
+
+func TestFailedBatchIsRepeated(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expectError(errStop)
+	f.expect("0*")
+	f.put("a", "1")
+	f.put("a", "2")
+	f.expectError(errStop)
+	f.expect("1")
+	f.expect("2")
+}
+
+func TestOwnTransactionDecides(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "first")
+	var got []string
+	err := f.consume(func(ctx context.Context, batch *Batch) error {
+		if got = append(got, string(batch.Events[0].Kv.Value)); len(got) == 3 {
+			return errStop
+		}
+		guard, done := batch.Checkpoint()
+		isReady := clientv3.Compare(clientv3.Version(t.Name()+"/b"), ">", 0)
+		must(f.client.Txn(ctx).If(guard, isReady).Then(done).Else(clientv3.OpPut(t.Name()+"/b", "second")).Commit())
+		return nil
+	})
+	if !errors.Is(err, errStop) || !slices.Equal(got, []string{"first", "first", "second"}) {
+		t.Fatal(got, err)
+	}
+}
+
+func TestLossIsReportedUntilDelete(t *testing.T) {
+	f := setUp(t)
+	stub := daymarkpb.NewBookmarksClient(f.client.ActiveConnection())
+	create := &daymarkpb.CreateRequest{
+		Name: t.Name(), Key: []byte(t.Name() + "/"), RangeEnd: []byte(t.Name() + "0"), MaxLag: &daymarkpb.Lag{Revisions: 1},
+	}
+	f.put("a", "0")
+	must(stub.Create(t.Context(), create))
+	f.expect("0*")
+	f.put("a", "1")
+	f.put("a", "2")
+	f.expectError(ErrLost)
+	must(stub.Create(t.Context(), create))
+	f.expectError(ErrLost)
+	must(stub.Delete(t.Context(), &daymarkpb.DeleteRequest{Name: t.Name()}))
+	f.expectError(ErrLost)
+	must(0, Delete(t.Context(), f.client, t.Name()))
+	f.expect("2*")
+}
+
+func TestMistakesAreErrors(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "")
+	check := func(err error, want string) {
+		if !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+	check(f.consume(func(ctx context.Context, batch *Batch) error {
+		return errors.Join(batch.Commit(ctx), batch.Commit(ctx))
+	}), "only once")
+	check(Consume(t.Context(), f.client, t.Name(), "", nil), "another range")
+	check(Consume(t.Context(), f.client, "", "", nil), "needs a name")
+	must(f.client.Put(t.Context(), positionsPrefix+t.Name(), "[1]"))
+	check(f.consume(nil), "not a position")
+	f.client.Close()
+	check(f.consume(nil), "client is closed")
+}
