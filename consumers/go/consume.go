@@ -10,11 +10,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	"daymark/bookmarks/daymarkpb"
@@ -127,15 +129,7 @@ func (c *consumer) open(ctx context.Context) (*daymarkpb.Bookmark, error) {
 	}
 	isNew := c.bookmarkID == 0 && len(stored.Get().Kvs) == 0
 	bookmark, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.Bookmark, error) {
-		found, err := c.bookmarks.List(ctx, &daymarkpb.ListRequest{Name: c.name})
-		if err == nil {
-			return found.Bookmarks[0], nil
-		}
-		if !isNew || code(err) != codes.NotFound {
-			return nil, err
-		}
-		created, err := c.bookmarks.Create(ctx, &daymarkpb.CreateRequest{Name: c.name, Key: c.key, RangeEnd: c.rangeEnd})
-		return created.GetBookmark(), err
+		return c.findBookmark(ctx, isNew)
 	})
 	switch {
 	case code(err) == codes.NotFound:
@@ -160,6 +154,26 @@ func (c *consumer) open(ctx context.Context) (*daymarkpb.Bookmark, error) {
 	}
 	c.bookmarkID = bookmark.Id
 	return bookmark, c.readPosition(ctx)
+}
+
+// findBookmark returns the bookmark, and creates a missing one if mayCreate is set.
+func (c *consumer) findBookmark(ctx context.Context, mayCreate bool) (*daymarkpb.Bookmark, error) {
+	request := &daymarkpb.ListRequest{Name: c.name}
+	if mayCreate {
+		// Asking for a missing name would make clientv3 log a failure at every first start.
+		request.Name = ""
+	}
+	found, err := c.bookmarks.List(ctx, request, grpc.MaxCallRecvMsgSize(math.MaxInt32))
+	if err != nil {
+		return nil, err
+	}
+	for _, bookmark := range found.Bookmarks {
+		if bookmark.Name == c.name {
+			return bookmark, nil
+		}
+	}
+	created, err := c.bookmarks.Create(ctx, &daymarkpb.CreateRequest{Name: c.name, Key: c.key, RangeEnd: c.rangeEnd})
+	return created.GetBookmark(), err
 }
 
 // list delivers the keys as they were at revision, after which the bookmark holds all events.

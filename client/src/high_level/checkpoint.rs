@@ -240,7 +240,7 @@ impl Checkpoint {
         apply(&mut entries, changes);
         let revision = watcher.revision();
         drop(watcher);
-        tracing::info!(prefix = %self.prefix, bookmark = self.name, missed = missed.len(), "resumed from the checkpoint");
+        tracing::info!(bookmark = self.name, missed = missed.len(), "resumed from the checkpoint");
         self.saved = self.save(Saved { log, bookmark }, missed, async { Ok(()) }).await;
         Ok(Ok(Listing { entries, revision }))
     }
