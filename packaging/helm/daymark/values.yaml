@@ -126,7 +126,8 @@ restore:
   # A secret that only these jobs get, with DAYMARK_BACKUP_IDENTITY: the private key of encrypted backups.
   secret: ""
 
-# A member takes a quarter of its memory limit, at most 400 MiB, unless ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
+# A member takes an eighth of its memory limit, or a quarter up to 400 MiB, unless
+# ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 

@@ -52,7 +52,19 @@ fn put_string(tag: u32, string: &[u8], len: usize, out: &mut Vec<u8>) {
 #[inline]
 pub fn put_pair(tag: u32, pair: &mvccpb::KeyValue, value_len: usize, out: &mut Vec<u8>) -> [usize; 2] {
     let mvccpb::KeyValue { ref key, create_revision, mod_revision, version, ref value, lease } = *pair;
-    let len = content_len(key.len(), [create_revision, mod_revision, version, lease], value_len);
+    put_fields(tag, key, [create_revision, mod_revision, version, lease], (value, value_len), out)
+}
+
+/// As [`put_pair`], for a pair of another type.
+#[inline]
+pub fn put_fields(
+    tag: u32,
+    key: &[u8],
+    numbers: [i64; 4],
+    (value, value_len): (&[u8], usize),
+    out: &mut Vec<u8>,
+) -> [usize; 2] {
+    let (len, [create_revision, mod_revision, version, lease]) = (content_len(key.len(), numbers, value_len), numbers);
     put_field(tag, WireType::LengthDelimited, len as u64, out);
     put_string(1, key, key.len(), out);
     let key_end = out.len();

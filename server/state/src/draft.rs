@@ -9,16 +9,10 @@ use daymark_api::mvccpb;
 use daymark_core::error::Error;
 use daymark_core::lists;
 use daymark_core::response::{PIECE_BYTES, Piece, ResponseMemory};
-use daymark_storage::mvcc::{EventKind, EventOutline, Pin, Unread};
+use daymark_storage::mvcc::{EventOutline, Pin, Unread};
 use parking_lot::Mutex;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use crate::query;
-
-/// The field `events` of a watch response.
-const EVENTS_TAG: u32 = 11;
-/// The field `type` of an event, set to DELETE.
-const DELETE: &[u8] = &[1 << 3, 1];
 
 /// Protobuf fields with gaps for values. Each value is copied once, from the block that holds it into its gap.
 ///
@@ -64,12 +58,8 @@ impl Draft {
 
     /// Appends an event of a watch response.
     pub fn put_event(&mut self, outline: EventOutline) {
-        encode_key(EVENTS_TAG, WireType::LengthDelimited, &mut self.bytes);
-        encode_varint(content_len(&outline, true) as u64, &mut self.bytes);
+        query::begin_event(outline.event.kind, pairs_len(&outline, true), &mut self.bytes);
         let EventOutline { event, unread } = outline;
-        if event.kind == EventKind::Delete {
-            self.bytes.extend_from_slice(DELETE);
-        }
         self.put_pair(2, &query::pair(event.kv), unread[0]);
         if let Some(previous) = event.prev {
             self.put_pair(3, &query::pair(previous), unread[1]);
@@ -169,12 +159,10 @@ impl Drop for Buffer {
 
 /// The bytes that an event takes in a watch response.
 pub fn event_len(outline: &EventOutline, with_prev: bool) -> usize {
-    let len = content_len(outline, with_prev);
-    1 + encoded_len_varint(len as u64) + len
+    query::event_len(outline.event.kind, pairs_len(outline, with_prev))
 }
 
-fn content_len(EventOutline { event, unread }: &EventOutline, with_prev: bool) -> usize {
-    let kind = if event.kind == EventKind::Delete { DELETE.len() } else { 0 };
+fn pairs_len(EventOutline { event, unread }: &EventOutline, with_prev: bool) -> usize {
     let previous = event.prev.as_ref().filter(|_| with_prev).map_or(0, |pair| query::encoded_len(pair, unread[1]));
-    kind + query::encoded_len(&event.kv, unread[0]) + previous
+    query::encoded_len(&event.kv, unread[0]) + previous
 }

@@ -13,7 +13,7 @@ pub use daymark_core::messages::{all_ops, contains_put, contains_write};
 use daymark_storage::mvcc::{
     Event, EventKind, KeyRange, KeyValue, RangeEnd, RangeOptions, RangeResult, ReadError, ReadTxn, Unread, WriteTxn,
 };
-use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -85,7 +85,33 @@ pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revis
 /// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
 /// header.
 pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
-    pb::WatchResponse { events: vec![self::event(event, prev)], ..Default::default() }.encode_to_vec()
+    let pairs_len = encoded_len(&event.kv, None) + prev.map_or(0, |prev| encoded_len(prev, None));
+    let mut out = Vec::with_capacity(event_len(event.kind, pairs_len));
+    begin_event(event.kind, pairs_len, &mut out);
+    for (tag, kv) in [(2, &event.kv)].into_iter().chain(prev.map(|prev| (3, prev))) {
+        let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
+        lists::put_fields(tag, &kv.key, numbers, (&kv.value, kv.value.len()), &mut out);
+    }
+    out
+}
+
+/// The field `type` of an event.
+fn kind_field(kind: EventKind) -> &'static [u8] {
+    if kind == EventKind::Delete { &[1 << 3, 1] } else { &[] }
+}
+
+/// The bytes that an event takes in a watch response, if its pairs take `pairs_len`.
+pub fn event_len(kind: EventKind, pairs_len: usize) -> usize {
+    let len = kind_field(kind).len() + pairs_len;
+    1 + encoded_len_varint(len as u64) + len
+}
+
+/// Appends what comes before the pairs of such an event.
+pub fn begin_event(kind: EventKind, pairs_len: usize, out: &mut Vec<u8>) {
+    const EVENTS_TAG: u32 = 11;
+    encode_key(EVENTS_TAG, WireType::LengthDelimited, out);
+    encode_varint((kind_field(kind).len() + pairs_len) as u64, out);
+    out.extend_from_slice(kind_field(kind));
 }
 
 /// Converts an event of the storage crate into etcd's protobuf message, with `prev` as its previous pair.

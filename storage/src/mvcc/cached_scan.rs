@@ -78,8 +78,8 @@ impl Walk<'_, '_> {
             let flow = if !self.wants_values || version.value_len() == 0 {
                 (self.visit)(key, &meta, value)?
             } else if let Some(cached) = source.cached(meta.modified) {
-                source.pass(&cached.bytes)?;
-                (self.visit)(key, &meta, Value::Inline(&cached.bytes))?
+                source.pass(&cached)?;
+                (self.visit)(key, &meta, Value::Inline(&cached))?
             } else {
                 // A cursor reads current values faster than lookups do, and it reads ahead of a slow disk.
                 let replaced = successor.and_then(|successor| index::record_of(successor).modified());

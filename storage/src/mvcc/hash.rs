@@ -109,8 +109,9 @@ impl Keyspace {
     /// Returns a CRC-32C of the whole backend, for the Hash request. The CRC omits history and tombstones, because
     /// members drop them at different times. It also omits the bookkeeping rows that are not replicated. All other rows
     /// are read in their newest state, so the results of two members are comparable only while nothing is written.
-    /// Returns `None` if `give_up` cancelled the computation.
-    pub fn hash_everything(&self, give_up: &GiveUp<'_>) -> Result<Option<u32>> {
+    /// Returns `None` if `give_up` cancelled the computation. `replicated` gets the key and the value of a row of `meta`,
+    /// and returns how much of the value all members share.
+    pub fn hash_everything(&self, replicated: fn(&[u8], &[u8]) -> usize, give_up: &GiveUp<'_>) -> Result<Option<u32>> {
         let (mut crc, mut inline) = (0, Vec::new());
         let shared = self.shared();
         for family in [Family::Current, Family::Lease, Family::Meta] {
@@ -128,6 +129,7 @@ impl Keyspace {
                 if !is_left_out {
                     let value = match family {
                         Family::Current => as_in_format_3(&shared, key, value, &mut inline)?,
+                        Family::Meta => &value[..replicated(key, value)],
                         _ => value,
                     };
                     for part in [&(key.len() as u64).to_le_bytes(), key, &(value.len() as u64).to_le_bytes(), value] {

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::caches::values::Entry;
 use super::event::{Event, EventKind, KeyValue};
 use super::layout::{self, Op, Record, UndoRecord, Value};
 use super::range::{KeyRange, Unread};
@@ -218,27 +219,22 @@ impl Reader<'_> {
         if !wants(undo.key) {
             return Ok(None);
         }
-        let (cached, mut scratch, reference);
-        let written = match undo.op {
-            Op::Put(meta) => {
-                cached = self.source.cached(at);
-                match &cached {
-                    Some(value) if value.is_separate => {
-                        // An event needs no hash.
-                        reference = layout::reference(value.bytes.len(), 0);
-                        Record::Live(meta, Value::Separate(&reference))
-                    }
-                    Some(value) => Record::Live(meta, Value::Inline(&value.bytes)),
-                    None => {
-                        scratch = Vec::new();
-                        let written = self.source.record_written_by(at, undo.key, at.main, &mut scratch)?;
-                        written.live().iter().for_each(|(meta, value)| self.source.remember_inline(meta, *value));
-                        written
-                    }
-                }
-            }
-            Op::Delete => Record::Tombstone(at),
+        let Op::Put(meta) = undo.op else {
+            return self.outline_with_record(at, &undo, &Record::Tombstone(at)).map(Some);
         };
+        let shared = self.source.shared;
+        let look = |value: &Entry| (value.bytes.len(), (!value.is_separate).then(|| value.bytes.clone()));
+        if let Some((len, inline)) = shared.caches.all.values.inspect((shared.id, at), false, look) {
+            let mut outline = self.outline_with_record(at, &undo, &Record::Live(meta, Value::Inline(b"")))?;
+            match inline {
+                Some(value) => outline.event.kv.value = Bytes::from_owner(value),
+                None => outline.unread[0] = Some(Unread { put: at, len, place: 0, is_by_key: false }),
+            }
+            return Ok(Some(outline));
+        }
+        let mut scratch = Vec::new();
+        let written = self.source.record_written_by(at, undo.key, at.main, &mut scratch)?;
+        written.live().iter().for_each(|(meta, value)| self.source.remember_inline(meta, *value));
         self.outline_with_record(at, &undo, &written).map(Some)
     }
 
@@ -253,21 +249,22 @@ impl Reader<'_> {
         undo: &UndoRecord<'_>,
         written: &Record<'_>,
     ) -> ReadResult<EventOutline> {
-        let (key, mut unread) = (Bytes::copy_from_slice(undo.key), [None; 2]);
+        // A copy costs less than the first clone does.
+        let (key, mut unread) = (|| Bytes::copy_from_slice(undo.key), [None; 2]);
         let mut pair = |record: Record<'_>, place: usize| {
             let (meta, value) = record.live()?;
             unread[place] = Unread::of(&meta, value, place);
-            Some(meta.pair(key.clone(), Bytes::copy_from_slice(value.inline())))
+            Some(meta.pair(key(), Bytes::copy_from_slice(value.inline())))
         };
         let (kind, kv) = match pair(*written, 0) {
             Some(kv) => (EventKind::Put, kv),
-            None => (EventKind::Delete, KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() }),
+            None => (EventKind::Delete, KeyValue { key: key(), mod_revision: at.main, ..KeyValue::default() }),
         };
         let mut event = Event { kind, kv, prev: None, sub: at.sub };
         if self.with_prev && !event.is_create() && at.main > self.compact {
             // It is the pair before the transaction that made the change.
             event.prev = match undo.previous.modified().filter(|modified| modified.main == at.main) {
-                Some(modified) => pair(self.source.rewind(&key, modified, at.main - 1, &mut Vec::new())?, 1),
+                Some(modified) => pair(self.source.rewind(undo.key, modified, at.main - 1, &mut Vec::new())?, 1),
                 None => pair(undo.previous, 1),
             };
         }

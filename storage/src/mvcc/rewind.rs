@@ -8,10 +8,10 @@
 
 use std::cell::{Cell, OnceCell};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::caches::values::CachedValue;
 use super::event::KeyValue;
 use super::layout::{self, Meta, Record, UndoRecord, Value};
 use super::live_cursor::LiveCursor;
@@ -135,7 +135,7 @@ impl<'a> Source<'a> {
 
     /// The value of `put`, if it is cached.
     #[inline]
-    pub fn cached(&self, put: Revision) -> Option<CachedValue> {
+    pub fn cached(&self, put: Revision) -> Option<Arc<[u8]>> {
         self.uses_caches.then(|| self.shared.caches.value(put, self.is_writer))?
     }
 
@@ -338,7 +338,7 @@ impl<'a> Source<'a> {
         let mut missed = Vec::new();
         for value in wanted {
             match self.cached(value.put) {
-                Some(cached) if cached.bytes.len() == value.len => found(value.place, &cached.bytes),
+                Some(cached) if cached.len() == value.len => found(value.place, &cached),
                 _ => missed.push(value),
             }
         }
@@ -383,7 +383,7 @@ impl<'a> Source<'a> {
             return Ok(value.clone());
         }
         if let Some(cached) = self.cached(put) {
-            return Ok(Bytes::from_owner(cached.bytes));
+            return Ok(Bytes::from_owner(cached));
         }
         let mut read = Vec::new();
         self.read_separate(put, revision, &mut read)?;

@@ -258,7 +258,7 @@ impl Writer {
                 && !self.overlay.values_ahead.contains_key(&put)
             {
                 if let Some(cached) = self.shared.caches.value(put, true) {
-                    self.overlay.values_ahead.insert(put, Bytes::from_owner(cached.bytes));
+                    self.overlay.values_ahead.insert(put, Bytes::from_owner(cached));
                     continue;
                 }
                 match self.shared.backend.get_at_once(Family::Large, &layout::revision_key(put))? {

@@ -262,18 +262,22 @@ fn a_count_of_the_past_rewinds_no_key_that_has_stayed() {
 fn a_value_of_a_few_kilobytes_is_written_once() {
     let (mut store, value) = (Store::new(), vec![7; 5000]);
     store.put((0..10).map(key), &value);
-    let hash = store.keyspace.hash_everything(&|| false).unwrap();
+    let hash = store.keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap();
     assert!(!are_all_separate(&store.keyspace).unwrap());
     store.writer.raise_format(FORMAT_LARGE_VALUES);
     store.write(|_| {});
-    let hash_in_format_3 = store.keyspace.hash_everything(&|| false).unwrap();
+    let hash_in_format_3 = store.keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap();
     assert_ne!(hash, hash_in_format_3, "it covers the format");
     store.writer.separate_values(store.keyspace.large_inline_keys(&Bytes::new(), usize::MAX).unwrap().0);
     store.write(|_| {});
     note_all_separate(&store.keyspace).unwrap();
     assert_eq!(store.keyspace.usage().separate_bytes, 50_000);
     assert!(are_all_separate(&store.keyspace).unwrap());
-    assert_eq!(store.keyspace.hash_everything(&|| false).unwrap(), hash_in_format_3, "members may differ in this");
+    assert_eq!(
+        store.keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap(),
+        hash_in_format_3,
+        "members may differ in this"
+    );
     let before = store.keyspace.written_bytes();
     store.put((0..10).map(key), &value);
     assert!(store.keyspace.written_bytes() - before < 55_000);

@@ -113,13 +113,13 @@ fn a_changed_record_is_found() {
 #[test]
 fn a_hash_of_everything_ends_when_it_is_given_up() {
     let (keyspace, _writer) = Keyspace::open(stored(1)).unwrap();
-    let all = keyspace.hash_everything(&|| false).unwrap().unwrap();
-    assert_eq!(keyspace.hash_everything(&|| false).unwrap(), Some(all));
+    let all = keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap().unwrap();
+    assert_eq!(keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap(), Some(all));
     let given_up = || true;
     assert_eq!(keyspace.hash_everything(&given_up).unwrap(), None);
     assert_eq!(keyspace.hash(1, &given_up).unwrap(), None);
     let (other, _writer) = Keyspace::open(stored(2)).unwrap();
-    assert_ne!(other.hash_everything(&|| false).unwrap(), Some(all), "another log index");
+    assert_ne!(other.hash_everything(|_, row| row.len(), &|| false).unwrap(), Some(all), "another log index");
 }
 
 /// Members flush at different times, and store the key count index then.
@@ -129,10 +129,10 @@ fn a_hash_of_everything_is_the_same_before_and_after_a_flush() {
     put(&mut writer, "a", "1");
     commit(&mut writer, 1);
     let key_counts = || keyspace.meta(layout::KEY_COUNTS_KEY).unwrap();
-    let (all, stored) = (keyspace.hash_everything(&|| false).unwrap(), key_counts());
+    let (all, stored) = (keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap(), key_counts());
     keyspace.flush().unwrap();
     assert_ne!(key_counts(), stored);
-    assert_eq!(keyspace.hash_everything(&|| false).unwrap(), all);
+    assert_eq!(keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap(), all);
 }
 
 /// The end of a member's log and its key count index do not belong to the shared state.
@@ -146,7 +146,7 @@ fn rows_of_a_single_member_are_not_hashed() {
         if is_flushed {
             keyspace.flush().unwrap();
         }
-        keyspace.hash_everything(&|| false).unwrap()
+        keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap()
     };
     assert_eq!(hash(2, false), hash(4, false));
     assert_eq!(hash(2, true), hash(4, false));

@@ -75,7 +75,7 @@ fn a_used_store_is_compared_with_etcd() {
     let sizes = ["--no-search", "--etcd-nodes=20", "--daymark-nodes=20", "--seconds=3", "--probe-seconds=1"];
     let (_, capacity) = script("capacity.py", &[&sizes[..], &["--runs=1", "--stages"]].concat());
     for side in ["etcd", "daymark"] {
-assert!(first(&reads, "leases", "catch_up", side) > 0.0 && first(&serial, "mix", "busiest_us", side) > 0.0);
+        assert!(first(&reads, "leases", "catch_up", side) > 0.0 && first(&serial, "mix", "busiest_us", side) > 0.0);
         assert!(first(&costs, "past", "snapshot", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
     }
 }

@@ -14,7 +14,7 @@ use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_raft::Handle;
-use daymark_state::apply::state::alarms;
+use daymark_state::apply::state::{alarms, bookmarks};
 use daymark_state::published::Published;
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::members::Role;
@@ -125,7 +125,10 @@ impl Maintenance {
         let begun = Instant::now();
         let revision = self.reader.keyspace().current_revision();
         let keyspace = self.published.keyspace.clone();
-        let hashed = self.pool.run(move |caller| Ok(keyspace.hash_everything(&|| caller.has_gone())?)).await?;
+        let hashed = self
+            .pool
+            .run(move |caller| Ok(keyspace.hash_everything(bookmarks::rows::replicated_len, &|| caller.has_gone())?))
+            .await?;
         self.published.durations.hash.lock().observe_duration(begun.elapsed());
         Ok(pb::HashResponse { header: header(revision), hash: hashed.ok_or(Error::Canceled)? })
     }

@@ -122,6 +122,14 @@ impl Node {
         let words = &self.words[..len];
         let mut low = words.partition_point(|other| other.load(Relaxed) < word);
         let mut high = low + words[low..].partition_point(|other| other.load(Relaxed) == word);
+        // Keys with long common parts have equal words. The first two comparisons then wait for memory only once.
+        if high - low > 2 {
+            for quarter in 1..4 {
+                let entry = self.entries[low + (high - low) * quarter / 4].load(Relaxed);
+                prefetch(entry);
+                prefetch(entry.wrapping_add(key.user.len()));
+            }
+        }
         while low < high {
             let middle = low + (high - low) / 2;
             // SAFETY: it is an entry, whatever place it had.

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 
 use super::Caches;
 use super::index::{self, KeyIndex};
-use super::values::CachedValue;
 use crate::mvcc::KeyspaceState;
 use crate::mvcc::layout::{Position, Record, Value};
 use crate::mvcc::revision::Revision;
@@ -89,7 +88,7 @@ impl StoreCaches {
     }
 
     #[inline]
-    pub fn value(&self, put: Revision, is_replaced: bool) -> Option<CachedValue> {
+    pub fn value(&self, put: Revision, is_replaced: bool) -> Option<Arc<[u8]>> {
         self.all.values.get((self.id, put), is_replaced)
     }
 
@@ -139,7 +138,7 @@ impl StoreCaches {
         }
         // An inline value is the end of its record.
         let value = self.value(index::record_of(newest).modified()?, true)?;
-        Some(Some([newest.record(), &value.bytes].concat()))
+        Some(Some([newest.record(), &value].concat()))
     }
 
     /// Adds `changes`, after which the store is at `position`. Each has a key, its new record, and a separate value.

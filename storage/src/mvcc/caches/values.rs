@@ -29,17 +29,11 @@ const VALUE_SHARE: usize = 8;
 /// The id of a store's state, and a put in it.
 pub(in crate::mvcc) type ValueKey = (u64, Revision);
 
-#[derive(Clone)]
-pub(in crate::mvcc) struct CachedValue {
+pub(in crate::mvcc) struct Entry {
+    key: ValueKey,
     pub bytes: Arc<[u8]>,
     /// Whether the backend is known to have it as a row of its own.
     pub is_separate: bool,
-}
-
-struct Entry {
-    key: ValueKey,
-    bytes: Arc<[u8]>,
-    is_separate: bool,
     /// Whether it was added or read since the hand passed.
     is_used: bool,
 }
@@ -70,9 +64,11 @@ impl Default for ValueCache {
     }
 }
 
-fn hash(key: ValueKey) -> u64 {
-    let hash = FxBuildHasher.hash_one(key);
-    (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+/// Eight puts in a row get neighbouring buckets, so apply and history miss the processor's cache once for all of them.
+fn hash((store, Revision { main, sub }): ValueKey) -> u64 {
+    let (run, place) = if sub == 0 { ((main / 8, -1), main as u64 % 8) } else { ((main, sub / 8), sub as u64 % 8) };
+    let hash = FxBuildHasher.hash_one((store, run));
+    (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ place ^ place << 61
 }
 
 /// A table uses the lowest and the highest bits.
@@ -86,11 +82,16 @@ impl ValueCache {
     }
 
     /// A value that is read because it `is_replaced` will probably not be read again.
-    pub fn get(&self, key: ValueKey, is_replaced: bool) -> Option<CachedValue> {
+    pub fn get(&self, key: ValueKey, is_replaced: bool) -> Option<Arc<[u8]>> {
+        self.inspect(key, is_replaced, |entry| entry.bytes.clone())
+    }
+
+    /// As [`Self::get`], for a caller that may not need the bytes. Counting a reference to them is a cache miss.
+    pub fn inspect<T>(&self, key: ValueKey, is_replaced: bool, look: impl FnOnce(&Entry) -> T) -> Option<T> {
         let mut shard = self.try_lock(shard_of(key))?;
         let entry = shard.entries.find_mut(hash(key), |entry| entry.key == key)?;
         entry.is_used = !is_replaced;
-        Some(CachedValue { bytes: entry.bytes.clone(), is_separate: entry.is_separate })
+        Some(look(entry))
     }
 
     /// Adds a copy of `value`, and evicts others until the cache has at most `bytes_max`.

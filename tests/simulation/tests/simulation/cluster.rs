@@ -350,7 +350,10 @@ pub async fn check_equal(cluster: &Cluster, all: &[Serving]) -> i64 {
         .map(|serving| {
             let keyspace = &serving.checked().keyspace;
             let of_records = keyspace.hash(last, &|| false).unwrap_or_else(|error| fail(error));
-            (of_records.map(|hash| hash.sum), keyspace.hash_everything(&|| false).unwrap_or_else(|error| fail(error)))
+            (
+                of_records.map(|hash| hash.sum),
+                keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap_or_else(|error| fail(error)),
+            )
         })
         .collect();
     if hashes.iter().any(|hash| *hash != hashes[0]) {

@@ -96,7 +96,8 @@ pub async fn check_equal(all: &[Serving]) {
     let describe = |serving: &Serving| {
         let tenants = serving.registry.all().into_iter().map(|slot| slot.open().unwrap_or_else(|error| fail(error)));
         let describe = |published: std::sync::Arc<daymark_state::published::Published>| {
-            let hash = published.keyspace.hash_everything(&|| false).unwrap_or_else(|error| fail(error));
+            let hash =
+                published.keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap_or_else(|error| fail(error));
             let tenant = published.tenant.as_ref().map(|tenant| (tenant.record(), published.size.data_bytes()));
             format!("{tenant:?} {hash:x?} {:?}", published.alarms.load())
         };

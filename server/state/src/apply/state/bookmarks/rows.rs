@@ -71,6 +71,12 @@ pub struct Record {
     pub empty_revisions: i64,
 }
 
+/// How much of a row of `meta` all members share. That leaves out [`Record::empty_revisions`], which is the last field.
+pub fn replicated_len(key: &[u8], row: &[u8]) -> usize {
+    let record = key.starts_with(NAMES[0]).then(|| Record::decode(row).ok()).flatten();
+    record.map_or(row.len(), |record| Record { empty_revisions: 0, ..record }.encoded_len().min(row.len()))
+}
+
 /// The stored description of a journal. The events themselves are separate rows, see [`EventRow`].
 ///
 /// Invariant: there is a row for each event of the journal's range in the revisions `released + 1..=last_revision`.
@@ -309,5 +315,18 @@ impl Page {
             ControlFlow::Continue(())
         })?;
         Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bookmark_hashes_as_on_a_member_of_0_5_0() {
+        let record = Record { journal: 7, behind_unix_secs: 9, ..Record::default() };
+        let row = Record { empty_revisions: 300, ..record.clone() }.encode_to_vec();
+        assert_eq!(row[..replicated_len(b"bookmark/name/a", &row)], record.encode_to_vec());
+        assert_eq!(replicated_len(b"auth/user/a", &row), row.len());
     }
 }
