@@ -238,7 +238,7 @@ pub fn split_memory(budget_bytes: u64) -> MemorySplit {
     let wal_tail_bytes = (cached / 8).min(WAL_TAIL_BYTES_MAX);
     MemorySplit {
         backend_bytes: cached - read_cache_bytes - ring_bytes - wal_tail_bytes + beyond / 16 * 3,
-        read_cache_bytes: read_cache_bytes + beyond / 4 * 3,
+        read_cache_bytes: read_cache_bytes + beyond / 3 * 2,
         wal_tail_bytes,
         ring_bytes,
     }

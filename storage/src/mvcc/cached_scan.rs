@@ -1,6 +1,7 @@
 //! Reads as much of a range from the caches as they have. The module `read` gets the rest from the backend.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -83,6 +84,9 @@ impl Walk<'_, '_> {
             } else {
                 // A cursor reads current values faster than lookups do, and it reads ahead of a slow disk.
                 let replaced = successor.and_then(|successor| index::record_of(successor).modified());
+                // The index learns of a change before the backend has its undo record.
+                let replaced =
+                    replaced.filter(|at| at.main <= source.shared.committed_revision.load(Ordering::Acquire));
                 let Some(at) = replaced.filter(|_| !source.shared.backend.are_reads_slow()) else {
                     return Ok(Some(key));
                 };

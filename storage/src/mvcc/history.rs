@@ -190,7 +190,7 @@ impl Reader<'_> {
             self.check_unbroken(revision, expected)?;
             expected.sub += 1;
             if revision > warmed && self.source.fills_cache && shared.backend.are_reads_slow() {
-                warmed = warm::events(&*shared.backend, Span { start: key, ..span }, wants, warms_previous);
+                warmed = warm::events(shared, Span { start: key, ..span }, wants, warms_previous);
             }
             if visit(revision, record)?.is_break() {
                 return shared.check_floor(from.main);

@@ -236,11 +236,19 @@ impl Pin {
     }
 
     /// Calls `visit` with the index and the value of those of `puts` whose values are separate. They must be sorted.
+    /// This reads all values between them, because a snapshot needs most, and a disk reads them much faster in a row.
     pub fn separate_values(&self, puts: &[Revision], visit: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
-        let keys: Vec<_> = puts.iter().map(|put| layout::revision_key(*put)).collect();
-        let keys: Vec<_> = keys.iter().map(|key| &key[..]).collect();
-        let visit = &mut |place, value: Option<&[u8]>| value.into_iter().for_each(|value| visit(place, value));
-        self.shared.backend.get_many_once(Family::Large, &keys, visit)
+        let Some((first, last)) = puts.first().zip(puts.last()) else { return Ok(()) };
+        let [start, end] = [*first, Revision { sub: last.sub + 1, ..*last }].map(layout::revision_key);
+        let span = Span { start: &start, end: Some(&end) };
+        let mut cursor = self.shared.backend.iterate_once(Family::Large, span, Direction::Forward)?;
+        for (place, put) in puts.iter().copied().map(layout::revision_key).enumerate() {
+            while cursor.item().is_some_and(|(key, _)| key < &put[..]) {
+                cursor.advance()?;
+            }
+            cursor.item().filter(|(key, _)| *key == put).into_iter().for_each(|(_, value)| visit(place, value));
+        }
+        Ok(())
     }
 
     /// The pair that the put `at` has given `key`, for a put that [`Pin::for_each_version`] has visited with `compact`.

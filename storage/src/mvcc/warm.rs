@@ -8,6 +8,7 @@ use super::layout::{self, Op, Record, Value};
 use super::range::{KeyRange, RangeEnd};
 use super::revision::Revision;
 use super::rewind::Source;
+use super::{Keyspace, KeyspaceState};
 use crate::backend::{Backend, Direction, Family, Span, for_each, readers, scope};
 
 /// A larger value takes longer to read than to wait for, and would push too much out of the cache.
@@ -57,15 +58,24 @@ fn separate_value(record: Option<Record<'_>>) -> Option<(Revision, usize)> {
     }
 }
 
-/// Warms the newest records of `keys`, and then their separate values.
-pub fn keys(backend: &dyn Backend, keys: &[Wanted<'_>]) {
-    let mut values = Vec::new();
-    let records = keys.iter().map(|it| row(it.tenant, Family::Current, it.key, it)).collect();
-    read(backend, records, |wanted, record| {
-        if let Some((put, _)) = separate_value(layout::decode_record(record)).filter(|_| wanted.with_value) {
+/// Warms the newest records of `keys`, and then their separate values. It leaves out what the caches of `keyspace` have.
+pub fn keys(keyspace: &Keyspace, keys: &[Wanted<'_>]) {
+    let (shared, mut records, mut values) = (keyspace.shared(), Vec::new(), Vec::new());
+    let mut found = |wanted: &Wanted<'_>, record: &[u8]| {
+        if let Some((put, _)) = separate_value(layout::decode_record(record)).filter(|_| wanted.with_value)
+            && (wanted.tenant.is_some() || shared.caches.value(put, false).is_none())
+        {
             values.push(row(wanted.tenant, Family::Large, &layout::revision_key(put), ()));
         }
-    });
+    };
+    for wanted in keys {
+        match wanted.tenant.is_none().then(|| shared.caches.newest(wanted.key)).flatten() {
+            Some(record) => record.iter().for_each(|record| found(wanted, record)),
+            None => records.push(row(wanted.tenant, Family::Current, wanted.key, wanted)),
+        }
+    }
+    let backend = &*shared.backend;
+    read(backend, records, |wanted, record| found(wanted, record));
     read(backend, values, |(), _| {});
 }
 
@@ -116,18 +126,23 @@ pub(super) fn values<'a>(backend: &dyn Backend, records: impl Iterator<Item = Op
 /// Warms what the first events of the keys that `wants` accepts are built from, in a `span` of history. It takes the steps
 /// of [`Source::record_written_by`] for all of them together. Returns the last change that it has passed.
 pub(super) fn events(
-    backend: &dyn Backend,
+    shared: &KeyspaceState,
     span: Span<'_>,
     wants: &dyn Fn(&[u8]) -> bool,
     with_prev: bool,
 ) -> Revision {
     let (mut keys, mut values, mut bytes, mut last) = (Vec::new(), Vec::new(), 0, Revision::default());
+    let (backend, is_cached) = (&*shared.backend, |put| shared.caches.value(put, false).is_some());
     let _ = for_each(backend, Family::Undo, span, &mut |at, record| {
         last = layout::decode_revision_key(at).unwrap_or(last);
         bytes += record.len();
         if let Some(undo) = layout::decode_undo(last, record).filter(|undo| wants(undo.key)) {
-            keys.extend((undo.op != Op::Delete).then(|| row(None, Family::Current, undo.key, last)));
-            values.extend(value_row(with_prev.then_some(undo.previous)));
+            keys.extend(
+                (undo.op != Op::Delete && !is_cached(last)).then(|| row(None, Family::Current, undo.key, last)),
+            );
+            values.extend(value_row(
+                (with_prev && !undo.previous.modified().is_some_and(is_cached)).then_some(undo.previous),
+            ));
         }
         go_on(keys.len().max(values.len()), bytes)
     });

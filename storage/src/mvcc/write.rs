@@ -276,7 +276,7 @@ impl Writer {
     pub fn warm(&self, keys: &[Bytes], with_value: bool) {
         if self.shared.backend.are_reads_slow() {
             let wanted: Vec<_> = keys.iter().map(|key| warm::Wanted { tenant: None, key, with_value }).collect();
-            warm::keys(&*self.shared.backend, &wanted);
+            warm::keys(&self.keyspace, &wanted);
         }
     }
 

@@ -170,3 +170,17 @@ fn no_index_is_built_from_a_history_with_a_hole() {
         assert!(store.keyspace.read(first).unwrap().get(&key(sub as u32)).is_err());
     }
 }
+
+#[test]
+fn a_key_is_read_while_its_change_waits_for_the_backend() {
+    let (mut earlier, caches) = (new(&Caches::new(0, false)), Caches::new(1 << 20, true));
+    earlier.put((0..100).map(key), b"value");
+    let mut store = Store::open(earlier.backend.clone(), &caches);
+    store.keys(&KeyRange::all(), false, 0);
+    settle(&caches);
+    let mut txn = store.writer.begin();
+    txn.delete(&key(0)).unwrap();
+    txn.finish();
+    store.writer.commit_into(1, &mut earlier.writer).unwrap();
+    assert!(list(&mut store, 0, 100, b"value") > 0);
+}

@@ -12,7 +12,7 @@ use daymark_storage::backend::{Backend, Family, MemBackend, Span, WriteBatch, fo
 use daymark_storage::mvcc::hash::{self, verify};
 use daymark_storage::mvcc::layout::{self, Meta, Record, Value};
 use daymark_storage::mvcc::{
-    Caches, Indexer, KeyRange, Keyspace, Pin, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Writer,
+    Caches, Indexer, KeyRange, Keyspace, Pin, RangeEnd, RangeOptions, ReadError, Revision, TxnChanges, Waiting, Writer,
 };
 use daymark_test_support::{seeds, setting, size};
 
@@ -37,6 +37,8 @@ trait Store {
     fn crash(&mut self);
     /// Lets the backend do all of its background work.
     fn settle(&self);
+    /// Sets whether the backend refuses writes that must not wait.
+    fn stall(&self, _is_stalled: bool) {}
     /// Copies all rows into `copy`, and goes on with that. Returns false if it cannot.
     fn adopt(&mut self, _copy: &Arc<MemBackend>) -> bool {
         false
@@ -53,6 +55,10 @@ impl Store for MemStore {
     }
 
     fn reopen(&mut self) {}
+
+    fn stall(&self, is_stalled: bool) {
+        self.backend.set_slow(is_stalled);
+    }
 
     fn adopt(&mut self, copy: &Arc<MemBackend>) -> bool {
         let mut batch = WriteBatch::default();
@@ -375,13 +381,19 @@ impl Run {
         let (keyspace, writer) = self.open.as_mut().unwrap();
         let before = (keyspace.current_revision(), keyspace.compact_revision());
         let applied = LogId { term: 1, index: self.log.len() as u64 };
-        writer.commit(applied).unwrap();
-        assert_eq!((keyspace.current_revision(), keyspace.compact_revision()), before, "commit does not publish");
-        if before.0 >= before.1 {
-            // Readers at the old revision do not see commits that are not published.
+        // Readers at the old revision see neither a batch that waits for the backend, nor one that is not published.
+        let expected = self.model.range(&KeyRange::all(), &RangeOptions::default(), before.0);
+        for waiting in [Waiting::Forbidden, Waiting::Allowed] {
+            self.store.stall(waiting == Waiting::Forbidden);
+            let is_written = writer.commit_with_log(applied, u64::MAX, waiting).unwrap();
+            self.store.stall(false);
+            assert_eq!((keyspace.current_revision(), keyspace.compact_revision()), before, "commit does not publish");
+            self.indexer.as_mut().map(|indexer| indexer.step(30));
             let read = keyspace.read(before.0).unwrap();
-            let expected = self.model.range(&KeyRange::all(), &RangeOptions::default(), before.0);
             assert_eq!(read.range(&KeyRange::all(), &RangeOptions::default()).unwrap(), expected);
+            if is_written {
+                break;
+            }
         }
         writer.publish();
         assert_eq!(keyspace.current_revision(), self.model.revision);

@@ -187,7 +187,7 @@ impl SizeMeter<'_> {
             && self.keyspace.usage().large_inline_values == 0
         {
             let wanted = ranges.iter().map(|range| warm::Wanted { tenant: None, key: &range.start, with_value: false });
-            warm::keys(&*self.keyspace.backend(), &wanted.collect::<Vec<_>>());
+            warm::keys(self.keyspace, &wanted.collect::<Vec<_>>());
         }
     }
 }

@@ -220,7 +220,7 @@ impl Applier {
                 let is_watched =
                     |key: &[u8]| self.published.mailboxes.iter().any(|mailbox| mailbox.wants_previous(key));
                 let next = std::iter::once(&entry).chain(entries.as_slice());
-                warmed = warm::entries(&*self.zero.writer.keyspace().backend(), next, is_watched);
+                warmed = warm::entries(self.zero.writer.keyspace(), next, is_watched);
             }
             warmed = warmed.saturating_sub(1);
             if let EntryBody::Commands { bytes, .. } = &entry.body {

@@ -7,7 +7,7 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::{self, Command};
 use daymark_core::messages::all_ops;
 use daymark_raft::{Committed, EntryBody};
-use daymark_storage::backend::Backend;
+use daymark_storage::mvcc::Keyspace;
 use daymark_storage::mvcc::warm::{self, Wanted};
 
 /// About so many keys are read at a time. They have to stay in the cache until they are used.
@@ -16,7 +16,7 @@ const KEYS: usize = 512;
 /// Warms the keys of the first of `entries`, and returns how many entries that were. `is_watched` tells whether the
 /// events outside the tenants need the replaced value of a key.
 pub(super) fn entries<'a>(
-    backend: &dyn Backend,
+    keyspace: &Keyspace,
     entries: impl Iterator<Item = &'a Committed>,
     is_watched: impl Fn(&[u8]) -> bool,
 ) -> usize {
@@ -38,7 +38,7 @@ pub(super) fn entries<'a>(
         }
     }
     let wanted = keys.iter().map(|(tenant, key, with_value)| Wanted { tenant: *tenant, key, with_value: *with_value });
-    warm::keys(backend, &wanted.collect::<Vec<_>>());
+    warm::keys(keyspace, &wanted.collect::<Vec<_>>());
     count
 }
 
