@@ -192,7 +192,13 @@ impl ReadTxn {
         visit: &mut dyn FnMut(&[u8], KvRef<'_>) -> ControlFlow<()>,
     ) -> ReadResult<()> {
         let visit = &mut |key: &[u8], meta: &Meta, value: Value<'_>| Ok(visit(key, KvRef::new(meta, value)));
-        scan(&self.source(), range, Direction::Forward, self.revision, visit)
+        // A delete is measured with this, and apply then finds its records where this has found them.
+        match range.end {
+            RangeEnd::Point => {
+                scan_through_caches(&self.source(), (range, Direction::Forward), self.revision, true, visit)
+            }
+            _ => scan(&self.source(), range, Direction::Forward, self.revision, visit),
+        }
     }
 
     fn source(&self) -> Source<'_> {

@@ -74,7 +74,11 @@ impl Kv {
         for branch in &branches {
             let mut bytes = 0;
             for list in branch.iter().flatten() {
-                bytes += self.reader.range(&list.request).await?.encoded_len();
+                bytes += match self.reader.range(&list.request).await {
+                    // Apply refuses these if it takes this branch.
+                    Err(Error::Compacted | Error::FutureRevision) => 0,
+                    reply => reply?.encoded_len(),
+                };
             }
             if bytes > self.reader.pairs_bytes_max() {
                 return Err(Error::ResponseTooLarge(bytes, self.reader.pairs_bytes_max()));

@@ -41,6 +41,10 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take to read the end of its last response.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A client that leaves so much of one line unread for so long is disconnected if others wait for that memory.
+const LONG_LINE_BYTES: usize = 256 << 10;
+const LONG_LINE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The state that an HTTP/1 connection shares with the module `routes`. Each connection has one `Http1Exchange` and
 /// passes it to `routes` with every request. The code that answers the request sets the fields, and the connection
 /// reads them.
@@ -163,6 +167,9 @@ struct SocketState {
     /// The timer that runs while the client reads nothing.
     unread: Option<Pin<Box<Sleep>>>,
     unread_timeout: Duration,
+    /// Whether the last write was of a long line, and for how long the client has read nothing.
+    has_long_line: bool,
+    unread_for: Duration,
     /// The bytes that were written since the connection last let others run.
     turn_bytes: usize,
 }
@@ -177,6 +184,8 @@ impl Http1Socket {
             memory,
             unread: None,
             unread_timeout,
+            has_long_line: false,
+            unread_for: Duration::ZERO,
             turn_bytes: 0,
         })))
     }
@@ -231,13 +240,16 @@ impl Http1Socket {
         let state = &mut *self.0.borrow_mut();
         let written = write(Pin::new(&mut state.socket), cx);
         if written.is_ready() {
-            state.unread = None;
+            (state.unread, state.unread_for) = (None, Duration::ZERO);
             return written;
         }
         loop {
-            let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(state.unread_timeout)));
+            let interval = state.unread_timeout.min(LONG_LINE_TIMEOUT);
+            let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(interval)));
             std::task::ready!(timer.as_mut().poll(cx));
-            if state.must_be_read || state.memory.is_tight() {
+            state.unread_for += interval;
+            let is_late = state.unread_for >= state.unread_timeout && (state.must_be_read || state.memory.is_tight());
+            if is_late || (state.has_long_line && state.memory.kept.has_waiters()) {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             state.unread = None;
@@ -267,6 +279,7 @@ impl AsyncWrite for Http1Socket {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.0.borrow_mut().has_long_line = parts.iter().any(|part| part.len() >= LONG_LINE_BYTES);
         self.poll_write_data(cx, |socket, cx| socket.poll_write_vectored(cx, parts))
     }
 
@@ -290,6 +303,18 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_long_line_soon_gives_way_to_others() {
+        let (memory, line) = (Arc::new(ResponseMemory::new(1)), vec![0; 8 << 20]);
+        let (_other, socket) = UnixStream::pair().expect("sockets");
+        let (mut socket, _held) =
+            (Http1Socket::new(Box::new(socket), Bytes::new(), memory.clone()), memory.kept.count(1));
+        tokio::select! {
+            () = async { while socket.write_vectored(&[IoSlice::new(&line)]).await.is_ok() {} } => {}
+            _ = timeout(Duration::from_secs(30), memory.kept.reserve(Default::default(), 1)) => panic!("it holds on"),
+        }
+    }
 
     #[test]
     fn a_client_must_read_answers_that_take_memory() {
