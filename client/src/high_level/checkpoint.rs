@@ -26,7 +26,7 @@ use super::{
     entry::{Entry, Key},
     events::{Event, verify},
     failure::Error,
-    feed::{SILENCE_MAX, bookmark_name},
+    feed::{SILENCE_MAX, bookmark_name, find_bookmark},
     namespace::{Namespace, revision_of},
     read::Listing,
     task::lock,
@@ -156,7 +156,7 @@ impl Checkpoint {
     pub(super) async fn load(&mut self, is_replaced: bool) -> Result<(Listing, Option<ListReason>), Error> {
         self.unsaved = Arc::default();
         let mut failures = 0;
-        let reason = loop {
+        let mut reason = loop {
             let (bookmark, current) = match self.find().await {
                 Ok(_) if is_replaced => break ListReason::OtherHistory,
                 Ok(found) => found,
@@ -174,16 +174,19 @@ impl Checkpoint {
                 Err(error) => return Err(error),
             }
         };
-        if reason == ListReason::NoCheckpoint {
-            tracing::info!(prefix = %self.prefix, bookmark = self.name, "listing all keys, because {reason}");
-        } else {
-            tracing::warn!(prefix = %self.prefix, bookmark = self.name, "listing all keys, because {reason}");
-        }
         // The bookmark comes first, so that it holds every change after the list.
         let created = match self.create_bookmark().await {
             Err(invalid @ Error::Refused { code: Code::InvalidArgument, .. }) => return Err(invalid),
             created => created,
         };
+        if reason == ListReason::BookmarkLost && matches!(created, Err(Error::Refused { .. })) {
+            reason = ListReason::BookmarkRefused;
+        }
+        if reason == ListReason::NoCheckpoint {
+            tracing::info!(prefix = %self.prefix, bookmark = self.name, "listing all keys, because {reason}");
+        } else {
+            tracing::warn!(prefix = %self.prefix, bookmark = self.name, "listing all keys, because {reason}");
+        }
         let listing = self.namespace.list(&self.prefix).await?;
         self.saved = async { self.save_all(created?, listing.clone()).await }.await;
         Ok((listing, Some(reason)))
@@ -270,8 +273,9 @@ impl Checkpoint {
         read.await
     }
 
-    /// Replaces any bookmark of this name with a new one.
+    /// Replaces any bookmark of this name with a new one, which takes over its lease.
     async fn create_bookmark(&self) -> Result<Bookmark, Error> {
+        let old = self.namespace.caller.persist(|| find_bookmark(&self.namespace, &self.name)).await?;
         match self.write("BookmarkDelete", DeleteRequest { name: self.name.clone() }).await {
             Ok(_) | Err(Error::Refused { code: Code::NotFound, .. }) => {}
             Err(error) => return Err(error),
@@ -281,6 +285,13 @@ impl Checkpoint {
         let max_lag = Some(Lag { seconds: 2 * LEASE_TTL_SECS, ..Lag::default() });
         let mut request = CreateRequest { name: self.name.clone(), key, range_end, max_lag, ..Default::default() };
         self.write("BookmarkCreate", request.clone()).await?;
+        request.lease = old.map_or(0, |old| old.lease);
+        // The old lease may have ended meanwhile.
+        if request.lease != 0
+            && let Ok(created) = self.write("BookmarkCreate", request.clone()).await
+        {
+            return Ok(created.bookmark.unwrap_or_default());
+        }
         request.lease = self.write("LeaseGrant", LeaseGrantRequest { ttl: LEASE_TTL_SECS, id: 0 }).await?.id;
         Ok(self.write("BookmarkCreate", request).await?.bookmark.unwrap_or_default())
     }

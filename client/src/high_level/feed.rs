@@ -35,6 +35,10 @@ const POSITIONS: &str = ".feed/";
 /// The most events in a batch. Three writes for each event still fit into the server's default limit of 128 operations
 /// in a transaction.
 const BATCH_EVENTS_MAX: usize = 32;
+/// The most bytes of keys and values in a batch of several events, so that copies of them fit into one request.
+const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The search for a missed change reads this many changed keys, because some may be positions.
+const CHANGED_KEYS_MAX: i64 = 1000;
 /// Time without a response after which the feed opens another stream, because its member may be frozen.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A quiet range has a response at this interval, so that its stream stays open.
@@ -87,7 +91,7 @@ impl Namespace {
 /// answer or a conflict with a second copy, the consumer calls `next` again and gets what is still to do.
 ///
 /// The feed's [bookmark](crate::bookmark) makes the cluster keep up to 256 MiB of unhandled events, even if their
-/// revisions are compacted.
+/// revisions are compacted. A bookmark that exists already keeps its options.
 ///
 /// If the cluster goes back to a copy of its data directory, the position and the consumer's writes go back with it.
 /// The feed then logs a warning, drops the events that it has received, and continues at that position.
@@ -127,10 +131,14 @@ pub struct Feed {
     received: VecDeque<(EventId, Event)>,
     /// Identifies the last events that were received. Its revision is 0 if there were none.
     seen: Fingerprint,
+    /// The last revision that this copy of the consumer has acknowledged.
+    acknowledged: i64,
     /// The id of the cluster at the last read of the position.
     cluster_id: u64,
     /// The end of the last batch that was returned.
     returned: Option<EventId>,
+    /// Whether `watcher` has returned a response. Until then, it has nothing to acknowledge.
+    has_response: bool,
     /// Broken streams since the last response.
     failures: u32,
     /// How long the next response may take. It begins at [`SILENCE_MAX`], and doubles with each timeout until a
@@ -143,6 +151,7 @@ pub struct Feed {
 #[non_exhaustive]
 pub struct Batch {
     /// Between 1 and 32 events, in order. Their keys differ, because a transaction may write a key only once.
+    /// Several events have at most 256 KiB of keys and values together.
     pub events: Vec<Event>,
     namespace: Namespace,
     position_key: Key,
@@ -192,13 +201,16 @@ impl Feed {
         let range = KeyRange::Prefix(namespace.full_key(&prefix));
         let ((key, range_end), position_key) = (range.into_wire(), Key::new(format!("{POSITIONS}{name}")));
         let name = bookmark_name(&namespace, &name);
+        let has_position = namespace.get(&position_key).await?.is_some();
+        let existing = find_bookmark(&namespace, &name).await?;
         // A backup has the position but no bookmarks, and in Daymark 0.2.0 ids count from 1 again after a restore. So a
         // new bookmark could get the id of the missing one, and a running copy of the consumer would take it for its
         // own.
-        if namespace.get(&position_key).await?.is_some() && !has_bookmark(&namespace, &name).await? {
+        if has_position && existing.is_none() {
             return Err(Error::Compacted);
         }
-        let request = CreateRequest { name, key, range_end, ..Default::default() };
+        let Bookmark { prev_kv, lease, max_lag, .. } = existing.unwrap_or_default();
+        let request = CreateRequest { name, key, range_end, prev_kv, lease, max_lag, ..Default::default() };
         // A repetition has no further effect, so it is sent as a read.
         let created = namespace.caller.call("BookmarkCreate", Effect::Read, request).await?;
         let bookmark = created.bookmark.unwrap_or_default();
@@ -208,7 +220,7 @@ impl Feed {
             Ok(_) | Err(Error::Conflict(_)) => {}
             Err(error) => return Err(error),
         }
-        let watcher = watch(&namespace, &bookmark);
+        let watcher = watch(&namespace, &bookmark, 0);
         let mut feed = Self {
             namespace,
             prefix,
@@ -218,8 +230,10 @@ impl Feed {
             watcher,
             received: VecDeque::new(),
             seen: Fingerprint::default(),
+            acknowledged: 0,
             cluster_id: 0,
             returned: None,
+            has_response: false,
             failures: 0,
             silence_max: SILENCE_MAX,
         };
@@ -267,9 +281,9 @@ impl Feed {
     /// without loss.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if events are missing: the consumer lagged too far, the feed was deleted, or the cluster
-    /// was restored from a backup. The error persists until [`Namespace::delete_feed`] is called. Other
-    /// errors mean that the server refuses the feed.
+    /// [`Error::Compacted`] if events are missing: the consumer lagged too far, the feed was deleted, another
+    /// program has acknowledged them, or the cluster was restored from a backup. Call [`Namespace::delete_feed`] to
+    /// begin again. Other errors mean that the server refuses the feed.
     pub async fn next(&mut self) -> Result<Batch, Error> {
         loop {
             let (guard, handled) = self.read_position().await?;
@@ -286,12 +300,75 @@ impl Feed {
                     self.returned = Some(batch.end.1);
                     return Ok(batch);
                 }
-                self.watcher.acknowledge();
+                if self.has_response {
+                    self.watcher.acknowledge();
+                    self.acknowledged = self.watcher.revision();
+                } else {
+                    Box::pin(self.resume()).await?;
+                }
                 if !self.receive().await? {
                     break self.reopen();
                 }
             }
         }
+    }
+
+    /// Starts the watcher after the bookmark, unless that would skip a change.
+    async fn resume(&mut self) -> Result<(), Error> {
+        let found = self.namespace.caller.persist(|| find_bookmark(&self.namespace, &self.bookmark.name)).await?;
+        let live = found.filter(|found| found.id == self.bookmark.id && found.state() != State::Lost);
+        let revision = live.ok_or(Error::Compacted)?.revision;
+        // A second copy moves the position before the bookmark, so they are read in the opposite order.
+        let (_, handled) = self.read_position().await?;
+        let after = if handled == UNSTARTED { self.create_revision } else { handled.0 };
+        if revision > after.max(self.acknowledged) && self.has_dropped_changes(after, revision).await? {
+            tracing::warn!(feed = self.bookmark.name, "another program has acknowledged unhandled events");
+            return Err(Error::Compacted);
+        }
+        // A call of `next` that was dropped may have opened this stream already.
+        if self.watcher.revision() != revision {
+            self.watcher = watch(&self.namespace, &self.bookmark, revision + 1);
+        }
+        Ok(())
+    }
+
+    /// Whether a key is known to have changed in the acknowledged revisions `after + 1..=through`.
+    async fn has_dropped_changes(&self, after: i64, through: i64) -> Result<bool, Error> {
+        let probe = watch(&self.namespace, &self.bookmark, after + 1).next_unless_silent(SILENCE_MAX).await;
+        if matches!(probe, Some(Ok(Some(_)))) {
+            return Ok(false);
+        }
+        // A refusal proves nothing. The events may be those of positions, and Daymark 0.5.0 does not record that
+        // acknowledged revisions were empty. So the keys decide.
+        let caller = &self.namespace.caller;
+        let prefix = self.namespace.full_key(&self.prefix);
+        let positions = self.namespace.full_key(POSITIONS);
+        let has_positions = positions.starts_with(&prefix) || prefix.starts_with(&positions);
+        let (key, range_end) = KeyRange::Prefix(prefix).into_wire();
+        let request = RangeRequest {
+            key,
+            range_end,
+            keys_only: true,
+            limit: CHANGED_KEYS_MAX,
+            min_mod_revision: after + 1,
+            max_mod_revision: through,
+            ..Default::default()
+        };
+        let mut count_before = 0;
+        // The current state comes last, for the case that the other two are compacted.
+        for revision in [after, through, 0] {
+            let request = RangeRequest { revision, count_only: revision == after, ..request.clone() };
+            match caller.persist(|| caller.range(request.clone())).await {
+                Ok(before) if revision == after => count_before = before.count,
+                Ok(changed) => {
+                    let has_deletion = revision == through && changed.count < count_before && !has_positions;
+                    return Ok(has_deletion || changed.kvs.iter().any(|pair| !pair.key.starts_with(&positions)));
+                }
+                Err(Error::Compacted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
     }
 
     /// Whether the cluster is known to have the events that were received. Logs a warning if it has others.
@@ -335,7 +412,11 @@ impl Feed {
 
     fn batch(&self, guard: i64) -> Option<Batch> {
         let mut keys = HashSet::new();
-        let fitting = self.received.iter().take(BATCH_EVENTS_MAX).take_while(|(_, event)| keys.insert(&event.key));
+        let mut bytes = 0;
+        let fitting = self.received.iter().take(BATCH_EVENTS_MAX).take_while(|(_, event)| {
+            bytes += event.key.len() + event.entry.as_ref().map_or(0, |entry| entry.value.len());
+            (keys.is_empty() || bytes <= BATCH_BYTES_MAX) && keys.insert(&event.key)
+        });
         let (ids, events): (Vec<_>, _) = fitting.cloned().unzip();
         let (namespace, position_key) = (self.namespace.clone(), self.position_key.clone());
         Some(Batch { events, namespace, position_key, guard, end: (self.bookmark.id, *ids.last()?) })
@@ -360,13 +441,13 @@ impl Feed {
         };
         if update.is_ok() {
             (self.silence_max, self.failures) = (SILENCE_MAX, 0);
+            self.has_response = true;
         }
         let events = match update {
             Ok(Update::Events(events)) => events,
             Ok(Update::Progress(_)) => return Ok(true),
-            // A stream that resumes is also refused if a second copy has acknowledged more. A new stream is not.
-            Err(error) if must_list_again(&error) && self.watcher.revision() == 0 => return Err(Error::Compacted),
             Err(error) if !must_list_again(&error) => return Err(Error::of_read(error)),
+            // A second copy may have acknowledged more. `resume` finds out whether events are missing.
             Err(_) => return Ok(false),
         };
         self.seen = Fingerprint::of(self.cluster_id, 0, &[]);
@@ -382,20 +463,21 @@ impl Feed {
     }
 
     fn reopen(&mut self) {
-        self.watcher = watch(&self.namespace, &self.bookmark);
+        self.watcher = watch(&self.namespace, &self.bookmark, 0);
+        self.has_response = false;
         self.received.clear();
     }
 }
 
-fn watch(namespace: &Namespace, bookmark: &Bookmark) -> BookmarkWatcher {
-    Bookmarks::new(namespace.caller.pool.clone()).watch(bookmark).with_progress(PROGRESS_INTERVAL)
+fn watch(namespace: &Namespace, bookmark: &Bookmark, start_revision: i64) -> BookmarkWatcher {
+    Bookmarks::new(namespace.caller.pool.clone()).watch_from(bookmark, start_revision).with_progress(PROGRESS_INTERVAL)
 }
 
-/// Whether a bookmark with this name exists, even a lost one.
-async fn has_bookmark(namespace: &Namespace, name: &str) -> Result<bool, Error> {
+/// Returns the bookmark with this name, even a lost one.
+pub(super) async fn find_bookmark(namespace: &Namespace, name: &str) -> Result<Option<Bookmark>, Error> {
     match namespace.caller.call("BookmarkList", Effect::Read, ListRequest { name: name.to_owned() }).await {
-        Ok(_) => Ok(true),
-        Err(Error::Refused { code: Code::NotFound, .. }) => Ok(false),
+        Ok(mut found) => Ok(found.bookmarks.pop()),
+        Err(Error::Refused { code: Code::NotFound, .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -195,3 +195,32 @@ async fn a_checkpoint_is_private() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn listing_again_takes_no_second_lease() {
+    run(async {
+        let site = Site::start().await;
+        site.open(Some(ListReason::NoCheckpoint)).await;
+        fs::remove_file(site.file()).unwrap();
+        site.open(Some(ListReason::NoCheckpoint)).await;
+        let leases = site.server.client().lease().list().await.unwrap().leases;
+        assert_eq!(leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [site.bookmark().await.lease]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_store_says_that_it_gets_no_new_bookmark() {
+    run(async {
+        let site = Site::start().await;
+        site.open(Some(ListReason::NoCheckpoint)).await;
+        let bookmarks = site.server.client().bookmarks();
+        bookmarks.delete(BOOKMARK).await.unwrap();
+        // A key may be in only eight ranges.
+        for prefix in (1..=8).map(|length| &"team/jobs"[..length]) {
+            bookmarks.create(prefix, KeyRange::prefix(prefix), Default::default()).await.unwrap();
+        }
+        site.open(Some(ListReason::BookmarkRefused)).await;
+    })
+    .await;
+}

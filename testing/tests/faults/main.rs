@@ -1,6 +1,7 @@
 //! Servers and links, and the client library behind them.
 
 mod checkpoints;
+mod feeds;
 mod library;
 mod links;
 mod released;
