@@ -4,7 +4,10 @@ use daymark_api::{
     daymark::v1::{self, watch_request::Request},
     etcdserverpb as pb,
 };
-use daymark_tests::command::Run;
+use daymark_tests::{
+    command::{Run, Running},
+    wait::eventually_async,
+};
 
 use super::{connect, members, ok, texts};
 
@@ -91,4 +94,16 @@ async fn events_are_acknowledged_only_if_the_program_succeeds() {
     watch(&["false"]).expect(1, &["revision 5 is not acknowledged"]);
     watch(&["true"]).expect(0, &[]);
     assert_eq!(ok(&cluster, "bookmark watch one --peek"), "");
+}
+
+#[tokio::test]
+async fn a_program_is_signalled_and_keeps_its_whole_input() {
+    let cluster = members(1).start();
+    ok(&cluster, "bookmark create one a");
+    connect(&cluster, 0).await.put("a", &"v".repeat(1_200_000)).await;
+    let script = "trap 'wc -c; exit' TERM; echo started; for _ in $(seq 600); do sleep 0.1; done";
+    let mut watch = Running::start(cluster.command(0, "bookmark watch one").args(["--", "sh", "-c", script]));
+    watch.says("started", 1).await;
+    watch.terminate();
+    eventually_async("the program has read all", async || watch.said().contains("1200007")).await;
 }

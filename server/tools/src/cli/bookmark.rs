@@ -6,9 +6,12 @@
 //! no event. See `docs/guides/bookmarks.md`.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::process::{self, Child, Stdio};
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::process::{self, Child};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -22,12 +25,16 @@ use daymark_client::{ClientError, KeyRange};
 use daymark_core::text;
 use daymark_core::values::duration_text;
 use indicatif::BinaryBytes;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::data::printer::Printer;
 use super::output::{self, Form};
 use crate::client_flags::{ClientFlags, duration, new_client};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub struct BookmarkArgs {
@@ -173,12 +180,11 @@ impl BookmarkArgs {
         loop {
             match watcher.next().await? {
                 Update::Events(events) if !program.is_empty() => {
-                    let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
                     for events in events.chunk_by(|one, next| revision_of(one) == revision_of(next)) {
                         let revision = revision_of(&events[0]);
                         let handled = run_program(program, self.events_text(events)?).await;
                         handled.with_context(|| format!("revision {revision} is not acknowledged"))?;
-                        bookmarks.advance(&bookmark, revision).await?;
+                        acknowledge(bookmarks, &bookmark, events).await?;
                     }
                 }
                 Update::Events(events) => {
@@ -223,15 +229,40 @@ async fn print(text: Vec<u8>) -> anyhow::Result<()> {
     Ok(tokio::task::spawn_blocking(move || io::stdout().write_all(&text).and_then(|()| io::stdout().flush())).await??)
 }
 
+fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+}
+
+/// Acknowledges `handled`, the events of one revision, and waits out outages. Fails if that would drop other events,
+/// because the cluster has gone back to a copy of its data.
+async fn acknowledge(bookmarks: &Bookmarks, bookmark: &Bookmark, handled: &[Event]) -> anyhow::Result<()> {
+    let revision = revision_of(&handled[0]);
+    loop {
+        let mut held = bookmarks.peek(bookmark).next().await?.unwrap_or_default();
+        held.retain(|event| revision_of(event) <= revision);
+        ensure!(
+            held.is_empty() || held.iter().map(|event| &event.kv).eq(handled.iter().map(|event| &event.kv)),
+            "revision {revision} is not acknowledged: the history of the cluster was replaced; run the command again"
+        );
+        match bookmarks.advance(bookmark, revision).await {
+            Err(error) if error.is_transient() => tokio::time::sleep(RETRY_PAUSE).await,
+            outcome => return Ok(outcome.map(drop)?),
+        }
+    }
+}
+
 /// Runs `program`, which must not be empty, with `input` on its standard input. Fails unless it exits with 0.
 async fn run_program(program: &[OsString], input: Vec<u8>) -> anyhow::Result<()> {
     let name = program[0].display();
     let mut exits = signal(SignalKind::child())?;
-    let child = process::Command::new(&program[0]).args(&program[1..]).stdin(Stdio::piped()).spawn();
-    let mut child = KillOnDrop(child.with_context(|| format!("cannot run {name}"))?);
-    let mut stdin = child.0.stdin.take().expect("it is a pipe");
-    // Only the exit status counts, because a program need not read its input.
-    tokio::task::spawn_blocking(move || stdin.write_all(&input));
+    // A pipe would end early if this process died, and the program would take a part of the revision for all of it.
+    let stdin = File::from(memfd_create("events", MemfdFlags::CLOEXEC)?);
+    stdin.write_all_at(&input, 0)?;
+    let mut command = process::Command::new(&program[0]);
+    command.args(&program[1..]).stdin(stdin);
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };
+    let mut child = KillOnDrop(command.spawn().with_context(|| format!("cannot run {name}"))?);
     loop {
         if let Some(status) = child.0.try_wait()? {
             ensure!(status.success(), "{name} failed ({status})");

@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    path::Path,
     process::Command,
     sync::{
         Arc,
@@ -14,7 +15,7 @@ use std::{
 use daymark_client::{
     Change, Client, Config, Error, Feed, KeyRange, auth::Access, bookmark::must_list_again, watch::Update,
 };
-use daymark_tests::{cluster::Cluster, process::Program, wait::eventually_async};
+use daymark_tests::{cluster::Cluster, command::Running, process::Program, wait::eventually_async};
 
 use super::{LONG, client_behind_link, members, pairs, run, set};
 
@@ -187,6 +188,53 @@ async fn a_waiting_feed_skips_nothing_of_a_replaced_history() {
         };
         let (batch, ()) = tokio::join!(feed.next(), replace);
         assert_eq!(batch.unwrap().events[0].key, "jobs/b");
+    })
+    .await;
+}
+
+/// Runs a program for the event of `jobs/a`, which does not end until the file `hold` is removed.
+async fn hold_program(cluster: &Cluster, hold: &Path) -> Running {
+    fs::write(hold, "").unwrap();
+    let script = r#"cat; while [ -e "$0" ]; do sleep 0.1; done"#;
+    let mut command = cluster.command(0, "bookmark watch copy");
+    let mut watch = Running::start(command.args(["--", "sh", "-c", script]).arg(hold));
+    watch.says("jobs/a", 1).await;
+    watch
+}
+
+#[tokio::test]
+async fn a_program_acknowledges_only_its_own_history() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = members(&program, 1).start();
+        cluster.ask(0, "bookmark create copy jobs/ --prefix").expect(0, &[]);
+        save(&mut cluster).await;
+        set(&cluster.client(), "jobs/a", "lost").await;
+        let hold = cluster.data_dir(0).with_extension("hold");
+        let mut watch = hold_program(&cluster, &hold).await;
+        roll_back(&mut cluster).await;
+        set(&cluster.client(), "jobs/b", "new").await;
+        fs::remove_file(hold).unwrap();
+        assert_eq!(watch.end().await.code(), Some(1));
+        cluster.ask(0, "bookmark watch copy --peek").expect(0, &["jobs/b"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_program_may_end_during_an_outage() {
+    run(Program::daymark(), async |program| {
+        let mut cluster = members(&program, 1).start();
+        cluster.ask(0, "bookmark create copy jobs/ --prefix").expect(0, &[]);
+        set(&cluster.client(), "jobs/a", "").await;
+        let hold = cluster.data_dir(0).with_extension("hold");
+        let mut watch = hold_program(&cluster, &hold).await;
+        cluster.kill(0);
+        fs::remove_file(hold).unwrap();
+        // The outage outlasts the retries of a single request.
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        cluster.restart_async(0).await;
+        set(&cluster.client(), "jobs/b", "").await;
+        watch.says("jobs/b", 1).await;
     })
     .await;
 }
