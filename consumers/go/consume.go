@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"daymark/bookmarks/daymarkpb"
 )
@@ -26,10 +27,12 @@ const (
 	// Three writes for each event still fit into the default limit of 128 operations in a transaction.
 	batchEventsMax = 32
 	pageKeysMax    = 256
+	// Copies of a batch's keys and values fit into one request several times.
+	batchBytesMax = 256 << 10
 )
 
-// ErrLost means that events are missing: the bookmark exceeded its maximum lag or was deleted, or the cluster was
-// restored from a backup. It persists until [Delete] is called.
+// ErrLost means that events are missing: the bookmark exceeded its maximum lag or was deleted, another program has
+// acknowledged them, or the cluster was restored from a backup. Call [Delete] to begin again.
 var ErrLost = errors.New("the bookmark is lost")
 
 // A Handler processes a batch. Calls never overlap.
@@ -42,8 +45,8 @@ type Handler func(ctx context.Context, batch *Batch) error
 // once, and all other effects at least once.
 //
 // Consume waits out outages, and logs them with the client's logger. It also continues at the stored position if handle
-// returns [ErrConflict] or a transient gRPC error. It returns any other error of handle, the error of ctx, [ErrLost],
-// or the error with which the cluster refuses it.
+// returns [ErrConflict], a timeout or a transient gRPC error, and with smaller batches if a request is too large. It
+// returns any other error of handle, the error of ctx, [ErrLost], or the error with which the cluster refuses it.
 //
 // The user must be allowed to read the prefix, and to read and write ".feed/NAME". Keys are absolute, even if the
 // client's KV has a namespace.
@@ -61,13 +64,19 @@ func Consume(ctx context.Context, client *clientv3.Client, name, prefix string, 
 		if errors.Is(err, ErrConflict) || isTransient(err) {
 			err = c.pause(ctx, err)
 		}
+		if errors.Is(err, ErrLost) {
+			return fmt.Errorf("consumer %q: %w; to begin again, call bookmarks.Delete, or delete the bookmark and the key %q",
+				name, err, c.positionKey)
+		}
 		if err != nil {
+			c.acknowledgePosition(ctx)
 			return fmt.Errorf("consumer %q: %w", name, err)
 		}
 	}
 }
 
 // Delete removes a consumer's bookmark and position, if they exist. Its next [Consume] begins with the existing keys.
+// The bookmark's options are deleted with it.
 func Delete(ctx context.Context, client *clientv3.Client, name string) error {
 	c := newConsumer(client, name)
 	// The bookmark goes first, so that a half-deleted consumer still reports ErrLost.
@@ -94,6 +103,10 @@ type consumer struct {
 	// What positionKey held when it was last read or written, and its mod revision.
 	position         position
 	positionRevision int64
+	// The create revision of positionKey.
+	createRevision int64
+	// The most events in a batch. It is halved when a handler's request is too large.
+	eventsMax int
 	// How long a watch may be silent. It doubles with each timeout, because a fragment is slow on a narrow link.
 	silenceMax time.Duration
 }
@@ -106,6 +119,7 @@ func newConsumer(client *clientv3.Client, name string) *consumer {
 		name:        name,
 		positionKey: positionsPrefix + name,
 		silenceMax:  timeoutMin,
+		eventsMax:   batchEventsMax,
 	}
 }
 
@@ -115,10 +129,14 @@ func (c *consumer) resume(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	// The bookmark is older than the position, and the consumer does not move it during the list.
+	if c.position.nextKey != nil && bookmark.Revision >= c.createRevision {
+		return errOvertaken
+	}
 	if err := c.list(ctx, bookmark.Revision); err != nil {
 		return err
 	}
-	return c.watch(ctx)
+	return c.watch(ctx, bookmark.Revision)
 }
 
 // open returns the bookmark and reads the position. It creates them only for a new consumer, so that no loss is hidden.
@@ -211,14 +229,15 @@ func (c *consumer) deliverPage(ctx context.Context, page *clientv3.GetResponse, 
 	var events []*clientv3.Event
 	end := position{bookmarkID: c.bookmarkID}
 	for _, pair := range page.Kvs {
-		if len(events) == batchEventsMax {
+		event := &clientv3.Event{Type: mvccpb.Event_PUT, Kv: pair}
+		if !c.fits(events, event) {
 			if err := c.deliver(ctx, events, end); err != nil {
 				return err
 			}
 			events = nil
 		}
 		if pair.ModRevision <= revision && !isPosition(pair.Key) {
-			events = append(events, &clientv3.Event{Type: mvccpb.Event_PUT, Kv: pair})
+			events = append(events, event)
 		}
 		end.nextKey = append(bytes.Clone(pair.Key), 0)
 	}
@@ -238,7 +257,10 @@ func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Ev
 		if isPosition(event.Kv.Key) {
 			continue
 		}
-		if len(events) == batchEventsMax || keys[string(event.Kv.Key)] {
+		if !c.fits(events, event) || keys[string(event.Kv.Key)] {
+			if event.Kv.ModRevision > end.handled.revision {
+				end.handled = endOf(end.handled.revision)
+			}
 			if err := c.deliver(ctx, events, end); err != nil {
 				return err
 			}
@@ -254,14 +276,33 @@ func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Ev
 	if len(events) == 0 {
 		return nil
 	}
+	end.handled = endOf(end.handled.revision)
 	return c.deliver(ctx, events, end)
+}
+
+// fits reports whether a batch with these events has room for the next one.
+func (c *consumer) fits(events []*clientv3.Event, next *clientv3.Event) bool {
+	size := eventBytes(next)
+	for _, event := range events {
+		size += eventBytes(event)
+	}
+	return len(events) == 0 || len(events) < c.eventsMax && size <= batchBytesMax
+}
+
+func eventBytes(event *clientv3.Event) int {
+	return len(event.Kv.Key) + len(event.Kv.Value) + len(event.PrevKv.GetValue())
 }
 
 // deliver calls the handler, and succeeds only if the stored position is end afterwards.
 func (c *consumer) deliver(ctx context.Context, events []*clientv3.Event, end position) error {
 	batch := c.newBatch(events, end)
 	if len(events) > 0 {
-		if err := c.handle(ctx, batch); err != nil {
+		err := c.handle(ctx, batch)
+		if isTooLarge(err) && len(events) > 1 {
+			c.eventsMax = len(events) / 2
+			return status.Errorf(codes.Unavailable, "reducing batches to %d events: %v", c.eventsMax, err)
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -159,3 +159,115 @@ func TestMistakesAreErrors(t *testing.T) {
 	f.client.Close()
 	check(f.consume(nil), "client is closed")
 }
+
+func (f fixture) stub() daymarkpb.BookmarksClient {
+	return daymarkpb.NewBookmarksClient(f.client.ActiveConnection())
+}
+
+func (f fixture) acknowledge(revision int64) {
+	must(f.stub().Advance(f.Context(), &daymarkpb.AdvanceRequest{Name: f.Name(), Revision: revision}))
+}
+
+// putMany writes count keys in one revision.
+func (f fixture) putMany(count int, value string) {
+	var puts []clientv3.Op
+	for number := range count {
+		puts = append(puts, clientv3.OpPut(fmt.Sprint(f.Name(), "/", number), value))
+	}
+	must(f.client.Txn(f.Context()).Then(puts...).Commit())
+}
+
+func TestForeignAcknowledgementIsALoss(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expect("0*")
+	f.acknowledge(f.put("a", "missed"))
+	f.put("a", "later")
+	f.expectError(ErrLost)
+	if err := f.consume(nil); !strings.Contains(err.Error(), "bookmarks.Delete") {
+		t.Fatal(err)
+	}
+}
+
+func TestForeignAcknowledgementDuringList(t *testing.T) {
+	f := setUp(t)
+	f.putMany(40, "")
+	f.expect(slices.Repeat([]string{"*"}, 32)...)
+	f.acknowledge(f.put("0", "missed"))
+	f.expectError(ErrLost)
+}
+
+func TestAcknowledgedPositionsAreNoLoss(t *testing.T) {
+	f := setUp(t)
+	put := func() int64 { return must(f.client.Put(t.Context(), ".a", "")).Header.Revision }
+	for _, want := range []error{errStop, errStop, ErrLost} {
+		if want == ErrLost {
+			f.acknowledge(put())
+			must(f.client.Put(t.Context(), ".b", ""))
+		} else {
+			put()
+		}
+		err := Consume(t.Context(), f.client, t.Name(), ".", func(ctx context.Context, batch *Batch) error {
+			return errors.Join(batch.Commit(ctx), errStop)
+		})
+		if !errors.Is(err, want) {
+			t.Fatalf("got %v, want %v", err, want)
+		}
+		f.acknowledge(f.put("other", ""))
+	}
+}
+
+func TestBatchesShrinkUntilTheyFit(t *testing.T) {
+	for _, c := range []struct{ keys, bytes, copies int }{{20, 60_000, 2}, {4, 60_000, 7}, {4, 60_000, 10}, {32, 1, 5}} {
+		t.Run(fmt.Sprint(c.copies), func(t *testing.T) {
+			f := setUp(t)
+			f.putMany(c.keys, strings.Repeat("v", c.bytes))
+			handled := 0
+			err := f.consume(func(ctx context.Context, batch *Batch) error {
+				var puts []clientv3.Op
+				for number := range c.copies * len(batch.Events) {
+					puts = append(puts, clientv3.OpPut(fmt.Sprint("copies/", number), string(batch.Events[0].Kv.Value)))
+				}
+				if err := batch.Commit(ctx, puts...); err != nil {
+					return err
+				}
+				switch handled += len(batch.Events); handled {
+				case c.keys:
+					f.putMany(c.keys, strings.Repeat("w", c.bytes))
+				case 2 * c.keys:
+					return errStop
+				}
+				return nil
+			})
+			if !errors.Is(err, errStop) {
+				t.Fatal(err)
+			}
+		})
+	}
+}
+
+func TestTimeoutOfHandlerIsRetried(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "")
+	next := context.DeadlineExceeded
+	err := f.consume(func(context.Context, *Batch) (err error) {
+		err, next = next, errStop
+		return err
+	})
+	if !errors.Is(err, errStop) {
+		t.Fatal(err)
+	}
+}
+
+func TestWholeRevisionsAreAcknowledgedAtExit(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expect("0*")
+	f.putMany(33, "1")
+	f.expect(slices.Repeat([]string{"1"}, 32)...)
+	f.expect("1")
+	found := must(f.stub().List(t.Context(), &daymarkpb.ListRequest{Name: t.Name()}))
+	if lag := found.Bookmarks[0].Lag; lag.Revisions != 0 {
+		t.Fatal(lag)
+	}
+}

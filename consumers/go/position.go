@@ -15,6 +15,7 @@ import (
 const positionsPrefix = ".feed/"
 
 var errReplaced = fmt.Errorf("%w: it was replaced by another one of the same name", ErrLost)
+var errOvertaken = fmt.Errorf("%w: another program has acknowledged unhandled events", ErrLost)
 
 // position is how far a consumer has come. docs/formats/checkpoint.md describes its encoding.
 type position struct {
@@ -83,5 +84,6 @@ func (c *consumer) readPosition(ctx context.Context) error {
 	}
 	c.position = stored
 	c.positionRevision = pairs[0].ModRevision
+	c.createRevision = pairs[0].CreateRevision
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -74,6 +75,10 @@ func is(err, known error) bool {
 }
 
 func isTransient(err error) bool {
+	// This is how clientv3 reports an outage to a handler that sets a timeout.
+	if errors.Is(err, context.DeadlineExceeded) {
+		return true
+	}
 	switch code(err) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal:
 		return true
@@ -83,4 +88,10 @@ func isTransient(err error) bool {
 
 func isTokenRefused(err error) bool {
 	return is(err, rpctypes.ErrInvalidAuthToken) || is(err, rpctypes.ErrAuthOldRevision) || is(err, rpctypes.ErrUserEmpty)
+}
+
+// isTooLarge reports whether the member or gRPC has refused a request for its size.
+func isTooLarge(err error) bool {
+	return is(err, rpctypes.ErrRequestTooLarge) || is(err, rpctypes.ErrTooManyOps) ||
+		code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
 }

@@ -1,10 +1,12 @@
 package bookmarks
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
 	"math"
+	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -19,6 +21,9 @@ import (
 // An idle range gets a response at this interval, which distinguishes it from a hung member.
 const progressInterval = 2 * time.Second
 
+// How long Consume waits for its last acknowledgement.
+const exitTimeout = 2 * time.Second
+
 // stream is one watch of the bookmark.
 type stream struct {
 	daymarkpb.Bookmarks_WatchClient
@@ -26,8 +31,27 @@ type stream struct {
 }
 
 // watch delivers and acknowledges the events of one stream, until something fails.
-func (c *consumer) watch(ctx context.Context) error {
-	s, err := call(ctx, c, func(attempt context.Context) (stream, error) { return c.openStream(ctx, attempt) })
+// The bookmark was at the revision acknowledged before the position was read.
+func (c *consumer) watch(ctx context.Context, acknowledged int64) error {
+	handled := c.position.handled
+	// The member refuses this start if it would skip an event.
+	after := min(acknowledged, handled.revision)
+	if after < acknowledged && c.watchesPositions() {
+		if err := c.checkUnchanged(ctx, after, acknowledged); err != nil {
+			return err
+		}
+		after = acknowledged
+	}
+	s, err := call(ctx, c, func(attempt context.Context) (stream, error) { return c.openStream(ctx, attempt, after+1) })
+	if after < acknowledged && code(err) == codes.OutOfRange && strings.Contains(err.Error(), "has advanced beyond") {
+		// A second instance moves the position before it acknowledges.
+		if err := c.readPosition(ctx); err != nil {
+			return err
+		}
+		if c.position.handled == handled {
+			return errOvertaken
+		}
+	}
 	if err != nil {
 		return streamError(err)
 	}
@@ -36,7 +60,7 @@ func (c *consumer) watch(ctx context.Context) error {
 	if err := c.readPosition(ctx); err != nil {
 		return err
 	}
-	if c.position.isListing() {
+	if handled.isAfter(c.position.handled) {
 		return ErrConflict
 	}
 	var events []*clientv3.Event
@@ -52,9 +76,9 @@ func (c *consumer) watch(ctx context.Context) error {
 		if err := c.deliverRevisions(ctx, events); err != nil {
 			return err
 		}
-		// Acknowledging a progress response would cost a write, and free nothing.
+		// A later revision would free nothing, and Daymark 0.5.0 would then refuse to start at the position.
 		if len(events) > 0 {
-			acknowledge := &daymarkpb.WatchRequest_Acknowledge{Acknowledge: response.Header.Revision}
+			acknowledge := &daymarkpb.WatchRequest_Acknowledge{Acknowledge: events[len(events)-1].Kv.ModRevision}
 			// The next Recv reports why a Send has failed.
 			_ = s.Send(&daymarkpb.WatchRequest{Request: acknowledge})
 		}
@@ -62,14 +86,51 @@ func (c *consumer) watch(ctx context.Context) error {
 	}
 }
 
+// watchesPositions reports whether the prefix includes positions, whose events are acknowledged but never handled.
+func (c *consumer) watchesPositions() bool {
+	return bytes.Equal(c.rangeEnd, []byte{0}) || strings.HasPrefix(positionsPrefix, string(c.key)) || isPosition(c.key)
+}
+
+// checkUnchanged fails if a key other than a position was last written in the revisions after+1 to through.
+func (c *consumer) checkUnchanged(ctx context.Context, after, through int64) error {
+	changed, err := c.do(ctx, clientv3.OpGet(string(c.key), clientv3.WithRange(string(c.rangeEnd)),
+		clientv3.WithKeysOnly(), clientv3.WithLimit(pageKeysMax),
+		clientv3.WithMinModRev(after+1), clientv3.WithMaxModRev(through)))
+	if err != nil {
+		return err
+	}
+	for _, pair := range changed.Get().Kvs {
+		if !isPosition(pair.Key) {
+			return errOvertaken
+		}
+	}
+	return nil
+}
+
+// acknowledgePosition advances the bookmark to the last revision that is wholly handled, even if ctx has ended.
+// Otherwise handled events would count as lag until the next start, which also makes up for a failure here.
+func (c *consumer) acknowledgePosition(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exitTimeout)
+	defer cancel()
+	if c.position.isListing() || c.readPosition(ctx) != nil || c.position.isListing() {
+		return
+	}
+	revision := c.position.handled.revision
+	if c.position.handled != endOf(revision) {
+		revision--
+	}
+	_, _ = c.bookmarks.Advance(ctx, &daymarkpb.AdvanceRequest{Name: c.name, Id: c.bookmarkID, Revision: revision})
+}
+
 // openStream returns a stream that lasts as long as ctx, if the member responds before attempt ends.
-func (c *consumer) openStream(ctx, attempt context.Context) (stream, error) {
+func (c *consumer) openStream(ctx, attempt context.Context, startRevision int64) (stream, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer context.AfterFunc(attempt, cancel)()
 	watch, err := c.bookmarks.Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
 	if err == nil {
 		start := &daymarkpb.WatchStart{
-			Name: c.name, Id: c.bookmarkID, Fragment: true, ProgressIntervalMs: progressInterval.Milliseconds(),
+			Name: c.name, Id: c.bookmarkID, StartRevision: startRevision,
+			Fragment: true, ProgressIntervalMs: progressInterval.Milliseconds(),
 		}
 		_ = watch.Send(&daymarkpb.WatchRequest{Request: &daymarkpb.WatchRequest_Start{Start: start}})
 		_, err = watch.Recv()

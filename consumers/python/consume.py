@@ -19,6 +19,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 DESCRIPTORS = Path(__file__).resolve().parent / "../../api/src/generated/descriptors.bin"
 TIMEOUT_SECONDS = 15
 PAGE_KEYS = 256
+# Without this, a member that is cut off from the others keeps reporting that nothing has changed.
+HAS_LEADER = ("hasleader", "true")
 # The last one is an expired token. A wrong password has another code.
 TRANSIENT = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED,
              grpc.StatusCode.UNAUTHENTICATED}
@@ -32,10 +34,11 @@ def handle(kind: str, pair: Any) -> None:
 class Api:
     """Calls Daymark's methods by name. Generated stubs would collide with those of `etcd3`; a separate pool does not."""
 
-    def __init__(self, client: Any) -> None:
+    def __init__(self, client: Any, user: str | None = None, password: str | None = None) -> None:
+        self.user = user
+        self.password = password
         self.channel = client.channel
-        # Without hasleader, a member that is cut off from the others keeps reporting that nothing has changed.
-        self.metadata = (*(client.metadata or ()), ("hasleader", "true"))
+        self.metadata = (*(client.metadata or ()), HAS_LEADER)
         self.pool = descriptor_pool.DescriptorPool()
         self.factory = message_factory.MessageFactory(self.pool)
         for file in descriptor_pb2.FileDescriptorSet.FromString(DESCRIPTORS.read_bytes()).file:
@@ -60,31 +63,43 @@ class Api:
             yield message
 
     def call(self, path: str, /, **fields: object) -> Any:
-        (response,) = self.stream(path, **fields)
+        try:
+            (response,) = self.stream(path, **fields)
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNAUTHENTICATED or not self.user:
+                raise
+            # Starting again would never finish work that takes longer than a token lasts.
+            self.metadata = (HAS_LEADER,)
+            (login,) = self.stream("etcdserverpb.Auth/Authenticate", name=self.user, password=self.password)
+            self.metadata = (("token", login.token), HAS_LEADER)
+            (response,) = self.stream(path, **fields)
         return response
 
 
-def list_keys(api: Api, key: bytes, range_end: bytes) -> int:
-    """Handles the existing keys, and returns their revision."""
-    revision = 0
+def list_keys(api: Api, key: bytes, range_end: bytes) -> None:
+    """Handles the existing keys. Each page is current, so a compaction does no harm. The bookmark holds what changes."""
     while True:
-        page = api.call("etcdserverpb.KV/Range", key=key, range_end=range_end, revision=revision, limit=PAGE_KEYS)
-        revision = revision or page.header.revision
+        page = api.call("etcdserverpb.KV/Range", key=key, range_end=range_end, limit=PAGE_KEYS)
         for pair in page.kvs:
             handle("LIST", pair)
         if not page.more:
-            return revision
+            return
         key = page.kvs[-1].key + b"\0"
 
 
 def consume(api: Api, name: str, prefix: bytes) -> None:
     key = prefix or b"\0"
     range_end = etcd3.utils.increment_last_byte(prefix) if prefix else b"\0"
-    bookmark = api.call("daymark.v1.Bookmarks/Create", name=name, key=key, range_end=range_end).bookmark
+    # Create replaces the options of an existing bookmark, so they are passed again.
+    options = next(({"prev_kv": found.prev_kv, "lease": found.lease, "max_lag": found.max_lag}
+                    for found in api.call("daymark.v1.Bookmarks/List").bookmarks if found.name == name), {})
+    bookmark = api.call("daymark.v1.Bookmarks/Create", name=name, key=key, range_end=range_end, **options).bookmark
     own = {"name": name, "id": bookmark.id}
     if bookmark.state == bookmark.NEW:
         print("listing all keys: the bookmark is new, or was lost with its events", file=sys.stderr)
-        api.call("daymark.v1.Bookmarks/Advance", revision=list_keys(api, key, range_end), **own)
+        list_keys(api, key, range_end)
+        # A later revision would drop events, such as the deletion of a key that an interrupted list has handled.
+        api.call("daymark.v1.Bookmarks/Advance", revision=bookmark.revision, **own)
     for response in api.stream("daymark.v1.Bookmarks/Watch", start={**own, "fragment": True, "progress_interval_ms": 3000}):
         for event in response.events:
             handle(event.EventType.Name(event.type), event.kv)
@@ -112,7 +127,7 @@ def main() -> None:
         try:
             with etcd3.client(host, port, flags.cacert, flags.key, flags.cert, TIMEOUT_SECONDS, flags.user, password,
                               grpc_options=[("grpc.max_receive_message_length", -1)]) as client:
-                consume(Api(client), flags.name, flags.prefix.encode())
+                consume(Api(client, flags.user, password), flags.name, flags.prefix.encode())
         except grpc.RpcError as error:
             if error.code() not in TRANSIENT:
                 sys.exit(error.details())

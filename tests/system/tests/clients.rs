@@ -253,6 +253,20 @@ fn go_bookmarks() {
     );
 }
 
+/// The tests of `consumers/python`.
+#[test]
+fn python_bookmarks() {
+    let packages = tool("client-python");
+    if !packages.exists() {
+        return skip::missing_tool("python_bookmarks", &packages.display().to_string(), LONG);
+    }
+    let server = Server::start(&Program::daymark(), &[]);
+    let mut tests = Command::new("python3");
+    tests.arg("-B").arg(checks().join("../../consumers/python/consume_test.py"));
+    tests.env("PYTHONPATH", packages).env("DAYMARK_TEST_ENDPOINT", server.endpoint());
+    assert!(tests.status().expect("they start").success());
+}
+
 #[test]
 fn rust_etcd_client() {
     let command = vec![tool("client-rust/target/release/daymark-client-checks")];
