@@ -310,7 +310,10 @@ fn an_oversized_write_returns_the_pairs_of_a_revision() {
                 ..Default::default()
             }))
         };
-        let txn = |success| Request::Txn(pb::TxnRequest { success, ..Default::default() });
+        // The branch that is not taken may name any revision.
+        let future = op(pb::request_op::Request::RequestRange(pb::RangeRequest { revision: 1000, ..all() }));
+        let txn =
+            |success| Request::Txn(pb::TxnRequest { success, failure: vec![future.clone()], ..Default::default() });
         let between_writes =
             frontend.call(&Context::default(), txn(vec![put_of("k00"), range(0), put_of("k01")])).await;
         assert_eq!(between_writes.err(), Some(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX)));
