@@ -74,12 +74,12 @@ class ControlPlane:
         run([self.options.daymark, "etcdctl", "--endpoints", follower.client_url(), *self.tls, "snapshot", "save", f"{follower.dir}.db"])
 
     def long_run(self) -> Report:
-        begun, read_bytes = time.time_ns(), sum(member.read_bytes() for member in self.members)
+        begun, read_bytes = time.time_ns(), sum(member.disk_read_bytes() for member in self.members)
         with ThreadPoolExecutor() as background:
             backup = background.submit(self.back_up, self.options.seconds / 10)
             report = self.play("--duration", self.options.seconds)
             backup.result()
-        read_mb = (sum(member.read_bytes() for member in self.members) - read_bytes) / 1e6
+        read_mb = (sum(member.disk_read_bytes() for member in self.members) - read_bytes) / 1e6
         return {**report, "more": {"read_mb": read_mb, **(self.collector.slowest_percent(begun) if self.collector else {})}}
 
     def scrape(self, stopped: threading.Event) -> None:

@@ -198,7 +198,7 @@ class Server:
                 times[(task / "comm").read_text().strip()] += int((task / "schedstat").read_text().split()[0])
         return times
 
-    def read_bytes(self) -> int:
+    def disk_read_bytes(self) -> int:
         """What it has read from the disk since its start, which excludes the page cache."""
         with open(f"/proc/{self.running().pid}/io") as counts:
             return next(int(line.split()[1]) for line in counts if line.startswith("read_bytes:"))

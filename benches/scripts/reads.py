@@ -90,11 +90,11 @@ LOADS = {"pods": pods, "leases": leases, "keys": keys, "past": past}
 
 
 def timed(store: Store, name: str, read: Callable[[], object], objects: int) -> dict[str, float]:
-    seconds, from_disk, end, times = store.server.cpu_seconds(), store.server.read_bytes(), time.monotonic() + ROUND_SECONDS_MIN, 0
+    seconds, from_disk, end, times = store.server.cpu_seconds(), store.server.disk_read_bytes(), time.monotonic() + ROUND_SECONDS_MIN, 0
     while time.monotonic() < end:
         read()
         times += 1
-    return {name: (store.server.cpu_seconds() - seconds) * 1e6 / times / objects, f"{name}_disk_mb": (store.server.read_bytes() - from_disk) / 1e6}
+    return {name: (store.server.cpu_seconds() - seconds) * 1e6 / times / objects, f"{name}_disk_mb": (store.server.disk_read_bytes() - from_disk) / 1e6}
 
 
 def cold_list(store: Store) -> dict[str, float]:
@@ -107,7 +107,7 @@ def cold_list(store: Store) -> dict[str, float]:
     store.connection = store.connect()
     store.pages()
     return {"cold_start_seconds": start_seconds, "cold_list": store.server.cpu_seconds() * 1e6 / len(store.keys),
-            "cold_list_disk_mb": store.server.read_bytes() / 1e6}
+            "cold_list_disk_mb": store.server.disk_read_bytes() / 1e6}
 
 
 def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], results: Results) -> None:

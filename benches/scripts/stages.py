@@ -1,5 +1,5 @@
 """Attributes the slowest writes of a run to their stages. The members send traces of a sample of their calls, and this is
-the least of an OpenTelemetry collector that takes them. docs/guides/monitoring.md explains the stages."""
+the least of an OpenTelemetry collector that takes them. docs/reference/logging.md explains the stages."""
 import collections
 import contextlib
 import socketserver
@@ -7,7 +7,17 @@ import statistics
 import threading
 from collections.abc import Iterator
 
-from grpc_client import ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING, SETTINGS, WINDOW_UPDATE, frame
+from grpc_client import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PING,
+    SETTINGS,
+    WINDOW_UPDATE,
+    frame,
+)
 
 CALLS_PER_MILLION = 20_000
 PREFACE_BYTES = 24
