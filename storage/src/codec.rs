@@ -17,8 +17,18 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
 
 /// Decodes the varint at the front of `bytes` and advances `bytes` past it. Returns `None`, and leaves `bytes`
 /// unchanged, if the varint is incomplete or exceeds 64 bits.
-#[inline]
+#[inline(always)]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let value;
+    (value, *bytes) = match **bytes {
+        [low @ ..0x80, ref rest @ ..] => (u64::from(low), rest),
+        [low, high @ ..0x80, ref rest @ ..] => (u64::from(low & 0x7f) | u64::from(high) << 7, rest),
+        _ => return take_long_varint(bytes),
+    };
+    Some(value)
+}
+
+fn take_long_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (place, byte) in bytes.iter().take(VARINT_BYTES_MAX).enumerate() {
         let bits = u64::from(byte & 0x7f);

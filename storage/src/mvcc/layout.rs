@@ -303,6 +303,11 @@ pub fn decode_undo(revision: Revision, bytes: &[u8]) -> Option<UndoRecord<'_>> {
     Some(UndoRecord { key, op, previous: decode_record(rest)? })
 }
 
+/// Only the revision of what [`decode_record`] returns.
+pub(super) fn modified_of(record: &[u8]) -> Option<Revision> {
+    decode_revision(&mut record.get(1..)?)
+}
+
 /// Only the key of what [`decode_undo`] returns.
 pub(super) fn key_of_undo(bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.get(1..)?;

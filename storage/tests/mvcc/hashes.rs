@@ -116,7 +116,7 @@ fn a_hash_of_everything_ends_when_it_is_given_up() {
     let all = keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap().unwrap();
     assert_eq!(keyspace.hash_everything(|_, row| row.len(), &|| false).unwrap(), Some(all));
     let given_up = || true;
-    assert_eq!(keyspace.hash_everything(&given_up).unwrap(), None);
+    assert_eq!(keyspace.hash_everything(|_, row| row.len(), &given_up).unwrap(), None);
     assert_eq!(keyspace.hash(1, &given_up).unwrap(), None);
     let (other, _writer) = Keyspace::open(stored(2)).unwrap();
     assert_ne!(other.hash_everything(|_, row| row.len(), &|| false).unwrap(), Some(all), "another log index");

@@ -14,9 +14,9 @@ use arc_swap::{ArcSwapOption, Guard};
 use parking_lot::Mutex;
 
 use super::Caches;
-use super::index::{self, KeyIndex};
+use super::index::KeyIndex;
 use crate::mvcc::KeyspaceState;
-use crate::mvcc::layout::{Position, Record, Value};
+use crate::mvcc::layout::{self, Position, Record, Value};
 use crate::mvcc::revision::Revision;
 
 /// A store gets an index once so many of its records were read or written. So idle tenants take no memory.
@@ -137,7 +137,7 @@ impl StoreCaches {
             return Some(Some(newest.record().to_vec()));
         }
         // An inline value is the end of its record.
-        let value = self.value(index::record_of(newest).modified()?, true)?;
+        let value = self.value(layout::modified_of(newest.record())?, true)?;
         Some(Some([newest.record(), &value].concat()))
     }
 
