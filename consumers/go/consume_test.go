@@ -189,6 +189,17 @@ func TestForeignAcknowledgementIsALoss(t *testing.T) {
 	}
 }
 
+func TestForeignAcknowledgementWithinRevision(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expect("0*")
+	f.putMany(40, "1")
+	f.expect(slices.Repeat([]string{"1"}, 32)...)
+	f.acknowledge(must(f.client.Get(t.Context(), "any")).Header.Revision)
+	f.put("a", "later")
+	f.expectError(ErrLost)
+}
+
 func TestForeignAcknowledgementDuringList(t *testing.T) {
 	f := setUp(t)
 	f.putMany(40, "")

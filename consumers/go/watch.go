@@ -34,10 +34,15 @@ type stream struct {
 // The bookmark was at the revision acknowledged before the position was read.
 func (c *consumer) watch(ctx context.Context, acknowledged int64) error {
 	handled := c.position.handled
+	if acknowledged >= handled.revision && handled != endOf(handled.revision) {
+		if err := c.checkUnchanged(ctx, handled.revision-1, handled.revision, int64(handled.number)); err != nil {
+			return err
+		}
+	}
 	// The member refuses this start if it would skip an event.
 	after := min(acknowledged, handled.revision)
 	if after < acknowledged && c.watchesPositions() {
-		if err := c.checkUnchanged(ctx, after, acknowledged); err != nil {
+		if err := c.checkUnchanged(ctx, after, acknowledged, 0); err != nil {
 			return err
 		}
 		after = acknowledged
@@ -91,18 +96,21 @@ func (c *consumer) watchesPositions() bool {
 	return bytes.Equal(c.rangeEnd, []byte{0}) || strings.HasPrefix(positionsPrefix, string(c.key)) || isPosition(c.key)
 }
 
-// checkUnchanged fails if a key other than a position was last written in the revisions after+1 to through.
-func (c *consumer) checkUnchanged(ctx context.Context, after, through int64) error {
+// checkUnchanged fails if more than handled keys, other than positions, were last written in the revisions after+1 to through.
+func (c *consumer) checkUnchanged(ctx context.Context, after, through, handled int64) error {
 	changed, err := c.do(ctx, clientv3.OpGet(string(c.key), clientv3.WithRange(string(c.rangeEnd)),
-		clientv3.WithKeysOnly(), clientv3.WithLimit(pageKeysMax),
+		clientv3.WithKeysOnly(), clientv3.WithLimit(handled+pageKeysMax),
 		clientv3.WithMinModRev(after+1), clientv3.WithMaxModRev(through)))
 	if err != nil {
 		return err
 	}
 	for _, pair := range changed.Get().Kvs {
 		if !isPosition(pair.Key) {
-			return errOvertaken
+			handled--
 		}
+	}
+	if handled < 0 {
+		return errOvertaken
 	}
 	return nil
 }

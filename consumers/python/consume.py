@@ -87,6 +87,17 @@ def list_keys(api: Api, key: bytes, range_end: bytes) -> None:
         key = page.kvs[-1].key + b"\0"
 
 
+def is_replaced(api: Api, event: Any) -> bool:
+    """Whether the cluster has another history than the last event of a revision, because it went back to a copy of its data."""
+    try:
+        found = api.call("etcdserverpb.KV/Range", key=event.kv.key, revision=event.kv.mod_revision)
+    except grpc.RpcError as error:
+        if error.code() != grpc.StatusCode.OUT_OF_RANGE:
+            raise
+        return False
+    return list(found.kvs) != ([event.kv] if event.type == event.PUT else [])
+
+
 def consume(api: Api, name: str, prefix: bytes) -> None:
     key = prefix or b"\0"
     range_end = etcd3.utils.increment_last_byte(prefix) if prefix else b"\0"
@@ -104,6 +115,8 @@ def consume(api: Api, name: str, prefix: bytes) -> None:
         for event in response.events:
             handle(event.EventType.Name(event.type), event.kv)
         if response.events and not response.fragment:
+            if is_replaced(api, response.events[-1]):
+                return
             api.call("daymark.v1.Bookmarks/Advance", revision=response.header.revision, **own)
 
 

@@ -53,6 +53,14 @@ class ConsumeTest(unittest.TestCase):
         self.handled("c")
         self.assertEqual(self.api.call("daymark.v1.Bookmarks/List", name="c").bookmarks[0].max_lag.seconds, 900)
 
+    def test_another_history_is_recognised(self) -> None:
+        self.api.call("daymark.v1.Bookmarks/Create", name="d", key=b"d")
+        self.client.put("d", "ours")
+        event = next(event for response in self.api.stream("daymark.v1.Bookmarks/Watch", start={"name": "d"}) for event in response.events)
+        self.assertFalse(consume.is_replaced(self.api, event))
+        event.kv.value = b"another"
+        self.assertTrue(consume.is_replaced(self.api, event))
+
     def test_a_refused_token_is_renewed(self) -> None:
         self.api.call("etcdserverpb.Auth/UserAdd", name="root", password="secret")
         self.api.call("etcdserverpb.Auth/UserGrantRole", user="root", role="root")

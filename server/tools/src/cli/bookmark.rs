@@ -20,8 +20,9 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State};
+use daymark_client::kv::GetOptions;
 use daymark_client::watch::Update;
-use daymark_client::{ClientError, KeyRange};
+use daymark_client::{Client, ClientError, KeyRange};
 use daymark_core::text;
 use daymark_core::values::duration_text;
 use indicatif::BinaryBytes;
@@ -129,7 +130,7 @@ impl BookmarkArgs {
             }
             let client = new_client(config, caller)?;
             self.reach.check_answer(&client).await?;
-            self.reach.within_timeout(self.execute(&client.bookmarks())).await?
+            self.reach.within_timeout(self.execute(&client)).await?
         });
         // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
         runtime.shutdown_background();
@@ -145,14 +146,15 @@ impl BookmarkArgs {
         })
     }
 
-    async fn execute(&self, bookmarks: &Bookmarks) -> anyhow::Result<()> {
+    async fn execute(&self, client: &Client) -> anyhow::Result<()> {
+        let bookmarks = &client.bookmarks();
         let shown = match &self.command {
             Command::Create(create) => {
                 vec![bookmarks.create_with(&create.name, create.range(), create.options(), create.origin()).await?]
             }
             Command::Watch { name, peek: true, .. } => return self.peek(bookmarks, name).await,
             Command::Watch { name, until_caught_up, progress, program, .. } => {
-                return self.watch(bookmarks, name, *until_caught_up, *progress, program).await;
+                return self.watch(client, name, *until_caught_up, *progress, program).await;
             }
             Command::Advance { name, revision } => {
                 vec![bookmarks.advance(&bookmarks.get(name).await?, *revision).await?]
@@ -166,12 +168,13 @@ impl BookmarkArgs {
 
     async fn watch(
         &self,
-        bookmarks: &Bookmarks,
+        client: &Client,
         name: &str,
         until_caught_up: bool,
         progress: Option<Duration>,
         program: &[OsString],
     ) -> anyhow::Result<()> {
+        let bookmarks = client.bookmarks();
         let bookmark = bookmarks.get(name).await?;
         let mut watcher = bookmarks.watch(&bookmark);
         if let Some(interval) = progress {
@@ -184,12 +187,12 @@ impl BookmarkArgs {
                         let revision = revision_of(&events[0]);
                         let handled = run_program(program, self.events_text(events)?).await;
                         handled.with_context(|| format!("revision {revision} is not acknowledged"))?;
-                        acknowledge(bookmarks, &bookmark, events).await?;
+                        acknowledge(client, &bookmark, events, revision).await?;
                     }
                 }
                 Update::Events(events) => {
                     print(self.events_text(&events)?).await?;
-                    bookmarks.advance(&bookmark, watcher.revision()).await?;
+                    acknowledge(client, &bookmark, &events, watcher.revision()).await?;
                 }
                 Update::Progress(_) if until_caught_up => return Ok(()),
                 Update::Progress(_) if progress.is_none() => {}
@@ -233,17 +236,25 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
 }
 
-/// Acknowledges `handled`, the events of one revision, and waits out outages. Fails if that would drop other events,
+/// Whether the cluster is known to have the last of `events`. This costs much less than a peek at a long backlog.
+async fn has_last_put(client: &Client, events: &[Event]) -> bool {
+    let Some(pair) = events.last().and_then(|event| event.kv.as_ref()) else { return true };
+    let options = GetOptions { revision: pair.mod_revision, ..Default::default() };
+    client.kv().get_with(pair.key.clone(), options).await.is_ok_and(|found| found.kvs.first() == Some(pair))
+}
+
+/// Acknowledges `handled`, the events up to `revision`, and waits out outages. Fails if that would drop other events,
 /// because the cluster has gone back to a copy of its data.
-async fn acknowledge(bookmarks: &Bookmarks, bookmark: &Bookmark, handled: &[Event]) -> anyhow::Result<()> {
-    let revision = revision_of(&handled[0]);
+async fn acknowledge(client: &Client, bookmark: &Bookmark, handled: &[Event], revision: i64) -> anyhow::Result<()> {
+    let bookmarks = client.bookmarks();
     loop {
-        let mut held = bookmarks.peek(bookmark).next().await?.unwrap_or_default();
-        held.retain(|event| revision_of(event) <= revision);
-        ensure!(
-            held.is_empty() || held.iter().map(|event| &event.kv).eq(handled.iter().map(|event| &event.kv)),
-            "revision {revision} is not acknowledged: the history of the cluster was replaced; run the command again"
-        );
+        if !has_last_put(client, handled).await {
+            let (held, mut handled) = (bookmarks.peek(bookmark).next().await?.unwrap_or_default(), handled.iter());
+            ensure!(
+                held.iter().all(|event| revision_of(event) > revision || handled.any(|own| own.kv == event.kv)),
+                "revision {revision} is not acknowledged: the history of the cluster was replaced; run the command again"
+            );
+        }
         match bookmarks.advance(bookmark, revision).await {
             Err(error) if error.is_transient() => tokio::time::sleep(RETRY_PAUSE).await,
             outcome => return Ok(outcome.map(drop)?),
