@@ -94,7 +94,7 @@ def is_replaced(api: Api, event: Any) -> bool:
     except grpc.RpcError as error:
         if error.code() != grpc.StatusCode.OUT_OF_RANGE:
             raise
-        return False
+        return "future revision" in error.details()
     return list(found.kvs) != ([event.kv] if event.type == event.PUT else [])
 
 

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::process::{self, Child};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -36,6 +36,8 @@ use super::output::{self, Form};
 use crate::client_flags::{ClientFlags, duration, new_client};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// No cluster is replaced by a copy within this time. Comparing its history for each revision would multiply the traffic.
+const COMPARISON_LIFETIME: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 pub struct BookmarkArgs {
@@ -176,7 +178,7 @@ impl BookmarkArgs {
     ) -> anyhow::Result<()> {
         let bookmarks = client.bookmarks();
         let bookmark = bookmarks.get(name).await?;
-        let mut watcher = bookmarks.watch(&bookmark);
+        let (mut watcher, mut compared) = (bookmarks.watch(&bookmark), None);
         if let Some(interval) = progress {
             watcher = watcher.with_progress(interval);
         }
@@ -187,12 +189,12 @@ impl BookmarkArgs {
                         let revision = revision_of(&events[0]);
                         let handled = run_program(program, self.events_text(events)?).await;
                         handled.with_context(|| format!("revision {revision} is not acknowledged"))?;
-                        acknowledge(client, &bookmark, events, revision).await?;
+                        acknowledge(client, &bookmark, events, revision, &mut compared).await?;
                     }
                 }
                 Update::Events(events) => {
                     print(self.events_text(&events)?).await?;
-                    acknowledge(client, &bookmark, &events, watcher.revision()).await?;
+                    acknowledge(client, &bookmark, &events, watcher.revision(), &mut compared).await?;
                 }
                 Update::Progress(_) if until_caught_up => return Ok(()),
                 Update::Progress(_) if progress.is_none() => {}
@@ -244,11 +246,21 @@ async fn has_last_put(client: &Client, events: &[Event]) -> bool {
 }
 
 /// Acknowledges `handled`, the events up to `revision`, and waits out outages. Fails if that would drop other events,
-/// because the cluster has gone back to a copy of its data.
-async fn acknowledge(client: &Client, bookmark: &Bookmark, handled: &[Event], revision: i64) -> anyhow::Result<()> {
+/// because the cluster has gone back to a copy of its data. `compared` is when that was last ruled out.
+async fn acknowledge(
+    client: &Client,
+    bookmark: &Bookmark,
+    handled: &[Event],
+    revision: i64,
+    compared: &mut Option<Instant>,
+) -> anyhow::Result<()> {
     let bookmarks = client.bookmarks();
     loop {
-        if !has_last_put(client, handled).await {
+        let is_due = compared.is_none_or(|at| at.elapsed() > COMPARISON_LIFETIME);
+        if is_due {
+            *compared = Some(Instant::now());
+        }
+        if is_due && !has_last_put(client, handled).await {
             let (held, mut handled) = (bookmarks.peek(bookmark).next().await?.unwrap_or_default(), handled.iter());
             ensure!(
                 held.iter().all(|event| revision_of(event) > revision || handled.any(|own| own.kv == event.kv)),
@@ -256,7 +268,10 @@ async fn acknowledge(client: &Client, bookmark: &Bookmark, handled: &[Event], re
             );
         }
         match bookmarks.advance(bookmark, revision).await {
-            Err(error) if error.is_transient() => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(error) if error.is_transient() => {
+                *compared = None;
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             outcome => return Ok(outcome.map(drop)?),
         }
     }
