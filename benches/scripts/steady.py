@@ -93,12 +93,11 @@ class Store:
     def update(self, count: int) -> None:
         """Writes so many different objects, in random order."""
         keys = self.random.sample(self.keys, count)
+        # All keys and all values have one length, so the puts differ in nothing else.
+        head, middle = field(2, field(2, field(1, keys[0]) + field(2, bytes(self.value_bytes))))[:-self.value_bytes].split(keys[0])
         for first in range(0, count, BATCH):
-            self.connection.call("KV/Txn", b"".join(field(2, field(2, self.put(key))) for key in keys[first:first + BATCH]))
-
-    def put(self, key: bytes) -> bytes:
-        start = self.random.randrange(len(self.text) - self.value_bytes)
-        return field(1, key) + field(2, self.text[start:start + self.value_bytes])
+            puts = zip(keys[first:first + BATCH], self.random.choices(range(len(self.text) - self.value_bytes), k=BATCH), strict=False)
+            self.connection.call("KV/Txn", b"".join(head + key + middle + self.text[at:at + self.value_bytes] for key, at in puts))
 
     def revision(self) -> int:
         return int(call(self.server, "kv/range", {"key": encoded("none")}, self.tenant)["header"]["revision"])

@@ -31,7 +31,7 @@ fn huge_pages_and_many_cores_cost_no_memory() {
 
 #[test]
 fn the_given_cores_decide_the_number_of_threads() {
-    let of_memory = (daymark_core::machine::memory_bytes() >> 29).clamp(4, 32);
+    let of_memory = (daymark_core::machine::memory_bytes() >> 29).clamp(4, 16);
     for (cores, net_threads, compaction_threads) in [(1, 1, 1), (6, 4, 1), (64, of_memory, 16)] {
         let server = Server::start(
             &Program::daymark(),

@@ -19,7 +19,7 @@ use daymark_state::published::Published;
 use daymark_state::published::mailbox::{CommandResult, Mailbox, ReplyTo};
 use daymark_storage::backend::{Family, MemBackend, Span, WriteBatch};
 use daymark_storage::disk::RealDisk;
-use daymark_storage::mvcc::{KeyRange, Keyspace};
+use daymark_storage::mvcc::{Caches, Indexer, KeyRange, Keyspace};
 use daymark_storage::sim_disk::SimDisk;
 use daymark_storage::snapshot::{SnapshotPosition, SnapshotStore};
 use daymark_storage::wal::{EntryKind, Identity, LogEntry, StepOutcome, Wal, WalOptions};
@@ -42,7 +42,8 @@ type Rows = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
 impl Machine {
     fn open(backend: Arc<MemBackend>) -> Self {
         let mailbox = Mailbox::new(1 << 20);
-        let (keyspace, writer) = Keyspace::open(backend.clone()).expect("the keyspace opens");
+        let (keyspace, writer) =
+            Keyspace::open_with(backend.clone(), Caches::new(16 << 20, true)).expect("the keyspace opens");
         let published = Published::new(keyspace, 1, 1, vec![mailbox.clone()]);
         let applier = Applier::open(writer, published.clone(), AppliedProgress::default()).expect("the state opens");
         Self { backend, mailbox, published, applier }
@@ -531,17 +532,19 @@ fn only_what_needs_no_disk_is_applied_at_once() {
         (vec![Generated::Put(put_of("large", 100_000))], false),
         (vec![Generated::Put(put_of("large", 1))], false),
         (vec![Generated::Put(put_of("large", 1))], true),
+        (vec![Generated::Put(put_of("cold", 100_000))], false),
     ];
     for (index, (commands, is_quick)) in (1..).zip(cases) {
         assert_eq!(machine.submit([machine.entry(index, &commands)]), is_quick, "entry {index}");
     }
 
-    // The record of "k" is in the writer's cache, and that of "new" is not.
+    // The record of "k" is in the caches, and that of "cold" is not.
+    Indexer::new(machine.published.keyspace.caches()).step(usize::MAX);
     machine.backend.set_slow(true);
     let (applied, looked_up) = (machine.published.applied_index(), machine.backend.looked_up());
     let mut entries = VecDeque::from([
         machine.entry(applied + 1, &[update("k", read)]),
-        machine.entry(applied + 2, &[Generated::Put(put_of("new", 1))]),
+        machine.entry(applied + 2, &[Generated::Put(put_of("cold", 1))]),
     ]);
     machine.answers();
     assert!(!machine.applier.step_at_once(&mut entries).expect("nothing fails"));

@@ -268,7 +268,7 @@ const OURS: &[Flag] = &[
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, most of it caches; 0: an eighth of the machine, or a quarter up to 400 MiB"),
     used   ("daymark-cores", Unsigned, "0", "number of cores to size all threads for; 0: those that the process may use"),
-    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: one for two cores, or the number of cores minus one up to 4"),
+    used   ("daymark-net-threads", Unsigned, "0", "threads that serve connections; 0: one for two cores up to 16, or the number of cores minus one up to 4"),
     used   ("daymark-key-index", Bool, "true", "keep an index of the keys in memory, if it fits into the memory budget"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "interval between background scans of the database for corruption; 0: off"),
     used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),

@@ -106,6 +106,8 @@ pub const PUBLISH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const LARGE_HOST_CORES: usize = 8;
 /// The most net threads that a smaller host has by default.
 const SMALL_HOST_NET_THREADS: usize = 4;
+/// The same on a large one. Each takes memory even while the member is idle.
+const LARGE_HOST_NET_THREADS: usize = 16;
 /// A further one needs this much memory, because each has its own pool and encodes events for itself.
 const MEMORY_BYTES_PER_NET_THREAD: u64 = 512 << 20;
 
@@ -467,7 +469,7 @@ pub fn net_threads(config: &Config) -> usize {
         0 => {
             let of_memory = (machine::memory_bytes() / MEMORY_BYTES_PER_NET_THREAD) as usize;
             let of_small_host = (cores(config) - 1).clamp(1, SMALL_HOST_NET_THREADS);
-            (cores(config) / 2).min(of_memory).clamp(of_small_host, limits::NET_THREADS_MAX)
+            (cores(config) / 2).min(of_memory).clamp(of_small_host, LARGE_HOST_NET_THREADS)
         }
         given => given,
     }

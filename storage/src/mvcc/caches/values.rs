@@ -113,7 +113,10 @@ impl ValueCache {
     pub fn trim(&self, bytes_max: usize) {
         let mut in_vain = 0;
         while self.bytes() > bytes_max && in_vain < SHARDS {
-            let shard = self.try_lock(self.evictions.fetch_add(1, Relaxed) % SHARDS);
+            // The fuller of two. Taking turns alone would let their sizes drift apart, until some keep nothing for long.
+            let turn = self.evictions.fetch_add(1, Relaxed);
+            let choices = [turn % SHARDS, shard_of((turn as u64, Revision::default()))];
+            let shard = choices.into_iter().filter_map(|shard| self.try_lock(shard)).max_by_key(|it| it.entries.len());
             let evicted = shard.and_then(|mut shard| shard.evict());
             in_vain = if evicted.is_some() { 0 } else { in_vain + 1 };
             evicted.iter().for_each(|entry| self.release(entry));
