@@ -65,7 +65,7 @@ fn commands(path: &str) -> Vec<(String, String)> {
         return inner.iter().flat_map(|name| commands(format!("{path} {name}").trim())).collect();
     }
     let usage = help.lines().find(|line| line.starts_with("Usage:")).expect("a usage");
-    let required = usage.split(' ').filter(|word| word.starts_with(['<', '-']));
+    let required = usage.split(' ').filter(|word| word.starts_with(['<', '-']) && !word.ends_with(']'));
     let required: Vec<_> = required.map(|word| if word.starts_with('<') { "1" } else { word }).collect();
     vec![(path.to_owned(), required.join(" "))]
 }
