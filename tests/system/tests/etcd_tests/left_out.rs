@@ -45,6 +45,10 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "expects the version 3.7.0, on which etcd 3.6 does not start; maintenance.rs checks for 3.6.0",
+        &["TestCtlV3SnapshotVersion"],
+    ),
+    (
         "needs faults that are compiled into etcd",
         &[
             "TestDefragNoSpace",
