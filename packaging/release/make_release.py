@@ -28,17 +28,19 @@ def make_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
     return f"{name}.tar.gz", compress(tree.tar(inputs.time, name))
 
 
-def make_etcd_archive(inputs: Inputs, licences: str) -> tuple[str, bytes]:
-    """With the paths of etcd's own archive, which installers derive from etcd's version."""
+def make_etcd_archives(inputs: Inputs, licences: str) -> dict[str, bytes]:
+    """With the paths of etcd's own archive, which installers derive from etcd's version or from the file's name."""
     tree = Tree()
-    tree.add("etcd", inputs.program, 0o755)
-    for name in ["etcdctl", "etcdutl"]:
-        tree.add_hard_link(name, "etcd")
+    program = oci_image.smaller_program(inputs)
+    # Not links, which cannot be extracted alone.
+    for name in ["etcd", "etcdctl", "etcdutl"]:
+        tree.add(name, program, 0o755)
     tree.add("LICENSE", (CHECKOUT / "LICENSE").read_bytes())
     tree.add("licenses.txt", licences)
     platform = f"linux-{inputs.architecture}"
-    content = tree.tar(inputs.time, f"etcd-v{inputs.etcd_version}-{platform}")
-    return f"etcd-v{inputs.etcd_tag}-{platform}.tar.gz", compress(content)
+    top = f"etcd-v{inputs.etcd_version}-{platform}"
+    content = compress(tree.tar(inputs.time, top))
+    return {f"etcd-v{inputs.etcd_tag}-{platform}.tar.gz": content, f"daymark-{inputs.version}/{top}.tar.gz": content}
 
 
 def make_chart(inputs: Inputs) -> tuple[str, bytes]:
@@ -58,12 +60,15 @@ def main(program: Path, out: Path) -> None:
     licences = components.licence_texts(everything)
     with ThreadPoolExecutor() as threads:
         made = [threads.submit(debian_package.make, inputs, components.licence_texts(linked)),
-                threads.submit(make_archive, inputs, licences), threads.submit(make_etcd_archive, inputs, licences)]
+                threads.submit(make_archive, inputs, licences)]
+        etcd_archives = threads.submit(make_etcd_archives, inputs, licences)
         files = oci_image.make(inputs, licences) | dict([make_chart(inputs), *(future.result() for future in made)])
+        files |= etcd_archives.result()
     files[f"daymark-{inputs.version}.cdx.json"] = components.cyclonedx(inputs, everything).encode()
     files[f"daymark-{inputs.version}-licenses.txt"] = licences.encode()
     files["SHA256SUMS"] = "".join(f"{hashlib.sha256(files[name]).hexdigest()}  {name}\n" for name in sorted(files)).encode()
     for name, content in files.items():
+        (out / name).parent.mkdir(exist_ok=True)
         (out / name).write_bytes(content)
         print(f"{len(content) / 1e6:6.1f} MB  {name}")
 

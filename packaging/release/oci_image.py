@@ -18,7 +18,7 @@ USER = 65532
 SECOND = 1_000_000_000
 MEDIA = "application/vnd.oci.image"
 # The functions that a backtrace of a panic has to name: ours, openraft's, and those of std, by which it finds its own
-# ends. The program in the archive and the packages has all names.
+# ends. The program in Daymark's own archive and the packages has all names.
 NAMED_CRATES = ["daymark", "openraft", "std"]
 NEEDED_SYMBOLS = [
     *(f"_ZN{length}{crate}*" for crate in NAMED_CRATES for length in ("[0-9]", "[0-9][0-9]")),

@@ -95,9 +95,12 @@ def etcd_layout() -> None:
     stop(member)
     assert (root / "var/lib/etcd/default.etcd").is_dir()
 
-    run("tar", "-xf", released("etcd-*-linux-*.tar.gz"), "-C", WORK)
     version = run(*inside, "etcd", "--version").splitlines()[0].removeprefix("etcd Version: ")
-    (unpacked,) = WORK.glob(f"etcd-v{version}-linux-*")
+    packed = released(f"daymark-*/etcd-v{version}-linux-*.tar.gz")
+    assert packed.read_bytes() == released("etcd-*-linux-*.tar.gz").read_bytes()
+    unpacked = WORK / packed.name.removesuffix(".tar.gz")
+    for name in ["etcdutl", "etcdctl", "etcd"]:
+        run("tar", "-xf", packed, "-C", WORK, f"{unpacked.name}/{name}")
     # Installers copy the programs out one by one.
     for directory in [unpacked, root / "usr/local/bin"]:
         for name, argument in [("etcd", "--version"), ("etcdctl", "version"), ("etcdutl", "version")]:
