@@ -5,7 +5,9 @@
 mod admin;
 mod backup;
 mod host;
+mod installers;
 mod process;
 mod quota;
 mod reference;
+mod root_password;
 mod settings;

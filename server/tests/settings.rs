@@ -57,7 +57,8 @@ fn configuration_files_of_the_released_state_are_taken() {
 #[test]
 fn every_setting_with_an_effect_is_logged() {
     // They have one value, name a source of the other settings, or are secret.
-    const NOT_LOGGED: [&str; 4] = ["logger", "version", "config-file", "discovery-password"];
+    const NOT_LOGGED: [&str; 6] =
+        ["logger", "version", "config-file", "discovery-password", "root-password", "root-password-file"];
     let mut logs = String::new();
     // A member that has been founded does not ask them.
     let by_service = ["--discovery-endpoints=127.0.0.1:1", "--discovery-token=t"];

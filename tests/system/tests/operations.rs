@@ -144,7 +144,6 @@ const REFUSED: &[(&[&str], i32, &[&str])] = &[
         1,
         &["--election-timeout[60000ms] is too long, and should be set less than 50000ms"],
     ),
-    (&["--discovery-fallback=proxy"], 1, &["v2 proxy is deprecated, and --discovery-fallback can't be configured as"]),
     (&["--discovery-token=t"], 1, &["both --discovery-token and --discovery-endpoints must be set"]),
     (
         &["--discovery-endpoints=h:1,,h:2", "--discovery-token=t"],

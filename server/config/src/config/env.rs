@@ -37,9 +37,11 @@ pub fn merge(
             }
             // As in etcd, an empty variable counts as missing.
             Some(_) if value.is_empty() => {}
-            Some(flag) => given
-                .set(flag, value.to_owned())
-                .map_err(|why| format!("invalid value {value:?} for {variable}: {why}"))?,
+            Some(flag) => match given.set(flag, value.to_owned()) {
+                Ok(()) => {}
+                Err(why) if flag.is_retired() => warnings.push(format!("{variable} is ignored: {why}")),
+                Err(why) => return Err(format!("invalid value {value:?} for {variable}: {why}")),
+            },
             None => warnings.push(format!("unrecognized environment variable {variable}")),
         }
     }
@@ -49,7 +51,7 @@ pub fn merge(
 /// Returns the names of the `variables` that give a setting. The member ignores them if it has a configuration file.
 pub(super) fn replaced_by_file(variables: &[(OsString, OsString)]) -> impl Iterator<Item = String> {
     let is_set = move |name: &String| variables.iter().any(|(other, value)| *other == **name && !value.is_empty());
-    let names = table::all().map(|flag| environment_name(flag.name));
+    let names = table::all().filter(|flag| !flag.counts_beside_file()).map(|flag| environment_name(flag.name));
     names.filter(|name| name != CONFIG_FILE && !TOLERATED.contains(&name.as_str())).filter(is_set)
 }
 

@@ -57,7 +57,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
 pub fn parse(text: &str) -> Result<(RawSettings, Vec<String>), String> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut reader = Reader { given: RawSettings::new(Source::File), warnings: Vec::new() };
-    let read = document(text, &mut reader.warnings).and_then(|document| match document {
+    let read = document(&json_as_yaml(text), &mut reader.warnings).and_then(|document| match document {
         Node::Null => Ok(()),
         Node::Map(entries) => reader.keys("", entries),
         other => Err(format!("a configuration is a list of keys with values, not {}", other.kind())),
@@ -65,6 +65,31 @@ pub fn parse(text: &str) -> Result<(RawSettings, Vec<String>), String> {
     match read {
         Ok(()) => Ok((reader.given, reader.warnings)),
         Err(why) => Err(format!("{why}{}", lookalikes(text))),
+    }
+}
+
+/// If `text` is JSON, rewrites what the YAML parser would reject or misread, such as escaped surrogate pairs. Line
+/// numbers and repeated keys are preserved for error messages. Any other text is returned unchanged.
+pub fn json_as_yaml(text: &str) -> String {
+    if serde_json::from_str::<serde_json::Value>(text).is_err() {
+        return text.to_owned();
+    }
+    let mut yaml = String::new();
+    let mut rest = text;
+    loop {
+        let (between, quoted) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
+        yaml += &between.replace('\t', " ");
+        let mut strings = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
+        let Some(Ok(string)) = strings.next() else { return yaml };
+        yaml.push('"');
+        for character in string.chars() {
+            match character.is_ascii_alphanumeric() {
+                true => yaml.push(character),
+                false => yaml += &format!("\\U{:08x}", u32::from(character)),
+            }
+        }
+        yaml.push('"');
+        rest = &quoted[strings.byte_offset()..];
     }
 }
 
@@ -100,7 +125,12 @@ impl Reader {
             let path = format!("{above}{}", key.to_ascii_lowercase());
             let below = format!("{path}: ");
             if let Some(flag) = table::settings().find(|flag| flag.key == path) {
-                self.set(&path, flag, node)?;
+                match self.set(&path, flag, node) {
+                    Err(why) if flag.is_retired() => {
+                        self.warnings.push(format!("ignoring the configuration key {why}"))
+                    }
+                    result => result?,
+                }
             } else if table::settings().any(|flag| flag.key.starts_with(&below)) {
                 self.keys(&below, map(&path, node)?)?;
             } else if !WITHOUT_EFFECT.contains(&&*path) {
@@ -137,7 +167,7 @@ impl Reader {
             (kind, Node::Text(text)) if text.is_empty() && kind != Kind::Text => return Ok(()),
             (_, Node::Text(text)) => text,
             // This error must not quote the value.
-            _ if matches!(flag.name, "discovery-user" | "discovery-password") => {
+            _ if matches!(flag.name, "discovery-user" | "discovery-password" | "root-password") => {
                 return Err(format!("{path}: write the value in quotes"));
             }
             (_, node) => return must("a text; put it in quotes", &node),

@@ -53,7 +53,7 @@ impl LogOptions {
     pub(super) fn from_given(given: &RawSettings, warnings: &mut Vec<String>) -> Result<Self, String> {
         match given.text("logger") {
             "zap" => {}
-            "capnslog" => return Err("--logger=capnslog is removed in v3.5; use zap".into()),
+            "capnslog" => warnings.push("--logger=capnslog has no effect: --log-format selects the format".into()),
             other => return Err(format!("unknown logger option {other:?}; --logger takes zap")),
         }
         let mut outputs = outputs(given, warnings)?;

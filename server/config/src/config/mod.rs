@@ -3,7 +3,7 @@
 //! When a member starts, it reads its configuration in two steps. [`gather`] collects the settings as strings
 //! ([`RawSettings`]), from flags and environment variables or from a configuration file. [`Config::from_given`] parses
 //! these strings and makes every check that needs neither disk nor network. This module reads no files except the
-//! configuration file and the keys for JSON web tokens (JWT).
+//! configuration file, the root password and the keys for JSON web tokens (JWT).
 //!
 //! The module `table` defines all settings. The modules `flags`, `env` and `file` read the given values.
 
@@ -14,6 +14,7 @@ pub mod flags;
 pub mod gates;
 pub mod log;
 pub mod requests;
+pub mod root_password;
 mod sources;
 pub mod table;
 pub mod tls;
@@ -33,6 +34,7 @@ use discovery::Discovery;
 use flags::{RawSettings, Source};
 use gates::FeatureGates;
 pub use log::{LogLevel, LogOptions, LogOutput, LogRotation};
+use root_password::RootPassword;
 pub use sources::{Sources, gather};
 use table::Handling;
 use tls::{PeerTlsOptions, TlsOptions};
@@ -138,6 +140,8 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     /// The bcrypt cost factor for hashing passwords.
     pub bcrypt_cost: u32,
+    /// The password with which a new cluster enables authentication.
+    pub root_password: Option<RootPassword>,
 
     /// The origins whose web pages may call the HTTP endpoints. Empty: all origins.
     pub cors: Vec<String>,
@@ -254,6 +258,7 @@ impl Config {
         let peer_tls = tls::peer_tls(given, &for_peers, &data_dir, &mut warnings)?;
         let proxy_names = tls::proxy_names(given, client_tls.as_ref(), &mut warnings)?;
         let config = Self {
+            root_password: RootPassword::from_given(given, &data_dir, &mut warnings)?,
             data_dir,
             wal_dir: Some(given.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
             listen_client,

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use super::flags::RawSettings;
-use super::{env, file};
+use super::{env, file, table};
 
 /// The settings that count.
 pub struct Sources {
@@ -29,8 +29,17 @@ impl Sources {
             let warnings = env::merge(&mut given, variables.into_iter())?;
             return Ok(Self { given, warnings, ignored: Vec::new() });
         }
-        let (read, warnings) = file::read(path)?;
-        let flags = given.names().filter(|name| *name != "config-file").map(|name| format!("--{name}"));
+        let (mut read, warnings) = file::read(path)?;
+        for flag in table::all().filter(|flag| flag.counts_beside_file()) {
+            let variable = env::environment_name(flag.name);
+            env::merge(&mut given, variables.iter().filter(|(name, _)| *name == *variable).cloned())?;
+            if given.has(flag.name) {
+                read.set(flag, given.text(flag.name).to_owned())?;
+            }
+        }
+        let counts =
+            |name: &str| name == "config-file" || table::find(name).is_some_and(table::Flag::counts_beside_file);
+        let flags = given.names().filter(|name| !counts(name)).map(|name| format!("--{name}"));
         Ok(Self { given: read, warnings, ignored: flags.chain(env::replaced_by_file(&variables)).collect() })
     }
 }

@@ -45,6 +45,16 @@ pub struct Flag {
 }
 
 impl Flag {
+    /// Whether etcd 3.7 ignores the variable and the key of this setting. An invalid value there only causes a warning.
+    pub fn is_retired(&self) -> bool {
+        RETIRED.iter().any(|flag| flag.name == self.name)
+    }
+
+    /// Whether the flag and the variable count even with a configuration file, and override its key.
+    pub fn counts_beside_file(&self) -> bool {
+        matches!(self.name, "root-password" | "root-password-file")
+    }
+
     /// Sets the key in a configuration file, for a setting whose key in etcd is not the name of its flag.
     const fn at(self, key: &'static str) -> Self {
         Self { key, ..self }
@@ -113,6 +123,9 @@ const COMPACTION: &str = "compaction drops whole files and does not pause";
 const NO_DOWNGRADE: &str = "no earlier version could read the data";
 const OWN_CALL: &str = "the gateway does not connect to its own server";
 const V2_DISCOVERY: &str = "etcd has removed it, too; use --discovery-endpoints and --discovery-token";
+const V2_API: &str = "the v2 API is not served, so its clients fail; switch them to the v3 API";
+const V2_PROXY: &str = "there is no v2 proxy";
+const NO_V2_DISCOVERY: &str = "there is no v2 discovery";
 const OLD_GATE: &str = "it is a feature gate now, see --feature-gates";
 
 #[rustfmt::skip] // A table reads by its columns.
@@ -161,7 +174,6 @@ const CLUSTER: &[Flag] = &[
     ignored("pre-vote", Bool, "true", "ask the others before an election", "it is always on"),
     used   ("max-learners", Signed, "1", "maximum number of learners (non-voting members)"),
     refused("discovery", Text, "", "v2 discovery, etcd up to 3.6", V2_DISCOVERY),
-    refused("discovery-proxy", Text, "", "v2 discovery, etcd up to 3.6", V2_DISCOVERY).flag_only(),
     used   ("discovery-endpoints", List, "", "client URLs of the discovery cluster, where the initial members find each other, comma-separated").at("discovery-config: client: endpoints"),
     used   ("discovery-token", Text, "", "identifies the new cluster during discovery; its size is in /_etcd/registry/<token>/_config/size").at("discovery-config: token"),
     used   ("discovery-dial-timeout", Duration, "2s", "timeout for connecting to the discovery cluster").at("discovery-config: client: dial-timeout"),
@@ -175,7 +187,6 @@ const CLUSTER: &[Flag] = &[
     used   ("discovery-cacert", Text, "", "CA bundle that verifies the discovery cluster").at("discovery-config: client: secure: cacert"),
     used   ("discovery-user", Text, "", "user in the discovery cluster, as name or name:password").at("discovery-config: client: auth: username"),
     used   ("discovery-password", Text, "", "password for --discovery-user").at("discovery-config: client: auth: password"),
-    refused("discovery-fallback", Choice(&["exit", "proxy"]), "exit", "exit or proxy", "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"; leave it out").flag_only(),
     used   ("discovery-srv", Text, "", "domain whose SRV records name the first members: _etcd-server-ssl._tcp.DOMAIN, _etcd-server._tcp.DOMAIN"),
     used   ("discovery-srv-name", Text, "", "NAME in _etcd-server-NAME._tcp.DOMAIN, where a domain has several clusters"),
 ];
@@ -215,11 +226,13 @@ const AUTH: &[Flag] = &[
     used   ("auth-token", Text, "simple", "token type: simple, or jwt with sign-method=, pub-key=, priv-key=, ttl=; empty: no logins with a password"),
     used   ("bcrypt-cost", Unsigned, "10", "cost of hashing a password, 4 to 31"),
     used   ("auth-token-ttl", Unsigned, "300", "lifetime of a simple token in seconds, from its last use"),
+    used   ("root-password", Text, "", "a new cluster creates the user root with this password and enables authentication; prefer the variable to the flag"),
+    used   ("root-password-file", Text, "", "file that contains the password for --root-password"),
 ];
 
 #[rustfmt::skip] // A table reads by its columns.
 const OBSERVATION: &[Flag] = &[
-    used   ("logger", Text, "zap", "zap only"),
+    used   ("logger", Text, "zap", "zap; capnslog is treated as zap"),
     used   ("log-outputs", List, "default", "default, stdout, stderr or file paths, comma-separated"),
     used   ("log-level", Level, "info", "debug, info, warn, error, panic or fatal"),
     used   ("log-format", Text, "json", "json or console"),
@@ -304,7 +317,27 @@ const OLDER: &[Flag] = &[
     old    ("experimental-warning-apply-duration", Duration, "100ms"),
     old    ("experimental-warning-unary-request-duration", Duration, "300ms"),
     old    ("experimental-watch-progress-notify-interval", Duration, "0s"),
-    ignored("v2-deprecation", Choice(&["", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "", "gone in etcd 3.8", "there is no v2 store; etcd, too, ignores it"),
+    ignored("v2-deprecation", Choice(&["", "not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "", "gone in etcd 3.8", "there is no v2 store; etcd, too, ignores it"),
+];
+
+#[rustfmt::skip] // A table reads by its columns.
+const RETIRED: &[Flag] = &[
+    ignored("enable-v2", Bool, "false", "serve the v2 API", V2_API),
+    ignored("experimental-enable-v2v3", Text, "", "v3 prefix for an emulated v2 API", V2_API),
+    refused("proxy", Choice(&["off", "readonly", "on"]), "off", "run as a v2 proxy", "there is no v2 proxy; connect clients to the members"),
+    ignored("proxy-failure-wait", Unsigned, "5000", "milliseconds for which a failed endpoint is avoided", V2_PROXY),
+    ignored("proxy-refresh-interval", Unsigned, "30000", "milliseconds between updates of the endpoints", V2_PROXY),
+    ignored("proxy-dial-timeout", Unsigned, "1000", "dial timeout in milliseconds", V2_PROXY),
+    ignored("proxy-write-timeout", Unsigned, "5000", "write timeout in milliseconds", V2_PROXY),
+    ignored("proxy-read-timeout", Unsigned, "0", "read timeout in milliseconds", V2_PROXY),
+    ignored("discovery-fallback", Choice(&["exit", "proxy"]), "exit", "what to do if v2 discovery fails", NO_V2_DISCOVERY),
+    ignored("discovery-proxy", Text, "", "HTTP proxy for v2 discovery", NO_V2_DISCOVERY),
+    ignored("debug", Bool, "false", "log debug messages", "use --log-level=debug"),
+    ignored("log-output", List, "default", "where to log", "use --log-outputs"),
+    ignored("log-package-levels", Text, "", "log level of each Go package", "use --log-level"),
+    ignored("next-cluster-version-compatible", Bool, "false", "let etcd 3.4 join a cluster of 3.5", "members of etcd and Daymark do not mix"),
+    ignored("experimental-backend-bbolt-freelist-type", Text, "", "array or map", NO_BBOLT),
+    old    ("experimental-max-learners", Signed, "1"),
 ];
 
 const IGNORED: &[Flag] = &[
@@ -336,6 +369,7 @@ pub const GROUPS: &[Group] = &[
     Group { title: "Unsafe", flags: UNSAFE },
     Group { title: "Daymark's own", flags: OURS },
     Group { title: "Of older releases of etcd", flags: OLDER },
+    Group { title: "Removed from etcd", flags: RETIRED },
     Group { title: "Ignored", flags: IGNORED },
 ];
 

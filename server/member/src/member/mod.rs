@@ -15,6 +15,7 @@
 
 pub mod certificates;
 mod console;
+mod initial_auth;
 mod listeners;
 mod metrics;
 mod net;
@@ -310,6 +311,8 @@ impl Member {
         tracing::info!("ready to serve client requests");
         published.diagnosis.note_serving();
         serve_clients();
+        // Testcontainers waits for this line of etcd.
+        tracing::info!(service = "", status = "SERVING", "grpc service status changed");
         if let Some(console) = console {
             console.set_ready();
         }

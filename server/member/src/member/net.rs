@@ -33,6 +33,7 @@ use tokio::sync::mpsc;
 
 use super::certificates::OwnCertificates;
 use super::console::Console;
+use super::initial_auth::InitialAuth;
 use super::own_address::OwnAddress;
 use super::report::Reporter;
 use super::sampling;
@@ -129,6 +130,12 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     let corruption_checks: Vec<_> = of_records.into_iter().chain(of_kept).collect();
     let trusts_proxies = !config.tenants.proxy_names.is_empty();
     let of_tenants = tenants::Options { checkpoints, kamaji: config.tenants.kamaji, trusts_proxies };
+    let initial_auth = config.root_password.clone().map(|password| InitialAuth {
+        password,
+        tenants: parts.registry.clone(),
+        is_founding: parts.is_new_cluster,
+        is_declared_new: config.cluster_is_new,
+    });
     let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
     let source = metrics::source(
@@ -196,6 +203,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
                 supervisor.clone(),
                 attributes.clone(),
                 is_new_cluster,
+                initial_auth.clone(),
                 joined.clone(),
             ));
             if let Some(asked) = asked.lock().take() {
@@ -245,13 +253,14 @@ async fn join_and_maintain(
     supervisor: Supervisor,
     attributes: MemberAttributes,
     is_new_cluster: bool,
+    initial_auth: Option<InitialAuth>,
     joined: std_mpsc::SyncSender<Result<(), Error>>,
 ) {
     let frontend = supervisor.router.zero.clone();
     let Shared { published, raft, settings, on_fatal, .. } = &*frontend.shared;
     let Frontend { reader, pool, proposer, .. } = &*frontend;
     let formats = Formats { published, raft, reader, pool, proposer, election: settings.election };
-    let publication = join_cluster(&frontend, &attributes).await;
+    let publication = join_cluster(&frontend, &attributes, initial_auth).await;
     if is_new_cluster
         && publication.is_ok()
         && let Err(error) = formats.begin_with_newest().await
@@ -274,8 +283,15 @@ async fn end_when_removed(published: Arc<Published>, on_removed: OnFatal) {
 
 /// Waits until this member has applied what the cluster knows, and publishes its name and client URLs. Tries as often
 /// as needed.
-async fn join_cluster(frontend: &Frontend, attributes: &MemberAttributes) -> Result<(), Error> {
+async fn join_cluster(
+    frontend: &Frontend,
+    attributes: &MemberAttributes,
+    initial_auth: Option<InitialAuth>,
+) -> Result<(), Error> {
     frontend.reader.wait_joined().await?;
+    if let Some(initial_auth) = initial_auth {
+        initial_auth.establish(frontend).await?;
+    }
     loop {
         match frontend.publish_attributes(attributes).await {
             Err(error) if error != Error::Stopped => {

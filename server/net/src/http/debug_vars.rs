@@ -59,7 +59,7 @@ fn without_secrets(arguments: &[String]) -> Vec<String> {
 /// The value of a flag without its secret, or `None` if it has no secret.
 fn blanked(flag: &str, value: &str) -> Option<String> {
     match flag.trim_start_matches('-') {
-        "discovery-password" => Some(BLANK.to_owned()),
+        "discovery-password" | "root-password" => Some(BLANK.to_owned()),
         "discovery-user" => value.split_once(':').map(|(name, _)| format!("{name}:{BLANK}")),
         _ => None,
     }

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 /// bcrypt ignores the rest of a longer password; etcd refuses to hash one.
-const PASSWORD_BYTES_MAX: usize = 72;
+pub const PASSWORD_BYTES_MAX: usize = 72;
 /// The costs that bcrypt accepts, as powers of two.
 const COSTS: RangeInclusive<u32> = 4..=31;
 /// etcd's default.

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use daymark_backup::snapshot::open_database;
-use daymark_core::version::ETCD_VERSION;
+use daymark_core::version::{ETCD_VERSION, VERSION};
 use daymark_member::bootstrap::identity::refuse_unusable;
 use daymark_storage::codec::{crc32c, crc32c_append};
 use daymark_storage::disk::{Disk, RealDisk};
@@ -67,7 +67,7 @@ enum Command {
     },
     /// Print a shell completion script.
     Completion { shell: clap_complete::Shell },
-    /// Show the version of etcdutl that this program follows.
+    /// Show the version of etcdutl that this program follows, and Daymark's own.
     Version,
 }
 
@@ -90,7 +90,9 @@ impl EtcdutlArgs {
             }
             Command::Version => {
                 let (api, _patch) = ETCD_VERSION.rsplit_once('.').unwrap_or_default();
-                output::print(&format!("etcdutl version: {ETCD_VERSION}\nAPI version: {api}\n"))?;
+                output::print(&format!(
+                    "etcdutl version: {ETCD_VERSION}\nAPI version: {api}\nDaymark Version: {VERSION}\n"
+                ))?;
             }
         }
         Ok(ExitCode::SUCCESS)

@@ -295,6 +295,15 @@ fn with_environment(
 
 /// Reads the flags of a member.
 fn member(given: &[OsString]) -> Invocation {
+    let alternative = match given.first().and_then(|first| first.to_str()) {
+        Some("grpc-proxy") => Some("read replicas (`daymark member add --replica`)"),
+        Some("gateway") => Some("any TCP load balancer"),
+        _ => None,
+    };
+    if let Some(alternative) = alternative {
+        errln!("Daymark has no {}: run it with etcd's own binary, or use {alternative}", given[0].display());
+        return Invocation::Exit(ExitCode::FAILURE);
+    }
     // The error names the position, not the text, which may be a password.
     let text = |(position, argument): (usize, &OsString)| {
         argument.clone().into_string().map_err(|_| ParseError::Flag(format!("argument {position} is not UTF-8")))

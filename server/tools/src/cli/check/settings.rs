@@ -59,7 +59,7 @@ pub fn effective(given: &RawSettings, flags: &[&str], config: &Config) -> Vec<Se
 fn value(name: &str, text: &str, config: &Config) -> String {
     let urls = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",");
     match name {
-        "discovery-password" if !text.is_empty() => HIDDEN.into(),
+        "discovery-password" | "root-password" if !text.is_empty() => HIDDEN.into(),
         "discovery-user" => text.split_once(':').map_or(text.into(), |(user, _)| format!("{user}:{HIDDEN}")),
         "data-dir" => config.data_dir.display().to_string(),
         "wal-dir" => member::wal_dir(config).display().to_string(),
@@ -98,7 +98,7 @@ pub fn ignored(given: &RawSettings, flags: &[&str], variables: &[(OsString, OsSt
     for flag in table::all() {
         let mut add = |name: String, why: &str| ignored.push(Ignored { name, why: why.into() });
         let variable = environment_name(flag.name);
-        if given.source() == Source::File && variable != CONFIG_FILE {
+        if given.source() == Source::File && variable != CONFIG_FILE && !flag.counts_beside_file() {
             let why = "only the file counts beside --config-file";
             if flags.contains(&flag.name) {
                 add(format!("--{}", flag.name), why);

@@ -76,7 +76,13 @@ impl PromptArgs {
     fn password(&self, user: &str) -> anyhow::Result<String> {
         if self.interactive == Some(false) || !std::io::stdin().is_terminal() {
             let line = std::io::stdin().lines().next().transpose().context("cannot read the password")?;
-            return line.filter(|line| !line.is_empty()).context("standard input has no password");
+            let password = line.filter(|line| !line.is_empty()).context("standard input has no password")?;
+            if password.contains(char::is_whitespace) {
+                errln!(
+                    "warning: the password includes the whitespace in the line; etcd's etcdctl reads only the first word"
+                );
+            }
+            return Ok(password);
         }
         Self::ask(user).map_err(|error| Exit::BadArguments.because(error))
     }

@@ -12,6 +12,7 @@
 
 use anyhow::{Context, anyhow, bail, ensure};
 use daymark_admin::tenants::apply::{Described, DescribedTenant};
+use daymark_member::config::file::json_as_yaml;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
 use super::settings::{limit, limit_of_bytes};
@@ -23,7 +24,7 @@ struct Reader<'a> {
 
 /// Reads a file in UTF-8 or UTF-16, as editors save it.
 pub fn parse(bytes: &[u8]) -> anyhow::Result<Described> {
-    let text = daymark_backup::saved_text::decode(bytes)?;
+    let text = json_as_yaml(&daymark_backup::saved_text::decode(bytes)?);
     let mut reader = Reader { parser: Parser::new_from_str(&text), line: 1 };
     reader.document().map_err(|error| anyhow!("line {}: {error:#}", reader.line))
 }

@@ -1,0 +1,83 @@
+//! The password with which a new cluster enables authentication: `--root-password` or `--root-password-file`. Their
+//! variables have the names that Bitnami's image of etcd uses. No message of this module contains the password.
+
+use std::fmt;
+use std::io::Read;
+use std::path::Path;
+
+use daymark_state::auth::password::PASSWORD_BYTES_MAX;
+
+use super::flags::RawSettings;
+
+/// Enough to tell that a file is too long. A pipe or a device has no size.
+const FILE_BYTES_MAX: u64 = 4096;
+
+/// The configured password, or the reason why it is unusable. Only a new cluster needs it, so a member with data still
+/// starts after the file has been removed.
+#[derive(Clone)]
+pub struct RootPassword(Result<String, String>);
+
+impl RootPassword {
+    /// `None` if neither setting is given. Fails if the password is unusable and `data_dir` has no member yet.
+    pub(super) fn from_given(
+        given: &RawSettings,
+        data_dir: &Path,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Self>, String> {
+        if !given.has("root-password") && !given.has("root-password-file") {
+            return Ok(None);
+        }
+        let password = read(given);
+        if let Err(why) = &password {
+            if !data_dir.join("member").exists() {
+                return Err(why.clone());
+            }
+            warnings.push(why.clone());
+        }
+        Ok(Some(Self(password)))
+    }
+
+    /// The password, or what is wrong with it.
+    pub fn expose(&self) -> Result<String, String> {
+        self.0.clone()
+    }
+}
+
+impl fmt::Debug for RootPassword {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("(hidden)")
+    }
+}
+
+fn read(given: &RawSettings) -> Result<String, String> {
+    let inline = given.text("root-password");
+    let (source, password) = match given.text("root-password-file") {
+        "" => ("ETCD_ROOT_PASSWORD (--root-password)", inline.to_owned()),
+        path => {
+            // The error leaves out the path, which may be the password in the wrong variable.
+            let source = "ETCD_ROOT_PASSWORD_FILE (--root-password-file)";
+            (source, read_file(path).map_err(|error| format!("{source}: cannot read the file: {error}"))?)
+        }
+    };
+    let fault = if password.is_empty() {
+        "the password is empty".to_owned()
+    } else if password.len() > PASSWORD_BYTES_MAX {
+        format!("the password exceeds {PASSWORD_BYTES_MAX} bytes")
+    } else if password.contains(['\r', '\n', '\0']) || inline.contains(['\r', '\n']) {
+        "the password contains a line break or a NUL byte; remove it".to_owned()
+    } else if !inline.is_empty() && inline != password {
+        "ETCD_ROOT_PASSWORD gives a different password; set only one of them".to_owned()
+    } else if given.text("auth-token").is_empty() {
+        "nobody could log in, because --auth-token is empty".to_owned()
+    } else {
+        return Ok(password);
+    };
+    Err(format!("{source}: {fault}"))
+}
+
+/// The file's text, without the byte-order mark and the final line breaks that editors add.
+fn read_file(path: &str) -> std::io::Result<String> {
+    let mut text = String::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
+}

@@ -1,0 +1,112 @@
+//! Enables authentication in a new cluster that has a root password. A starting member does this after it has caught up
+//! and before it publishes its client URLs, and so before it serves clients.
+
+use std::sync::Arc;
+
+use daymark_api::etcdserverpb as pb;
+use daymark_core::command::Kind;
+use daymark_core::error::Error;
+use daymark_state::apply::registry::Registry;
+use daymark_state::auth::table::{self, AuthTable, ROOT_ROLE, ROOT_USER};
+use daymark_state::published::Published;
+
+use super::PUBLISH_RETRY_PAUSE;
+use crate::config::root_password::RootPassword;
+use crate::frontend::Frontend;
+
+/// The change consists of ordinary commands in a single log entry. So a crash cannot leave half of it, and members of
+/// all versions apply it. If several members propose it, the first entry wins: the commands of the others carry no
+/// identity, and are refused.
+#[derive(Clone)]
+pub(super) struct InitialAuth {
+    pub(super) password: RootPassword,
+    pub(super) tenants: Arc<Registry>,
+    /// Whether this is the first start of an initial member.
+    pub(super) is_founding: bool,
+    /// Whether `--initial-cluster-state` is `new`.
+    pub(super) is_declared_new: bool,
+}
+
+impl InitialAuth {
+    /// Enables authentication if the cluster is new. Otherwise warns if the password does not protect it.
+    pub(super) async fn establish(&self, frontend: &Frontend) -> Result<(), Error> {
+        let shared = &frontend.shared;
+        if self.is_new(&shared.published) {
+            let password = self.password.expose().map_err(Error::internal)?;
+            let hash = shared.passwords.hash(password, shared.settings.bcrypt_cost).await?;
+            while never_had_users(&shared.published) {
+                match enable(frontend, &hash).await {
+                    Ok(()) => {
+                        tracing::info!("enabled authentication with the configured root password");
+                        return Ok(());
+                    }
+                    Err(Error::Stopped) => return Err(Error::Stopped),
+                    Err(error) => {
+                        tokio::time::sleep(PUBLISH_RETRY_PAUSE).await;
+                        if never_had_users(&shared.published) {
+                            tracing::warn!(%error, "failed to enable authentication; retrying");
+                        }
+                    }
+                }
+            }
+        }
+        self.warn_if_ineffective(frontend).await;
+        Ok(())
+    }
+
+    /// A first start that was interrupted looks like a restart, as do a restore and a take-over. So the replicated
+    /// state decides: this member has never served, and the store is unused. At its very first start, an initial member
+    /// also closes a store that members without the password have already let clients write to.
+    fn is_new(&self, published: &Published) -> bool {
+        let list = published.members.load();
+        let has_served = |member: &pb::Member| !member.client_ur_ls.is_empty();
+        let is_initial = self.is_declared_new || !list.members.iter().any(has_served);
+        let is_unused = published.keyspace.current_revision() <= 1 && !self.tenants.is_used();
+        never_had_users(published)
+            && !list.get(published.member_id).is_some_and(has_served)
+            && (self.is_founding || (is_initial && is_unused))
+    }
+
+    async fn warn_if_ineffective(&self, frontend: &Frontend) {
+        let table = frontend.shared.published.auth.load_full();
+        if !table.is_enabled() {
+            tracing::warn!(
+                remedy = "run `daymark user add root` if that user is missing, and `daymark auth enable`; or remove the setting",
+                "authentication is disabled, so the store is open to all clients: ETCD_ROOT_PASSWORD applies only to a new cluster"
+            );
+            return;
+        }
+        let (Ok(password), Some(root)) = (self.password.expose(), table.user(ROOT_USER.as_bytes())) else { return };
+        let hash = String::from_utf8_lossy(root.password_hash()).into_owned();
+        if frontend.shared.passwords.verify(password.into(), hash).await == Ok(false) {
+            tracing::warn!(
+                remedy = "give all members the same password; to change root's, run `daymark user passwd root`",
+                "ETCD_ROOT_PASSWORD is ignored, because root already has a different password"
+            );
+        }
+    }
+}
+
+/// Every change of users raises the auth revision, and so does `auth disable`.
+fn never_had_users(published: &Published) -> bool {
+    published.auth.load().revision() <= AuthTable::default().revision()
+}
+
+async fn enable(frontend: &Frontend, hash: &str) -> Result<(), Error> {
+    let hashed_password = table::encode_hash(hash);
+    let user = pb::AuthUserAddRequest { name: ROOT_USER.into(), hashed_password, ..Default::default() };
+    let role = pb::AuthRoleAddRequest { name: ROOT_ROLE.into() };
+    let grant = pb::AuthUserGrantRoleRequest { user: ROOT_USER.into(), role: ROOT_ROLE.into() };
+    // These share a batch, because nothing is awaited between them and no client fills the batcher yet.
+    let batcher = &frontend.proposer.batcher;
+    let commands = [
+        batcher.submit(Kind::UserAdd, 0, None, &user, None)?,
+        batcher.submit(Kind::RoleAdd, 0, None, &role, None)?,
+        batcher.submit(Kind::UserGrantRole, 0, None, &grant, None)?,
+        batcher.submit(Kind::AuthEnable, 0, None, &pb::AuthEnableRequest::default(), None)?,
+    ];
+    for command in commands {
+        command.await?;
+    }
+    Ok(())
+}
