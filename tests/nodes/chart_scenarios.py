@@ -343,3 +343,40 @@ def chart_on_one_node(cluster: Cluster) -> None:
     an_upgrade_keeps_the_quorum(cluster)
     restore_from_a_volume(cluster)
     users_need_a_secret(cluster)
+
+
+def quotas(cluster: Cluster) -> dict[str, int]:
+    return {each["name"]: each["settings"]["quota_bytes"] for each in json.loads(ask(cluster, "tenant list -w json"))["tenants"]}
+
+
+def chart_tenants(cluster: Cluster) -> None:
+    """on one node, with a root password: tenants from the values, a backup, a join, scaling down"""
+    start_nodes(cluster, 1)
+    (install,) = blocks("helm", "Authentication")
+    tenants, upgrade = blocks("helm", "Tenants")
+    say("install with a root password and two tenants")
+    cluster.run("cat >tenants.yaml", tenants)
+    cluster.run(given(PASSWORD="s3cret: $(POD)") + install.rstrip() +
+                " -f tenants.yaml --set replicas=2,antiAffinity=preferred,backup.enabled=true,backup.every=2s")
+    settle(cluster)
+    assert quotas(cluster) == {"blue": 4 << 30, "green": 1 << 30}
+    from_outside = f"daymark get greeting --endpoints={service_address(cluster, 'daymark')}:2379"
+    cluster.first.succeeds_eventually(f"{from_outside} --user='root:s3cret: $(POD)'")
+    assert "user name is empty" in cluster.first.attempt(from_outside).stderr
+    ask(cluster, "put greeting hello --tenant=green")
+
+    say("change a quota, and add a member")
+    cluster.run("sed -i s/4GiB/8589934592/ tenants.yaml\n" + upgrade.rstrip() + " --set replicas=3")
+    assert quotas(cluster) == {"blue": 8 << 30, "green": 1 << 30}
+    settle(cluster)
+    assert len(ids(cluster)) == 3
+    make_a_mistake(cluster)
+
+    say("remove an entry, and two members")
+    cluster.run("helm get values daymark -o yaml >/run/values.yaml\n"
+                "helm upgrade daymark daymark-*.tgz -f /run/values.yaml --set tenants.green=null,tenants.blue.quota_bytes=3GiB,replicas=1")
+    assert "green" not in cluster.run("kubectl get configmap daymark-tenants -o jsonpath={.data}")
+    assert quotas(cluster) == {"blue": 3 << 30, "green": 1 << 30}
+    assert "hello" in ask(cluster, "get greeting --tenant=green")
+    assert len(ids(cluster)) == 1
+    assert "s3cret" not in cluster.run("helm get all daymark; kubectl logs daymark-0 --all-containers; kubectl logs deploy/daymark-backup")

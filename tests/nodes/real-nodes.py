@@ -31,6 +31,7 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
     "kubeadm": kubeadm_scenarios.kubeadm,
     "chart-fleet": chart_scenarios.chart_fleet,
     "chart-on-one-node": chart_scenarios.chart_on_one_node,
+    "chart-tenants": chart_scenarios.chart_tenants,
 }
 
 

@@ -152,6 +152,7 @@ def wrong_values_are_refused() -> None:
              ("tls.certManager.issuerRef.name=ca", "tls.enabled"), ("restore.revision=5", "clusterState=existing"),
              ("restore.time=2026-03-01T14:05Z", "clusterState=existing"), ("recovery.pod=daymark-2", "recovery.id"),
              ("recovery.pod=daymark-3,recovery.id=1", "pod of a voter"), ("recovery.pod=mark-2,recovery.id=1", "pod of a voter"),
+             ("auth.rootPassword=x", "rootPassword"), ("tenants.blue.quota=1", "quota"), ("tenants={blue}", "tenants"),
              ("settings.ETCD_FORCE_NEW_CLUSTER=true", "recovery.pod"), ("settings.ETCD_FORCE_NEW_CLUSTER=T", "recovery.pod")]
     for values, word in cases:
         try:
@@ -189,6 +190,31 @@ def a_restore_leaves_tenants_out() -> None:
     assert {"--without-tenant=blue", "--without-tenant=red", "--allow-incomplete"} <= set(container["args"])
 
 
+def all_clients_but_the_proxies_log_in_as_root() -> None:
+    values = "auth.rootPasswordSecret=login,auth.rootPasswordKey=word,tenants.a.open=true,readReplicas.count=1,proxy.enabled=true"
+    for transport in [SECURE, "tls.enabled=false"]:
+        workloads = of_kind(render(f"{values},{BUCKET},{transport}", "--api-versions=batch/v1/Job"), "StatefulSet", "Deployment", "Job")
+        assert len(workloads) == 7
+        for pod in (each["spec"]["template"]["spec"] for each in workloads):
+            for container in pod["containers"] + pod.get("initContainers", []):
+                login = [each.get("value") or each["valueFrom"] for each in container["env"]
+                         if each["name"] in ["ETCD_ROOT_PASSWORD", "ETCDCTL_USER"]]
+                expected = [{"secretKeyRef": {"name": "login", "key": "word"}}, "root:$(ETCD_ROOT_PASSWORD)"]
+                assert login == ([] if container["name"] == "proxy" else expected), container
+                mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
+                assert mounted - {"data"} == mounted & {volume["name"] for volume in pod.get("volumes", [])}, container
+
+
+def a_hook_applies_tenants_and_never_prunes() -> None:
+    tenants = '--set-json=tenants={"blue": {"quota_bytes": 4294967296, "weight": null}, "plain": {}, "gone": null}'
+    without = render("replicas=3")
+    file, job = (each for each in render("replicas=3", tenants) if each not in without)
+    assert json.loads(file["data"]["tenants.json"], parse_float=str) == {"tenants": {"blue": {"quota_bytes": 4294967296}, "plain": {}}}
+    assert "--prune" not in json.dumps(job) and "--allow-unprotected" not in json.dumps(job)
+    assert "--allow-unprotected" in json.dumps(render("allowUnprotectedTenants=true", tenants))
+    assert render(RESTORE, tenants) == render(RESTORE)
+
+
 def the_chart_passes_helm_lint() -> None:
     for values in ["replicas=1", f"{SECURE},backup.enabled=true,proxy.enabled=true,readReplicas.count=2", f"{BUCKET},{RESTORE}"]:
         subprocess.run([HELM, "lint", "--quiet", "--strict", CHART, "--set", f"image.repository=r,{values}"], check=True)
@@ -204,4 +230,6 @@ wrong_values_are_refused()
 scaling_and_recovery_restart_no_voter()
 cells_notify_idle_watchers()
 a_restore_leaves_tenants_out()
+all_clients_but_the_proxies_log_in_as_root()
+a_hook_applies_tenants_and_never_prunes()
 the_chart_passes_helm_lint()

@@ -11,7 +11,7 @@ image:
 
 # The number of voting members. A new pod adds itself, and so does one that has lost its volume, while the other voters
 # are healthy. When you lower the number, a job first removes the surplus voters. If the cluster has users and the client
-# certificate is not root's, the pods need the secret NAME-root with ETCDCTL_USER.
+# certificate is not root's, the pods need auth.rootPasswordSecret, or the secret NAME-root with ETCDCTL_USER.
 replicas: 3
 # "new": the members found a cluster once all of them run and none has data. "existing": they never found one.
 clusterState: new
@@ -85,6 +85,19 @@ tls:
     # With an issuer, cert-manager makes both secrets. It has to fill in ca.crt, as a CA issuer does.
     #   {name: my-ca, kind: Issuer}
     issuerRef: {}
+
+auth:
+  # A secret with root's password. A new cluster enables authentication with it before it serves. Joins, backups, hooks
+  # and commands in the members' pods log in with it, instead of any ETCDCTL_USER in other secrets.
+  rootPasswordSecret: ""
+  rootPasswordKey: password
+
+# Tenants by name, with the settings of `daymark tenant apply`. A job creates and updates them after each install, upgrade
+# and rollback. Removing an entry leaves the tenant and its data. Write {} for a tenant without settings.
+#   blue: {client_names: [blue-apiserver], quota_bytes: 4GiB}
+tenants: {}
+# Allow tenants in a cluster without authentication, where any client can use and delete all of them.
+allowUnprotectedTenants: false
 
 backup:
   enabled: false

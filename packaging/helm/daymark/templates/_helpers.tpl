@@ -60,6 +60,17 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 - {name: ETCDCTL_KEY, value: /etc/daymark/client/tls.key}
 {{- end -}}
 
+{{- define "daymark.rootPasswordKey" -}}{{ .Values.auth.rootPasswordKey | default "password" | quote }}{{- end -}}
+
+{{/* The root password, and the login of commands. Empty without a password. */}}
+{{- define "daymark.rootVariables" -}}
+{{- with (.Values.auth).rootPasswordSecret -}}
+- name: ETCD_ROOT_PASSWORD
+  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: {{ include "daymark.rootPasswordKey" $ }}}}
+- {name: ETCDCTL_USER, value: "root:$(ETCD_ROOT_PASSWORD)"}
+{{- end }}
+{{- end -}}
+
 {{- define "daymark.backupPlace" -}}{{ .Values.backup.to | default "/var/backups/daymark/backups" }}{{- end -}}
 
 {{/* Not empty during a restore. */}}

@@ -7,6 +7,7 @@ which is "member" for a voter, or "replica".
 {{- $isReplica := eq $component "replica" }}
 {{- with first . }}
 {{- $name := include "daymark.name" . }}
+{{- $rootSecret := (.Values.auth).rootPasswordSecret }}
 {{- $scheme := include "daymark.scheme" . }}
 {{- $host := printf "$(ETCD_NAME).%s" (include (ternary "daymark.replicaDomain" "daymark.domain" $isReplica) .) -}}
 metadata: {{- include "daymark.podMetadata" (list . $component) | nindent 2 }}
@@ -83,6 +84,11 @@ spec:
         - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
         - {name: ETCD_PEER_CERT_ALLOWED_HOSTNAME, value: "{{ $name }}-0.{{ include "daymark.domain" . }}"}
         {{- end }}
+        {{- if $rootSecret }}
+        {{- include "daymark.rootVariables" . | nindent 8 }}
+        # An empty variable counts as missing, and would leave the store open. An empty file is refused.
+        - {name: ETCD_ROOT_PASSWORD_FILE, value: /etc/daymark/root/password}
+        {{- end }}
         {{- range $variable, $value := include "daymark.settings" . | fromJson }}
         - {name: {{ $variable }}, value: {{ quote $value }}}
         {{- end }}
@@ -108,15 +114,26 @@ spec:
         {{- if .Values.tls.enabled }}
         - {name: member-tls, mountPath: /etc/daymark/member, readOnly: true}
         - {name: client-tls, mountPath: /etc/daymark/client, readOnly: true}
+        {{- end }}
+        {{- if $rootSecret }}
+        - {name: root-password, mountPath: /etc/daymark/root, readOnly: true}
+        {{- end }}
+  {{- if or .Values.tls.enabled $rootSecret }}
   volumes:
+    {{- if .Values.tls.enabled }}
     - {name: member-tls, secret: {secretName: {{ include "daymark.memberSecret" . }}}}
     - {name: client-tls, secret: {secretName: {{ include "daymark.clientSecret" . }}}}
-        {{- end }}
+    {{- end }}
+    {{- if $rootSecret }}
+    - name: root-password
+      secret: {secretName: {{ quote $rootSecret }}, items: [{key: {{ include "daymark.rootPasswordKey" . }}, path: password}]}
+    {{- end }}
+  {{- end }}
 {{- end }}
 {{- end -}}
 
 {{/*
-A container that runs `daymark member` against the voters. It ends with its variables, so that more can follow. Takes a
+A container that runs a command as root against the voters. It ends with its variables, so that more can follow. Takes a
 list of the chart's context and the component.
 */}}
 {{- define "daymark.memberCommand" -}}
@@ -133,6 +150,7 @@ envFrom:
   - secretRef: {name: {{ quote .Values.readReplicas.secret }}}
   {{- end }}
 env:
+  {{- with include "daymark.rootVariables" . }}{{ . | nindent 2 }}{{ end }}
   {{- if not $isVoter }}
   - {name: ETCDCTL_ENDPOINTS, value: {{ include "daymark.endpoints" . | quote }}}
   {{- end }}

@@ -35,6 +35,7 @@ spec:
             - secretRef: {name: {{ . }}}
           {{- end }}
           env:
+            {{- with include "daymark.rootVariables" . }}{{ . | nindent 12 }}{{ end }}
             - {name: ETCDCTL_ENDPOINTS, value: {{ include "daymark.endpoints" . | quote }}}
             {{- if .Values.tls.enabled }}
             {{- include "daymark.clientTlsVariables" . | nindent 12 }}
