@@ -114,7 +114,7 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
          connections it made itself",
         &["TestHTTPHealthHandler/network_partitioned", "TestHTTPLivezReadyzHandler/network_partitioned"],
     ),
-    ("expects etcd's words for a refused value; here they name those that there are", &["TestV2DeprecationNotYet"]),
+    ("expects the refusal of etcd 3.5's default value, which is accepted here", &["TestV2DeprecationNotYet"]),
     (
         "members without --peer-trusted-ca-file: docs/decisions/0013-judge-certificates-as-go-does.md",
         &["TestEtcdTLSVersion"],
