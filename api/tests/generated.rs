@@ -15,6 +15,7 @@ const COMMITTED: &str = "src/generated";
 
 const FILES: &[&str] = &[
     "authpb/auth.proto",
+    "daymark/v1/backup.proto",
     "daymark/v1/bookmarks.proto",
     "daymark/v1/history.proto",
     "daymark/v1/load.proto",

@@ -281,6 +281,8 @@ rpcs! {
         TenantProxies "daymark.v1.Tenants" "Proxies" [Tenants Never Nothing] (Box<v1::ProxiesRequest>) -> Box<v1::ProxiesResponse>;
         Top "daymark.v1.Load" "Top" [Cluster Never Nothing] (Box<v1::TopRequest>) -> Box<v1::TopResponse>;
         Times "daymark.v1.History" "Times" [Store ByRequest Nothing] (v1::TimesRequest) -> v1::TimesResponse;
+        ExportAuth "daymark.v1.Backup" "ExportAuth" [Store Always Nothing] (v1::ExportAuthRequest) -> Box<v1::ExportAuthResponse>;
+        TenantAuthStatus "daymark.v1.Backup" "TenantAuthStatus" [Tenants Always Nothing] (v1::TenantAuthStatusRequest) -> v1::TenantAuthStatusResponse;
     }
     others {
         RangeStream ServerStream "etcdserverpb.KV" "RangeStream" [Store ByRequest Nothing];

@@ -515,6 +515,7 @@ impl Frontend {
             }
             Request::Authenticate(_)
             | Request::AuthStatus(_)
+            | Request::ExportAuth(_)
             | Request::AuthEnable(_)
             | Request::AuthDisable(_)
             | Request::UserAdd(_)
@@ -537,6 +538,7 @@ impl Frontend {
             | Request::TenantList(_)
             | Request::TenantBranch(_)
             | Request::TenantProxies(_)
+            | Request::TenantAuthStatus(_)
             | Request::TenantFence(_)
             | Request::TenantFill(_) => Err(Error::NotInTenant),
             Request::Put(_)

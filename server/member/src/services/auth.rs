@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use daymark_api::daymark::v1::ExportAuthResponse;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{AssignToken, Identity, Kind};
 use daymark_core::error::Error;
@@ -40,6 +41,7 @@ impl Auth {
         match request {
             Request::Authenticate(request) => self.authenticate(request).await.map(Reply::Authenticate),
             Request::AuthStatus(_) => Ok(Reply::AuthStatus(self.auth_status())),
+            Request::ExportAuth(_) => Ok(Reply::ExportAuth(Box::new(self.export()))),
             Request::UserAdd(request) => self.user_add(who, request).await,
             Request::UserChangePassword(request) => self.user_change_password(who, request).await,
             Request::AuthEnable(request) => self.proposer.propose(Kind::AuthEnable, who, &request).await,
@@ -125,6 +127,13 @@ impl Auth {
         let table = self.published.auth.load();
         let header = self.reader.current_header();
         pb::AuthStatusResponse { header, enabled: table.is_enabled(), auth_revision: table.revision() }
+    }
+
+    fn export(&self) -> ExportAuthResponse {
+        let table = self.published.auth.load();
+        let header = self.reader.current_header();
+        let (users, roles) = table.records();
+        ExportAuthResponse { header, enabled: table.is_enabled(), auth_revision: table.revision(), users, roles }
     }
 
     /// As in etcd, a hash in the request is ignored: the password counts, even if it is empty.

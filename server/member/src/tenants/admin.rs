@@ -85,6 +85,9 @@ impl Admin {
                 let proxies = self.tenants.proxies.lock().list(Instant::now());
                 Reply::TenantProxies(Box::new(v1::ProxiesResponse { header, proxies }))
             }
+            Request::TenantAuthStatus(_) => {
+                Reply::TenantAuthStatus(v1::TenantAuthStatusResponse { header, tenants: self.auth_statuses().await? })
+            }
             _ => return Err(Error::NotInTenant),
         })
     }
@@ -130,6 +133,22 @@ impl Admin {
             Ok(tenants.list_with(&request, loads))
         });
         Ok(v1::ListTenantsResponse { members_missing, ..list.await? })
+    }
+
+    async fn auth_statuses(&self) -> Result<Vec<v1::TenantAuth>, Error> {
+        let tenants = self.tenants.clone();
+        let statuses = self.zero.pool.run(move |_| {
+            let opened = tenants.registry.all().into_iter().filter_map(|slot| {
+                let table = slot.opened()?.auth.load();
+                Some(v1::TenantAuth {
+                    id: slot.tenancy.id,
+                    enabled: table.is_enabled(),
+                    auth_revision: table.revision(),
+                })
+            });
+            Ok(opened.collect::<Vec<_>>())
+        });
+        statuses.await
     }
 
     /// Describes the caller of `context`, who was authorized as `identity`.

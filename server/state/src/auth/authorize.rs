@@ -77,6 +77,7 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         Request::TenantCreate(_) | Request::TenantUpdate(_) | Request::TenantDelete(_) => rules.root(),
         Request::TenantList(_) | Request::TenantBranch(_) | Request::TenantFill(_) => rules.root(),
         Request::TenantFence(_) | Request::TenantProxies(_) => rules.root(),
+        Request::ExportAuth(_) | Request::TenantAuthStatus(_) => rules.root(),
         Request::ReplicaList(_) => rules.any_user(),
         // Locks and elections consist of requests that have their own rules.
         Request::Lock(_) | Request::Unlock(_) => Ok(()),

@@ -183,6 +183,13 @@ impl AuthTable {
         names
     }
 
+    /// The records of all users and of all roles, each sorted by name.
+    pub fn records(&self) -> (Vec<authpb::User>, Vec<authpb::Role>) {
+        let mut users: Vec<_> = self.users.values().map(|user| user.record.clone()).collect();
+        users.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        (users, self.roles.values().map(|role| role.record.clone()).collect())
+    }
+
     /// The sorted names of all roles.
     pub fn role_names(&self) -> Vec<String> {
         self.roles.keys().map(text).collect()

@@ -91,6 +91,8 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("tenant/fence", Rpc::TenantFence),
     ("load/top", Rpc::Top),
     ("history/times", Rpc::Times),
+    ("backup/auth", Rpc::ExportAuth),
+    ("backup/tenants", Rpc::TenantAuthStatus),
 ];
 
 #[cfg(test)]
