@@ -237,7 +237,8 @@ fn backups_are_restored_with_tenants(release: &Release) {
         let from = [&["--from", text(&place)], key].concat();
         let restore = [&["backup", "restore", "--keep-revision"], &from[..]].concat();
         assert_restores(&restore, &directory.path().join(name), &expected);
-        let verified = run(&[&["backup", "verify"], &from[..]].concat());
+        let verified = daymark(&["backup", "verify"]).args(&from).run();
+        let verified = verified.expect(0, &["the users and roles are those of the full backup of 20"]).stdout;
         // If the backup has bundles, the hashes of the tenants are only in those.
         let stores = 1 + expected.matches("== in tenant ").count();
         assert_eq!(verified.matches("the hash that the cluster had").count(), stores, "{verified}");

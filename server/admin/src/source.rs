@@ -6,12 +6,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use daymark_api::daymark::v1::{ListTenantsResponse, ListedTenant};
-use daymark_api::etcdserverpb::ResponseHeader;
+use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader, StatusResponse};
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::kv::GetOptions;
 use daymark_client::{Client, ClientError, Config, KeyRange};
 use daymark_core::error::{Code, Error};
+use daymark_core::messages::SWITCH_MEMBER_ID;
+use daymark_diagnostics::health::status_errors::StatusError;
+use daymark_diagnostics::health::stopped::Stop;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 
 use crate::{Caller, ErrorKind, new_client, server_error};
 
@@ -29,6 +33,10 @@ pub const LEASE_CALLS_MAX: usize = 64;
 /// exact value matters little: the source has deleted the keys of that lease, and these deletions are copied later.
 pub const ENDED_LEASE_TTL_SECS: i64 = 60;
 
+/// Stops a source at the cutover. etcd and Daymark 0.3.0 have no fence, and only this alarm also stops deletes and the
+/// expiry of leases. Its member id distinguishes it from real corruption.
+pub const SWITCH_ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };
+
 /// Creates a client that requires a leader, so that a watch moves to another member if its current member is cut off
 /// from the cluster. Must be called within a tokio runtime.
 pub fn connect(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
@@ -40,6 +48,21 @@ pub async fn header(client: &Client) -> Result<ResponseHeader, ClientError> {
     let options = GetOptions { count_only: true, ..GetOptions::default() };
     let answer = client.kv().get_with(KeyRange::Key(ANY_KEY), options).await?;
     answer.header.ok_or(ClientError::Protocol("an answer without a header"))
+}
+
+/// Fails with [`ErrorKind::TenantMoved`] if a cutover has handed the source over to another cluster. Such a source may
+/// still serve reads and snapshots, which lack all later writes. The check needs no quorum.
+pub async fn check_not_handed_over(client: &Client) -> crate::Result<()> {
+    let status = StatusResponse::decode(client.raw().read("/etcdserverpb.Maintenance/Status", Bytes::new()).await?)?;
+    let place = match Stop::of_hand_over(status.errors.iter().map(|text| StatusError::decode(text))) {
+        Some(Stop::Moved(place)) => place,
+        Some(_) => "another cluster".to_owned(),
+        None => return Ok(()),
+    };
+    fail!(
+        TenantMoved,
+        "the source was handed over to {place}, and lacks all later writes: use the new cluster's endpoints"
+    )
 }
 
 /// Combines etcd's auth revision and the flag `is_enabled` into one number, the *auth version*. The auth revision rises

@@ -12,6 +12,10 @@ use daymark_core::text::shell_word;
 use crate::time::Time;
 use crate::units::{plural, size};
 
+/// Describes a backup that has the alarm of a cutover.
+pub(crate) const HANDED_OVER: &str =
+    "this state was saved after its source was handed over to another cluster, and lacks all later writes";
+
 /// What an operation reports. A failure in an event does not end the operation.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -28,8 +32,12 @@ pub enum Event {
     FileInFuture { name: String },
     /// A file cannot be read. The operation fails later if it needs that file.
     FileSkipped(Error),
-    /// A series that is newer than the chosen one has no full backup.
-    SeriesUnusable { series: u32 },
+    /// The backups in `location` do not record changes of users, so the restore has those of a full backup.
+    UsersFromFull { location: String, time: Time },
+    /// The restore lacks something, and was allowed to.
+    LackAccepted(Error),
+    /// The restored store has the alarm of a cutover.
+    SwitchAlarmKept,
     /// This is the newest state.
     NewestChosen { time: Time, revision: i64 },
     /// This is the last state that was recorded by the time `wanted`.
@@ -100,10 +108,16 @@ impl fmt::Display for Event {
             Self::FileInFuture { name } => {
                 write!(f, "warning: {name} is dated in the future: check the clock of this machine")
             }
-            Self::FileSkipped(error) => write!(f, "warning: {error}"),
-            Self::SeriesUnusable { series } => {
-                write!(f, "warning: the later series {series:08x} has no full backup, so it cannot be restored")
-            }
+            Self::FileSkipped(error) | Self::LackAccepted(error) => write!(f, "warning: {error}"),
+            Self::UsersFromFull { location, time } => write!(
+                f,
+                "warning: the users and roles are those of the full backup of {time}; {location} does not record later \
+                 changes of them"
+            ),
+            Self::SwitchAlarmKept => write!(
+                f,
+                "warning: {HANDED_OVER}; the restored store refuses writes until you run daymark alarm disarm"
+            ),
             Self::NewestChosen { time, revision } => write!(f, "the newest backup is of {time}, revision {revision}"),
             Self::TimeResolved { wanted, time, revision } => {
                 write!(f, "the last state that is known at {wanted} is of {time}, revision {revision}")
@@ -203,8 +217,10 @@ pub enum RecorderEvent {
     Saved { revision: i64, location: String, tenants: usize },
     /// No changes are recorded until a retry succeeds.
     Interrupted(Error),
-    /// A full backup, a listing or an expiry has failed. Changes are still recorded.
+    /// A full backup, a listing, an expiry or the saving of users has failed. Changes of keys are still recorded.
     UpkeepFailed(Error),
+    /// A restore of the newest state would fail, although it was possible before.
+    NotRestorable(Error),
     /// Files of the current series have disappeared.
     FilesLost { location: String },
     /// The cluster does not list its tenants.
@@ -238,6 +254,7 @@ impl fmt::Display for RecorderEvent {
             }
             Self::Interrupted(error) => write!(f, "the backup is interrupted, and tries again: {error}"),
             Self::UpkeepFailed(error) => write!(f, "{error}"),
+            Self::NotRestorable(error) => write!(f, "the newest state cannot be restored: {error}"),
             Self::FilesLost { location } => {
                 write!(f, "files of the backup have gone from {location}, so a full one follows")
             }

@@ -1,13 +1,14 @@
 //! Finds which times and revisions can be restored, of the cluster and of each tenant. It needs
 //! no private key.
 
-use daymark_admin::Result;
+use daymark_admin::{Error, Result};
 
 use crate::files::catalog::{Catalog, Span};
 use crate::files::changes::Changes;
 use crate::files::place::Place;
 use crate::files::roster::{Roster, TenantKey, in_parallel};
 use crate::location::Location;
+use crate::newest::newest_in;
 use crate::restore::tenants::name_in;
 use crate::time::Time;
 
@@ -19,6 +20,8 @@ pub struct Listing {
     pub spans: Vec<Span>,
     /// The tenants, sorted by name.
     pub tenants: Vec<TenantBackups>,
+    /// Why a restore of the newest state would fail, if there are any backups.
+    pub problem: Option<Error>,
 }
 
 /// The backups of one tenant.
@@ -36,7 +39,8 @@ pub struct TenantBackups {
 pub fn list(location: &Location) -> Result<Listing> {
     let place = location.place()?;
     let catalog = Catalog::read(&place)?;
-    Ok(Listing { spans: catalog.spans(), tenants: tenants(&place, &catalog)? })
+    let problem = if catalog.entries().is_empty() { None } else { newest_in(&place).err() };
+    Ok(Listing { spans: catalog.spans(), tenants: tenants(&place, &catalog)?, problem })
 }
 
 /// The tenants that have files or are in the last roster, by name.

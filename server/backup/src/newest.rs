@@ -1,15 +1,17 @@
-//! Finds the state that a restore would give now, for `daymark status --backups`. This reads the names of all files,
-//! the indexes of the bundles, and the last file of changes.
+//! Checks the state that a restore would give now, for `daymark status --backups`, `daymark backup list` and the metric.
+//! This reads the names of all files, the indexes of the bundles, and the last file of changes of each store.
 
-use daymark_admin::{Error, ErrorKind, Result, fail, require};
+use daymark_admin::{Context, ErrorKind, Progress, Result, fail, require};
 use daymark_client::history::Fingerprint;
 
-use crate::files::catalog::{Catalog, Entry};
-use crate::files::changes::{Changes, NOTED_TENANTS_MAX, Position};
+use crate::error::OrFail;
+use crate::files::catalog::Catalog;
+use crate::files::changes::{NOTED_TENANTS_MAX, Position};
 use crate::files::place::Place;
-use crate::files::roster::{SavedTenant, TenantKey, in_parallel};
+use crate::files::roster::{TenantKey, TenantRecord, in_parallel};
 use crate::location::Location;
-use crate::restore::tenants::missing_files;
+use crate::restore::moment::Moment;
+use crate::restore::{Choice, users};
 use crate::time::Time;
 
 /// The newest state that can be restored.
@@ -24,58 +26,49 @@ pub struct NewestBackup {
     pub age: Option<std::time::Duration>,
     /// `None` if version 0.2.0 has recorded it, or if it is encrypted and has no hash.
     pub fingerprint: Option<Fingerprint>,
+    /// The number of tenants that were checked.
+    pub(crate) tenants: usize,
 }
 
 /// Finds the newest state in `location`. Fails if a restore of it would be refused.
 pub fn newest(location: &Location) -> Result<NewestBackup> {
-    let place = location.place()?;
-    let catalog = Catalog::read(&place)?;
-    let Some(span) = catalog.newest(None)? else { fail!(NotBackedUp, "{place} has no backups") };
-    let last = catalog.last_changes(span.series).map(|last| Position::read(&place, last)).transpose()?;
+    newest_in(&location.place()?)
+}
+
+pub(crate) fn newest_in(place: &Place) -> Result<NewestBackup> {
+    let mut place = place.clone();
+    place.progress = Progress::default();
+    let Moment { catalog, wanted, tenants } = Moment::find(&place, &Choice { lacks_key: true, ..Choice::default() })?;
+    users::file_of(&catalog, &wanted)?;
+    let check = |record: &TenantRecord| -> Result<()> {
+        let plan = tenants.plan(record)?;
+        if let Some(shortfall) = plan.shortfall {
+            fail!(Incomplete, "{shortfall}");
+        }
+        plan.state.map_or(Ok(()), |state| users::file_of(&state.catalog, &state.wanted).map(drop))
+    };
+    let records: Vec<_> = tenants.records().collect();
+    in_parallel(&records, |record| check(record).with_context(|| format!("tenant {}", record.tenant.name)))?;
+
+    let span = catalog.newest(None)?.or_fail(ErrorKind::Internal, "the chosen series has no full backup")?;
+    let file = catalog.last_changes(span.series);
+    let last = file.map(|file| Position::read(&place, file)).transpose()?;
     // A restore is as old as the tenant that is furthest behind.
-    let tenants = last.as_ref().and_then(|last| last.tenants_saved_secs);
-    if let Some(last) = catalog.last_changes(span.series).filter(|_| tenants.is_some()) {
-        check_tenants(&place, last)?;
+    let saved_secs = last.as_ref().and_then(|last| last.tenants_saved_secs);
+    if let Some(file) = file.filter(|_| saved_secs.is_some() && !(1..NOTED_TENANTS_MAX).contains(&records.len()))
+        && place.note(&file.name())?.is_some()
+    {
+        check_folders(&place)?;
     }
-    let time = tenants.map_or(span.to_time, |secs| span.to_time.min(Time(secs.saturating_mul(1000))));
+    let time = saved_secs.map_or(span.to_time, |secs| span.to_time.min(Time(secs.saturating_mul(1000))));
     Ok(NewestBackup {
         series: format!("{:08x}", span.series),
         revision: span.to_revision,
         time: time.to_string(),
         age: (!catalog.is_future(span.to_time)).then(|| Time::now().since(time)),
         fingerprint: last.and_then(|last| last.fingerprint()),
+        tenants: records.len(),
     })
-}
-
-/// Fails if a tenant lacks files that the cluster's file `last` counts on.
-fn check_tenants(cluster: &Place, last: &Entry) -> Result<()> {
-    let expected: Vec<_> = if cluster.note(&last.name())?.is_some() {
-        let noted = Position::read(cluster, last)?.saved_tenants;
-        if !(1..NOTED_TENANTS_MAX).contains(&noted.len()) {
-            check_folders(cluster)?;
-        }
-        noted.into_iter().map(|saved| (format!("with the id {}", saved.id), saved)).collect()
-    } else {
-        let roster = Changes::read(cluster, last)?.roster()?.unwrap_or_default();
-        roster.at(None).map(|record| (record.tenant.name.clone(), record.saved())).collect()
-    };
-    in_parallel(&expected, |(name, saved)| {
-        let SavedTenant { id, created_unix_secs, series, revision } = *saved;
-        let place = TenantKey { id, created_unix_secs }.place(cluster);
-        let span = Catalog::read(&place)?.spans().into_iter().rfind(|span| Some(span.series) == series);
-        let has = span.map_or(0, |span| span.to_revision);
-        require!(
-            has >= revision,
-            Incomplete,
-            "tenant {name}: {}",
-            missing_files(&place, span.map(|span| span.to_time), revision)
-        );
-        Ok(())
-    })?;
-    cluster
-        .bundles()
-        .fault_in(&|time| time > last.time)
-        .map_or(Ok(()), |fault| Err(Error::new(ErrorKind::Incomplete, fault)))
 }
 
 /// What the names of the files show about the tenants that an encrypted file does not name in its note.

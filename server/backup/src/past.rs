@@ -184,7 +184,7 @@ impl Recording {
                 let Series { place, catalog, span, scratch_parent, .. } = &**series;
                 let scratch = Scratch::create(scratch_parent, &place.progress)?;
                 // A full backup that has a few later revisions also has the history that leads to them.
-                let wanted = Wanted { series: span.series, revision: *revisions.start(), is_exact: false, time: None };
+                let wanted = Wanted { series: span.series, revision: *revisions.start(), ..Wanted::default() };
                 replay(place, catalog, wanted, Checks::Nothing, scratch.path(), &mut |file, later| {
                     let oldest = file.compact_revision()?;
                     require!(

@@ -606,6 +606,11 @@ pub fn flag_of(variable: &OsStr) -> Option<String> {
     Some(variable.to_str()?.strip_prefix("ETCDCTL_")?.to_ascii_lowercase().replace('_', "-"))
 }
 
+/// Whether the flag with this long name was typed, and does not come from a variable or a default.
+pub fn is_on_command_line(flag: &str) -> bool {
+    std::env::args_os().any(|argument| gives(&argument, flag, None))
+}
+
 /// Whether `argument` is the flag with the long name `flag` or the short name `short`.
 fn gives(argument: &OsStr, flag: &str, short: Option<char>) -> bool {
     let argument = argument.to_string_lossy();

@@ -12,6 +12,7 @@ use daymark_backup::files::bundle;
 use daymark_backup::files::catalog::{Catalog, Content, Entry, SeriesNumber};
 use daymark_backup::files::changes::{Changes, Mark, Position, unpack};
 use daymark_backup::files::roster::{Roster, TenantKey, TenantRecord};
+use daymark_backup::files::users::UsersFile;
 use daymark_client::history::Fingerprint;
 use daymark_state::snapshot_writer::Lease;
 use prost::Message;
@@ -88,7 +89,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let numbers = |numbers: &[u64]| numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>();
     let fingerprint = [tagged(1, &numbers(&[1, 9, 9, 1])), tagged(2, &numbers(&[5, 2, 7])), b"\0\0\0\x01a".to_vec()];
     changes.position.set_fingerprint(&Fingerprint::from_bytes(&fingerprint.concat()).expect("a fingerprint"));
-    changes.marks.push(Mark { unix_millis: ENTRY.time.0, revision: 9 });
+    changes.marks.push(Mark { unix_millis: ENTRY.time.0, revision: 9, auth_version: 7 });
     changes.leases.push(Lease { id: 3, ttl: 60, remaining_ttl: 0 });
     changes.events.push(Event { kv: Some(kv), ..Default::default() });
     let tenant = Tenant { id: 1, name: "one".into(), ..Default::default() };
@@ -102,6 +103,7 @@ fn seeds() -> Vec<Vec<u8>> {
         format!("{}.part", full(1_680_000_000_000, 4)),
         ENTRY.name(),
         SeriesNumber { time: ENTRY.time, series: 7, number: 1 }.name(),
+        UsersFile { time: ENTRY.time, series: 7, auth_version: 7 }.name(),
         Catalog::deletion_name(ENTRY.time),
         "1-1700000000".into(),
     ];

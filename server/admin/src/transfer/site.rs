@@ -10,7 +10,6 @@ use daymark_client::tenant::{
 };
 use daymark_client::{Client, ClientError, Config, KeyRange, Refusal};
 use daymark_core::error::Code;
-use daymark_core::messages::SWITCH_MEMBER_ID;
 use daymark_state::apply::state::auth::StoredAuth;
 
 use super::driver::Reply;
@@ -19,9 +18,6 @@ use super::{Event, POLL_INTERVAL};
 use crate::snapshot::{self, Checksum, EtcdFile, TemporaryFile};
 use crate::{Access, Progress, Result, source};
 
-/// etcd and Daymark 0.3.0 have no fence, and only this alarm also stops deletes and the expiry of leases. Its member id
-/// distinguishes it from real corruption.
-const ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };
 /// The keys of one delete after a split: a few megabytes of Pods, so other writes hardly wait.
 const PURGED_KEYS_MAX: i64 = 250;
 
@@ -159,10 +155,10 @@ impl Site {
             }
             Step::RaiseAlarm(_) => {
                 progress.report(Event::RaisingAlarm { place });
-                self.store.maintenance().alarm_activate(ALARM).await?;
+                self.store.maintenance().alarm_activate(source::SWITCH_ALARM).await?;
             }
             Step::DisarmAlarm(_) => {
-                self.store.maintenance().alarm_disarm(ALARM).await?;
+                self.store.maintenance().alarm_disarm(source::SWITCH_ALARM).await?;
                 progress.report(Event::Released { place });
             }
             Step::Claim => {

@@ -12,6 +12,7 @@ use daymark_admin::{Context, Result, fail, require};
 
 use super::bundles::Period;
 use super::place::Place;
+use super::users::UsersFile;
 use crate::time::Time;
 
 /// A time that is further ahead than this comes from a wrong clock.
@@ -99,12 +100,20 @@ impl SeriesNumber {
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let [time, series, number] = name.strip_suffix(".series")?.split('-').collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        let (time, series) = (Time::from_name(time)?, u32::from_str_radix(series, 16).ok()?);
-        Some(Self { time, series, number: number.parse().ok()? }).filter(|found| found.name() == name)
+        let (time, series, number) = parse_numbered(name.strip_suffix(".series")?)?;
+        Some(Self { time, series, number }).filter(|found| found.name() == name)
     }
+}
+
+fn parse_users(name: &str) -> Option<UsersFile> {
+    let (time, series, auth_version) = parse_numbered(name.strip_suffix(".users")?)?;
+    Some(UsersFile { series, auth_version, time }).filter(|found| found.name() == name)
+}
+
+/// Parses `TIME-SERIES-NUMBER`.
+fn parse_numbered(stem: &str) -> Option<(Time, u32, u64)> {
+    let [time, series, number] = stem.split('-').collect::<Vec<_>>()[..] else { return None };
+    Some((Time::from_name(time)?, u32::from_str_radix(series, 16).ok()?, number.parse().ok()?))
 }
 
 /// A range without gaps in which every time and every revision can be restored. Both ends are included.
@@ -130,6 +139,7 @@ pub struct Catalog {
     now: Time,
     entries: Vec<Entry>,
     numbers: Vec<SeriesNumber>,
+    users: Vec<UsersFile>,
     /// The name of each unfinished `.part` file, and the time in that name. A killed backup leaves such files behind.
     partial: Vec<(String, Time)>,
     /// In the place of a tenant, the times at which it was found to be deleted.
@@ -162,11 +172,23 @@ impl Catalog {
     pub fn of_files(files: &[(String, u64)]) -> Self {
         let mut entries: Vec<_> = files.iter().filter_map(|(name, bytes)| Entry::parse(name, *bytes)).collect();
         entries.sort_unstable();
-        let partial =
-            |(name, _): &(String, u64)| Some((name.clone(), Entry::parse(name.strip_suffix(".part")?, 0)?.time));
+        let partial = |(name, _): &(String, u64)| {
+            let whole = name.strip_suffix(".part")?;
+            let time = Entry::parse(whole, 0).map(|entry| entry.time).or_else(|| Some(parse_users(whole)?.time))?;
+            Some((name.clone(), time))
+        };
+        let mut users: Vec<_> = files.iter().filter_map(|(name, _)| parse_users(name)).collect();
+        users.sort_unstable();
         let numbers = files.iter().filter_map(|(name, _)| SeriesNumber::parse(name)).collect();
         let deletions = files.iter().filter_map(|(name, _)| Time::from_name(name.strip_suffix(".deleted")?)).collect();
-        Self { now: Time::now(), entries, numbers, partial: files.iter().filter_map(partial).collect(), deletions }
+        Self {
+            now: Time::now(),
+            entries,
+            numbers,
+            users,
+            partial: files.iter().filter_map(partial).collect(),
+            deletions,
+        }
     }
 
     /// The name of the file which says that a tenant did not exist any more at `time`.
@@ -182,7 +204,8 @@ impl Catalog {
     /// The names of all files. Those that give meaning to the others come last.
     pub fn names(&self) -> Vec<String> {
         let names = self.entries.iter().map(Entry::name).chain(self.partial.iter().map(|(name, _)| name.clone()));
-        let names = names.chain(self.numbers.iter().map(SeriesNumber::name));
+        let names =
+            names.chain(self.users.iter().map(UsersFile::name)).chain(self.numbers.iter().map(SeriesNumber::name));
         names.chain(self.deletions.iter().map(|time| Self::deletion_name(*time))).collect()
     }
 
@@ -199,6 +222,18 @@ impl Catalog {
     /// The files of one [series](Entry::series), the oldest first.
     pub fn series(&self, series: u32) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.series == series)
+    }
+
+    /// The files of users of one series, by their auth version.
+    pub fn users(&self, series: u32) -> impl DoubleEndedIterator<Item = &UsersFile> {
+        self.users.iter().filter(move |file| file.series == series)
+    }
+
+    /// The files of changes of a series, in the order in which they were written, even if a clock was wrong.
+    pub fn changes(&self, series: u32) -> Vec<&Entry> {
+        let mut files: Vec<_> = self.series(series).filter(|entry| !entry.is_full()).collect();
+        files.sort_by_key(|entry| (entry.revision(), !self.is_future(entry.time), entry.time));
+        files
     }
 
     /// Whether `time` is so far ahead that a clock is wrong.
@@ -234,8 +269,7 @@ impl Catalog {
 
     /// The file of changes that has the last revision of a series.
     pub fn last_changes(&self, series: u32) -> Option<&Entry> {
-        let files = self.series(series).filter(|entry| !entry.is_full());
-        files.max_by_key(|entry| (entry.revision(), !self.is_future(entry.time), entry.time))
+        self.changes(series).pop()
     }
 
     /// The latest of `times`. Those in the future count only if there are no others.
@@ -296,12 +330,21 @@ impl Catalog {
     }
 
     /// The range that ends with the newest state, of `series` or else of all series. `None` if there is no full backup.
-    /// Fails if that state is behind a gap, or if the files do not show which series is the newest.
+    /// Fails if that state is behind a gap or in a series without a full backup, or if the files
+    /// do not show which series is the newest.
     pub fn newest(&self, series: Option<u32>) -> Result<Option<Span>> {
         let spans = self.spans();
         let Some(newest) = spans.iter().rfind(|span| series.is_none_or(|series| series == span.series)) else {
             return Ok(None);
         };
+        if let Some(later) = self.series_after(newest).filter(|_| series.is_none()) {
+            fail!(
+                Incomplete,
+                "the newest series, {later:08x}, has no full backup; --series {:08x} restores the older state of {}",
+                newest.series,
+                newest.to_time
+            );
+        }
         let is_guess = self.number_of(newest.series).is_none()
             && self.series(newest.series).any(|entry| self.is_future(entry.time));
         for other in spans.iter().filter(|other| series.is_none() && other.series != newest.series) {
@@ -322,6 +365,14 @@ impl Catalog {
             fail!(Incomplete, "a file before {} is missing; {flags} restores what comes before the gap", later.name());
         }
         Ok(Some(*newest))
+    }
+
+    /// A series that follows that of `span`, even if only its number is left.
+    fn series_after(&self, span: &Span) -> Option<u32> {
+        let own = self.number_of(span.series);
+        let is_later = |it: &&SeriesNumber| Some(it.number) > own && it.time > span.to_time && !self.is_future(it.time);
+        let with_files = self.series_in_order().pop().filter(|last| *last != span.series);
+        with_files.or_else(|| Some(self.numbers.iter().find(is_later)?.series))
     }
 
     /// The time up to which the newest state can be restored, unless that time is in the future.
@@ -362,7 +413,14 @@ impl Catalog {
             Some(found.number) < self.number_of(base.series) && self.series(found.series).next().is_none()
         };
         let numbers = self.numbers.iter().filter(is_unused).map(SeriesNumber::name);
-        self.entries.iter().filter(is_expired).map(Entry::name).chain(numbers).chain(partial).collect()
+        // The last version before the base stays current until the next one.
+        let current = self.users(base.series).rfind(|file| file.time < base.time);
+        let is_outdated = |file: &&UsersFile| match file.series == base.series {
+            true => Some(*file) < current,
+            false => file.time < base.time && self.series(file.series).all(|entry| is_expired(&entry)),
+        };
+        let users = self.users.iter().filter(is_outdated).map(UsersFile::name);
+        self.entries.iter().filter(is_expired).map(Entry::name).chain(users).chain(numbers).chain(partial).collect()
     }
 }
 
@@ -383,7 +441,7 @@ mod tests {
 
     fn catalog(entries: &[Entry]) -> Catalog {
         let now = entries.iter().map(|entry| entry.time).max().unwrap_or(Time(0));
-        Catalog { now, entries: entries.to_vec(), numbers: Vec::new(), partial: Vec::new(), deletions: Vec::new() }
+        Catalog { now, entries: entries.to_vec(), ..Catalog::of_files(&[]) }
     }
 
     const DAY: i64 = 86_400_000;

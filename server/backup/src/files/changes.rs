@@ -21,12 +21,15 @@ use super::catalog::Entry;
 use super::encryption::Unreadable;
 use super::place::Place;
 use super::roster::{Roster, SavedTenant, TenantRecord};
+use super::users::UNRECORDED;
 use crate::error::OrFail;
 
 /// The version of this format.
 const FORMAT: u32 = 1;
 /// The version of a file that names tenants. Earlier programs refuse it, because they would restore none of them.
 const FORMAT_TENANTS: u32 = 2;
+/// The version of a file whose users differ from those of the last full backup, which earlier programs would restore.
+const FORMAT_USERS: u32 = 3;
 /// A note has to fit into the header of its file, so it names only this many tenants.
 pub const NOTED_TENANTS_MAX: usize = 512;
 
@@ -51,6 +54,9 @@ pub struct Changes {
     /// The encoded [`Roster`]. Missing if the run did not follow the tenants of its cluster.
     #[prost(bytes = "bytes", optional, tag = "6")]
     encoded_roster: Option<bytes::Bytes>,
+    /// The auth version of the last mark before this file.
+    #[prost(uint64, tag = "7")]
+    pub earlier_auth_version: u64,
 }
 
 /// The point that the backup of a cluster has reached. A later `daymark backup run` uses it to check that the cluster
@@ -68,10 +74,9 @@ pub struct Position {
     witness_key: bytes::Bytes,
     #[prost(bytes = "vec", tag = "4")]
     witness_digest: Vec<u8>,
-    /// The cluster's auth version at the last full backup. This number changes whenever users or roles change (see
-    /// `source::auth_version_of`). Events do not include such changes, so a new auth version triggers a full backup.
+    /// The auth version at the last full backup. Programs before 0.6.0 know no later users.
     #[prost(uint64, tag = "5")]
-    pub auth_version: u64,
+    pub full_auth_version: u64,
     /// The size of the events since the last full backup. A large value triggers a new full backup.
     #[prost(uint64, tag = "6")]
     pub bytes_since_full: u64,
@@ -87,15 +92,26 @@ pub struct Position {
     /// The current tenants of the file's roster, or a random choice of [`NOTED_TENANTS_MAX`]. Version 0.4.0 wrote none.
     #[prost(message, repeated, tag = "10")]
     pub saved_tenants: Vec<SavedTenant>,
+    /// The auth version of the last mark.
+    #[prost(uint64, tag = "11")]
+    pub marked_auth_version: u64,
+    /// The auth version of the mark that the run was approaching. If the two differ, the users at `revision` are unknown.
+    #[prost(uint64, tag = "12")]
+    pub next_auth_version: u64,
+    /// In the series of a tenant, the version of its settings.
+    #[prost(int64, tag = "13")]
+    pub tenant_version: i64,
 }
 
-/// Records that the cluster had reached `revision` at the time `unix_millis`.
+/// Records that the cluster had reached `revision` and `auth_version` at the time `unix_millis`.
 #[derive(Copy, Clone, PartialEq, Message)]
 pub struct Mark {
     #[prost(int64, tag = "1")]
     pub unix_millis: i64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
+    #[prost(uint64, tag = "3")]
+    pub auth_version: u64,
 }
 
 impl Position {
@@ -143,12 +159,15 @@ impl Position {
 impl Changes {
     /// Creates an empty set of changes that continues from `position`.
     pub fn after(position: Position) -> Self {
-        Self { format: FORMAT, position, ..Self::default() }
+        Self { format: FORMAT, earlier_auth_version: position.marked_auth_version, position, ..Self::default() }
     }
 
-    /// Records which tenants the cluster has.
+    /// Records which tenants the cluster has, and chooses the format. The position must be final.
     pub fn set_roster(&mut self, roster: Option<Roster>) {
         self.format = if roster.as_ref().is_some_and(|it| !it.records.is_empty()) { FORMAT_TENANTS } else { FORMAT };
+        if ![UNRECORDED, self.position.marked_auth_version].contains(&self.position.full_auth_version) {
+            self.format = FORMAT_USERS;
+        }
         let mut saved: Vec<_> = roster.iter().flat_map(|roster| roster.at(None)).map(TenantRecord::saved).collect();
         saved.shuffle(&mut rand::rng());
         saved.truncate(NOTED_TENANTS_MAX);
@@ -163,9 +182,7 @@ impl Changes {
 
     /// Encodes and compresses the changes. Returns the content of the file.
     pub fn pack(&self) -> std::io::Result<Vec<u8>> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(&self.encode_to_vec())?;
-        encoder.finish()
+        pack(self)
     }
 
     /// Reads the file `entry` from `place`. Fails if the file is damaged, has an unknown format, or does not end at the
@@ -188,7 +205,7 @@ impl Changes {
         static BYTES_MAX: LazyLock<u64> = LazyLock::new(|| machine::memory_bytes() / 2);
         let bytes = unpack(packed, *BYTES_MAX)?;
         let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
-        let is_known = matches!(changes.format, FORMAT | FORMAT_TENANTS);
+        let is_known = matches!(changes.format, FORMAT..=FORMAT_USERS);
         require!(is_known, FailedPrecondition, "it has format {}: use a later version of Daymark", changes.format);
         require!(
             changes.position.revision == entry.revision(),
@@ -198,6 +215,13 @@ impl Changes {
         );
         Ok(changes)
     }
+}
+
+/// Encodes and compresses the content of a file.
+pub fn pack(message: &impl Message) -> std::io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(&message.encode_to_vec())?;
+    encoder.finish()
 }
 
 /// Decompresses a file. Fails if the result is larger than `bytes_max`, because gzip expands up to a thousand times.

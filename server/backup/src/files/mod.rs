@@ -8,3 +8,4 @@ mod decrypted;
 pub(crate) mod encryption;
 pub(crate) mod place;
 pub mod roster;
+pub mod users;

@@ -65,7 +65,7 @@ pub struct Roster {
     /// The time of the last list.
     #[prost(int64, tag = "2")]
     pub last_millis: i64,
-    /// A tenant whose name or settings have changed meanwhile has one for each version.
+    /// A tenant whose name, settings or users have changed meanwhile has one for each version.
     #[prost(message, repeated, tag = "3")]
     pub records: Vec<TenantRecord>,
     /// One for each version, the oldest first. Version 0.4.0 wrote none.
@@ -97,6 +97,29 @@ pub struct SavedTenant {
     pub series: Option<u32>,
     #[prost(int64, tag = "4")]
     pub revision: i64,
+    #[prost(int64, tag = "5")]
+    pub listed_revision: i64,
+    #[prost(uint64, tag = "6")]
+    pub auth_version: u64,
+    #[prost(int64, tag = "7")]
+    pub version: i64,
+}
+
+impl SavedTenant {
+    /// As much of the tenant's record as is needed to check its files.
+    pub fn record(&self) -> TenantRecord {
+        let Self { id, created_unix_secs, series, revision, listed_revision, auth_version, version } = *self;
+        let name = format!("with the id {id}");
+        let tenant = Tenant { id, name, version, created_unix_seconds: created_unix_secs, ..Tenant::default() };
+        TenantRecord {
+            tenant,
+            revision: listed_revision,
+            series,
+            saved_revision: revision,
+            auth_version,
+            ..TenantRecord::default()
+        }
+    }
 }
 
 /// One version of a tenant in a [`Roster`].
@@ -119,6 +142,12 @@ pub struct TenantRecord {
     /// That series could restore this revision, or none if this is 0.
     #[prost(int64, tag = "6")]
     pub saved_revision: i64,
+    /// The version of its users and roles.
+    #[prost(uint64, tag = "7")]
+    pub auth_version: u64,
+    /// Whether the alarm of a cutover has stopped it. A fence is part of `tenant`.
+    #[prost(bool, tag = "8")]
+    pub is_switched: bool,
 }
 
 impl Roster {
@@ -143,7 +172,20 @@ impl Roster {
 impl TenantRecord {
     pub fn saved(&self) -> SavedTenant {
         let TenantKey { id, created_unix_secs } = self.key();
-        SavedTenant { id, created_unix_secs, series: self.series, revision: self.saved_revision }
+        SavedTenant {
+            id,
+            created_unix_secs,
+            series: self.series,
+            revision: self.saved_revision,
+            listed_revision: self.revision,
+            auth_version: self.auth_version,
+            version: self.tenant.version,
+        }
+    }
+
+    /// Whether the two agree in everything that has no revision.
+    pub fn is_same_version(&self, other: &Self) -> bool {
+        self.tenant == other.tenant && self.auth_version == other.auth_version && self.is_switched == other.is_switched
     }
 
     pub fn key(&self) -> TenantKey {

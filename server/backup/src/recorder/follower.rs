@@ -1,5 +1,5 @@
 //! Records the series of one tenant, in steps that `tenants.rs` schedules. A [`Follower`] has a [`Recorder`] of its
-//! own, but no thread and no timer. An idle tenant costs one call in each interval, and gets no files of changes.
+//! own, but no thread and no timer. An idle tenant costs no call, and gets no files of changes.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -27,6 +27,8 @@ pub(super) struct Step {
     pub name: String,
     /// The cluster id of the tenant's responses. It shows whether the name has passed to another tenant.
     pub cluster_id: u64,
+    /// The version of its settings.
+    pub version: i64,
     /// The revisions that the cluster has listed for the tenant since the last step.
     pub marks: Vec<Mark>,
     /// Whether the tenant can be reached. Otherwise the step only writes what is pending.
@@ -61,6 +63,10 @@ pub(super) struct Standing {
     /// The time of that state, in seconds since 1970, or 0.
     pub saved_secs: i64,
     pub pending_bytes: usize,
+    /// The auth version of the last mark, and the version of the settings then.
+    pub versions: (u64, i64),
+    /// Whether the users or the marks of these versions are not saved yet.
+    pub has_unsaved_access: bool,
     pub need: Need,
     /// Whether a full backup is under way.
     pub is_saving: bool,
@@ -76,13 +82,15 @@ pub(super) struct Follower {
     /// The last mark of the series.
     marked: Mark,
     intervals: u32,
+    /// The losses that the audit had counted when the place was last listed.
+    losses: u32,
     need: Need,
 }
 
 impl Follower {
     pub fn new(place: Place) -> Self {
         let (marked, need) = (Mark::default(), Need::None);
-        Self { place, recorder: None, series: None, is_interrupted: true, marked, intervals: 0, need }
+        Self { place, recorder: None, series: None, is_interrupted: true, marked, intervals: 0, losses: 0, need }
     }
 
     /// Makes a step. `cluster` is the connection outside the tenants.
@@ -107,17 +115,18 @@ impl Follower {
             revision: series.fingerprint.revision,
             saved_revision: if series.full.is_some() { series.written_revision } else { 0 },
             pending_bytes: series.pending_bytes,
+            versions: (series.auth_version(), series.pending.position.tenant_version),
+            has_unsaved_access: series.has_new_access || !series.users.is_saved(series.auth_version()),
             ..standing
         })
     }
 
     fn write_changes(&mut self) -> Result<()> {
-        match (&self.recorder, &mut self.series) {
-            (Some(recorder), Some(series)) if series.pending_bytes > 0 || series.failed_at.is_some() => {
-                recorder.write(series)
-            }
-            _ => Ok(()),
+        let (Some(recorder), Some(series)) = (&self.recorder, &mut self.series) else { return Ok(()) };
+        if series.pending_bytes > 0 || series.failed_at.is_some() || series.has_new_access {
+            recorder.write(series)?;
         }
+        series.users.write(recorder)
     }
 
     fn fetch(&mut self, cluster: &Source, step: &Step) -> Result<()> {
@@ -139,14 +148,21 @@ impl Follower {
 
         let marks = &step.marks[step.marks.partition_point(|mark| mark.unix_millis <= self.marked.unix_millis)..];
         // Earlier marks may be of another history. So may a revision that goes back, which a read then shows.
-        if is_opened || !marks.iter().all(|mark| mark.revision >= self.marked.revision) {
+        let continues =
+            |mark: &Mark| mark.revision >= self.marked.revision && mark.auth_version >= self.marked.auth_version;
+        if is_opened || !marks.iter().all(continues) {
             recorder.catch_up(series, false)?;
         } else if let Some(last) = marks.last() {
+            series.users.follow(recorder, last.auth_version);
+            series.pending.position.next_auth_version = last.auth_version;
             recorder.receive_up_to(series, last.revision)?;
             recorder.receive(series, Duration::ZERO)?;
             marks.iter().for_each(|mark| add_mark(&mut series.pending.marks, *mark));
+            series.note_users(last.auth_version);
             series.asked_leases.clear();
         }
+        series.has_new_access |= series.pending.position.tenant_version != step.version;
+        series.pending.position.tenant_version = step.version;
         self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
 
         if step.may_begin_full {
@@ -174,27 +190,37 @@ impl Follower {
             || fingerprint.summary.is_none_or(|summary| summary.revision != fingerprint.revision)
             || series.failed_at.is_some()
             || (series.full.is_some() && series.pending.position.tenant_name != step.name);
-        if has_full_ended || (step.ends_file && has_news) {
+        // The cluster's next file has the new users and settings, and a restore must not combine them with older keys.
+        let is_urgent = series.has_new_access && series.full.is_some();
+        if has_full_ended || is_urgent || (step.ends_file && has_news) {
             recorder.catch_up(series, true)?;
             self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
             recorder.write_or_keep(series)?;
         }
         self.intervals += u32::from(step.ends_file);
-        let is_listed = self.intervals >= INTERVALS_BETWEEN_LISTS || (step.end.is_some() && !is_opened);
+        let losses = cluster.audit.losses.load(Ordering::Relaxed);
+        let is_listed =
+            self.intervals >= INTERVALS_BETWEEN_LISTS || self.losses != losses || (step.end.is_some() && !is_opened);
         if is_listed && !step.may_begin_full && series.failed_at.is_none() {
             self.intervals = 0;
+            self.losses = losses;
             recorder.check_place(series);
         }
         if (step.ends_file || is_opened) && !step.may_begin_full && recorder.full.is_none() {
-            self.need = recorder.need_of_full(series)?.0;
+            self.need = recorder.need_of_full(series);
+        }
+        if step.end.is_some() {
+            recorder.finish_users(series, deadline)?;
         }
         Ok(())
     }
 }
 
-/// Adds `mark`. Of several marks in a row with one revision, the first and the last are enough.
+/// Adds `mark`. Of several marks in a row with one state, the first and the last are enough.
 pub(super) fn add_mark(marks: &mut Vec<Mark>, mark: Mark) {
-    if marks.last_chunk::<2>().is_some_and(|last| last.iter().all(|last| last.revision == mark.revision)) {
+    if marks.last_chunk::<2>().is_some_and(|last| {
+        last.iter().all(|last| (last.revision, last.auth_version) == (mark.revision, mark.auth_version))
+    }) {
         marks.pop();
     }
     marks.push(mark);

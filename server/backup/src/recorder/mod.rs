@@ -3,11 +3,15 @@
 //! The [`Recorder`] watches all keys, and writes the events to a new file at regular intervals. Such a file is called a
 //! file of changes. From time to time the recorder also saves a full backup, which is a snapshot. A separate thread
 //! saves the snapshot, so that the watch continues without a gap. The files that belong to one unbroken history of
-//! revisions are called a series. Each tenant of the cluster gets a further recorder, see `tenants.rs`.
+//! revisions are called a series. Each tenant of the cluster gets a further recorder, see `tenants.rs`. No watch
+//! reports users and roles, so `users.rs` saves them whenever their version changes.
 
+mod audit;
 mod expiry;
 mod follower;
+mod sieve;
 mod tenants;
+mod users;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,13 +32,16 @@ use daymark_state::snapshot_writer::Lease;
 use prost::Message;
 use tokio::runtime::Handle;
 
+use self::audit::Audit;
 use self::follower::End;
 use self::tenants::Tenants;
+use self::users::UserSaver;
 use crate::error::OrFail;
 use crate::event::{Event, RecorderEvent};
 use crate::files::catalog::{Catalog, Content, Entry, SeriesNumber};
 use crate::files::changes::{Changes, Mark, Position};
 use crate::files::place::Place;
+use crate::files::users::UNRECORDED;
 use crate::location::Location;
 use crate::snapshot::output::receive;
 use crate::time::Time;
@@ -56,8 +63,11 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The recorder lists the place after this many files of changes, to see whether they can still be restored.
 const FILES_BETWEEN_LISTS: u32 = 5;
-/// How long a recorder that was told to stop waits for a full backup that a restore needs.
+/// How long a recorder that was told to stop waits for the full backup and the users that a restore needs.
 const LAST_FULL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a run tries to end with a mark whose users it has saved.
+const LAST_MARKS_MAX: usize = 5;
 
 /// The error message for a run that ends before it has saved all changes.
 pub const INCOMPLETE: &str = "the last changes may be missing from the backup";
@@ -91,11 +101,15 @@ impl Schedule {
 pub struct Success {
     own_secs: Arc<AtomicI64>,
     tenants_secs: Arc<AtomicI64>,
+    audit: Arc<Audit>,
 }
 
 impl Success {
-    /// In seconds since 1970, for the store that is furthest behind. 0 if there is no backup.
+    /// In seconds since 1970, for the store that is furthest behind. 0 if a restore of the newest state would fail.
     pub fn unix_secs(&self) -> i64 {
+        if !self.audit.has_passed.load(Ordering::Relaxed) {
+            return 0;
+        }
         self.own_secs.load(Ordering::Relaxed).min(self.tenants_secs.load(Ordering::Relaxed))
     }
 }
@@ -107,6 +121,7 @@ struct Source {
     endpoints: Vec<String>,
     client: Client,
     schedule: Schedule,
+    audit: Arc<Audit>,
 }
 
 /// How many bytes of events a recorder holds: see [`FILE_BYTES_MAX`] and [`PENDING_BYTES_MAX`].
@@ -123,7 +138,7 @@ enum Need {
     None,
     /// The last one is old, or many changes follow it.
     Routine,
-    /// There is none, or users have changed since.
+    /// There is none.
     ForRestore,
 }
 
@@ -145,6 +160,9 @@ pub struct Recorder {
     schedule: Schedule,
     /// Up to when a restore is possible, in seconds since 1970.
     last_success: Arc<AtomicI64>,
+    audit: Arc<Audit>,
+    /// Tells the thread of `audit` about each new file of a continuous run.
+    auditor: Option<mpsc::SyncSender<()>>,
     /// Receives the order to stop.
     stop: mpsc::Receiver<()>,
     /// Whether that order has arrived. The channel delivers it only once, but it also has to end the retries.
@@ -190,6 +208,24 @@ struct Series {
     failed_at: Option<Instant>,
     /// The newest full backup that the changes continue.
     full: Option<Entry>,
+    users: UserSaver,
+    /// Whether users or settings have changed since the last file of changes.
+    has_new_access: bool,
+}
+
+impl Series {
+    /// Notes the auth version of a new mark.
+    fn note_users(&mut self, version: u64) {
+        let position = &mut self.pending.position;
+        self.has_new_access |= position.marked_auth_version != version;
+        position.marked_auth_version = version;
+        position.next_auth_version = version;
+    }
+
+    /// The auth version of the last mark.
+    fn auth_version(&self) -> u64 {
+        self.pending.position.marked_auth_version
+    }
 }
 
 impl Recorder {
@@ -199,8 +235,13 @@ impl Recorder {
         let place = to.place()?;
         place.create()?;
         let client = to.runtime.block_on(async { source::connect(access.config.clone(), access.caller()) })?;
-        let source =
-            Source { runtime: to.runtime.clone(), endpoints: access.config.endpoints.clone(), client, schedule };
+        let source = Source {
+            runtime: to.runtime.clone(),
+            endpoints: access.config.endpoints.clone(),
+            client,
+            schedule,
+            audit: Arc::default(),
+        };
         Ok(Self { includes_tenants: access.tenant.is_none(), ..Self::with(source, place)? })
     }
 
@@ -209,7 +250,7 @@ impl Recorder {
         self.includes_tenants = false;
     }
 
-    fn with(Source { runtime, endpoints, client, schedule }: Source, place: Place) -> Result<Self> {
+    fn with(Source { runtime, endpoints, client, schedule, audit }: Source, place: Place) -> Result<Self> {
         let catalog = Catalog::read(&place)?;
         let newest_first = catalog.series_in_order().into_iter().rev().flat_map(|id| catalog.series(id).rev());
         place.check_stays_encrypted(newest_first.map(|entry| (entry.name(), entry.bytes)))?;
@@ -227,6 +268,8 @@ impl Recorder {
             place,
             schedule,
             last_success,
+            audit,
+            auditor: None,
             stop: mpsc::channel().1,
             is_stopped: false,
             full: None,
@@ -241,14 +284,20 @@ impl Recorder {
             return Ok(());
         }
         let (runtime, client) = (self.runtime.clone(), self.client.clone());
-        let cluster = Source { runtime, endpoints: self.endpoints.clone(), client, schedule: self.schedule };
+        let cluster = Source {
+            runtime,
+            endpoints: self.endpoints.clone(),
+            client,
+            schedule: self.schedule,
+            audit: self.audit.clone(),
+        };
         self.tenants = Some(Tenants::start(cluster, self.place.clone(), self.tenants_saved_secs.clone(), !is_once)?);
         Ok(())
     }
 
     /// Makes all further calls go to the tenant `name` of `cluster`.
     fn select(&mut self, cluster: &Source, name: &str) -> Result<(), ClientError> {
-        self.client = cluster.client.in_tenant(name)?.as_host().aware_of_parts().aware_of_remains();
+        self.client = users::in_tenant(&cluster.client, name)?;
         (self.history, self.tenant_name) = (self.client.history(KeyRange::All), name.to_owned());
         Ok(())
     }
@@ -256,7 +305,11 @@ impl Recorder {
     /// Returns the time up to which a restore is possible. Once the series has a full backup, the recorder updates the
     /// value after each file of changes.
     pub fn last_success(&self) -> Success {
-        Success { own_secs: self.last_success.clone(), tenants_secs: self.tenants_saved_secs.clone() }
+        Success {
+            own_secs: self.last_success.clone(),
+            tenants_secs: self.tenants_saved_secs.clone(),
+            audit: self.audit.clone(),
+        }
     }
 
     /// Makes one pass: saves the changes since the last run, makes a full backup if one is due, and
@@ -268,9 +321,11 @@ impl Recorder {
         expiry::try_to_delete(&self.place, self.schedule.keep, None);
         let mut series = self.open_series()?;
         let fetched = self.fetch_once(&mut series);
+        let fetched = fetched.and(self.finish_users(&mut series, None));
         // Write even after a failure: if the cluster is lost, these are its last changes.
         let written = fetched.and(self.write(&mut series));
         written.and(self.end_tenants(Some(&mut series), End::Complete))?;
+        self.audit.has_passed.store(true, Ordering::Relaxed);
         let tenants = self.tenants.as_ref().and_then(Tenants::keys);
         self.report(RecorderEvent::Saved {
             revision: series.written_revision,
@@ -302,6 +357,7 @@ impl Recorder {
     pub fn run(mut self, stop: mpsc::Receiver<()>) -> Result<()> {
         self.stop = stop;
         self.start_tenants(false)?;
+        self.auditor = Some(self.audit.clone().start(self.place.clone(), self.schedule.every)?);
         self.report(RecorderEvent::Started { location: self.place.to_string() });
         self.begin_expiry();
         let mut series = None;
@@ -342,7 +398,7 @@ impl Recorder {
     /// written, because the cluster may have lost or compacted them.
     fn recover(&mut self, current: &mut Option<Series>) -> Result<()> {
         if let Some(series) = current
-            && let Err(error) = self.write(series)
+            && let Err(error) = self.write(series).and_then(|()| series.users.write(self))
         {
             // The place may be full.
             self.begin_expiry();
@@ -396,25 +452,33 @@ impl Recorder {
         followed.and(self.write(series))
     }
 
-    /// After the order to stop, saves a full backup if a restore needs one. Fails if that takes too long.
+    /// After the order to stop, saves the full backup and the users that a restore needs. Fails if that takes too long.
     fn finish(&mut self, series: &mut Series) -> Result<()> {
         self.write(series)?;
         self.check_place(series);
         let deadline = Instant::now() + LAST_FULL_TIMEOUT;
-        loop {
-            let lack = match series.full {
-                None => "this series cannot be restored",
-                Some(_) if self.auth_version()? != series.pending.position.auth_version => {
-                    "the last changes of users and roles are missing"
-                }
-                Some(_) => return Ok(()),
-            };
+        let lack = "this series cannot be restored";
+        while series.full.is_none() {
             self.begin_full_if_due(series)?;
             let has_ended = Instant::now() < deadline && self.wait_for_full(Some(deadline));
             require!(has_ended, Incomplete, "it was stopped before the end of a full backup, so {lack}");
             self.end_full(series).context(lack)?;
             self.catch_up(series, true)?;
         }
+        self.finish_users(series, Some(deadline))
+    }
+
+    /// Waits until the users of the last mark are saved. If they have changed again meanwhile, that takes a new mark.
+    fn finish_users(&self, series: &mut Series, deadline: Option<Instant>) -> Result<()> {
+        for _ in 0..LAST_MARKS_MAX {
+            let marked = series.auth_version();
+            series.users.finish(self, marked, deadline)?;
+            if series.users.is_saved(marked) {
+                return Ok(());
+            }
+            self.catch_up(series, true)?;
+        }
+        fail!(Incomplete, "users and roles change faster than they can be read")
     }
 
     /// Waits until no full backup is under way. Returns false if `deadline` passes first.
@@ -435,6 +499,7 @@ impl Recorder {
             Ok(catalog) => catalog,
             Err(error) => return self.report(RecorderEvent::UpkeepFailed(error)),
         };
+        series.users.note_files(&catalog);
         if catalog.number_of(series.id).is_none() {
             series.unwritten_number = Some(catalog.next_number());
         }
@@ -464,6 +529,10 @@ impl Recorder {
                 Ok((fingerprint, _)) => self.obstacle(fingerprint)?,
                 Err(error) => Some(error.to_string()),
             };
+            let obstacle = match (obstacle, &last) {
+                (None, Ok((_, position))) => users_obstacle(position, self.auth_version()?),
+                (obstacle, _) => obstacle,
+            };
             match obstacle {
                 Some(why) => self.report(RecorderEvent::SeriesEnded { series: id, reason: why }),
                 None => continued = Some((id, last?)),
@@ -478,6 +547,9 @@ impl Recorder {
             }
         };
         position.set_fingerprint(&fingerprint);
+        if position.marked_auth_version == UNRECORDED {
+            position.marked_auth_version = position.full_auth_version;
+        }
         Ok(Series {
             id,
             unwritten_number: catalog.number_of(id).is_none().then(|| catalog.next_number()),
@@ -493,6 +565,8 @@ impl Recorder {
             asked_leases: BTreeSet::new(),
             pending_bytes: 0,
             failed_at: None,
+            users: UserSaver::new(id, &catalog),
+            has_new_access: false,
         })
     }
 
@@ -543,10 +617,16 @@ impl Recorder {
     /// `ends_file` says that a file follows, which should have a summary of all keys.
     fn catch_up(&self, series: &mut Series, ends_file: bool) -> Result<()> {
         let now = self.runtime.block_on(source::header(&self.client))?;
-        // The time is taken after the answer, so that a restore to a time never includes a later write.
-        let mark = Mark { unix_millis: Time::now().0, revision: now.revision };
         let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
         require!(is_same, Conflict, "the endpoints lead to another cluster now");
+        let auth_version = self.auth_version()?;
+        if let Some(why) = users_obstacle(&series.pending.position, auth_version) {
+            fail!(Conflict, "the series {:08x} ends: {why}", series.id);
+        }
+        let auth_version = series.users.follow(self, auth_version);
+        series.pending.position.next_auth_version = auth_version;
+        // The time is taken after the answer, so that a restore to a time never includes a later write.
+        let mark = Mark { unix_millis: Time::now().0, revision: now.revision, auth_version };
         if let Some(Err(error)) = self.tenants.as_ref().map(Tenants::follow) {
             self.report(RecorderEvent::TenantsUnlisted(error.into()));
         }
@@ -561,6 +641,11 @@ impl Recorder {
         // Mark and summary are of this history only if the stream has lasted, which even an idle watch must show.
         self.receive(series, Duration::ZERO)?;
         series.fingerprint = summarized;
+        series.note_users(auth_version);
+        // The last events before a cutover are saved, but no later time. The roster says which tenants have moved.
+        if self.tenant_name.is_empty() {
+            self.runtime.block_on(source::check_not_handed_over(&self.client))?;
+        }
         series.pending.marks.push(mark);
         series.asked_leases.clear();
         Ok(())
@@ -640,6 +725,9 @@ impl Recorder {
     }
 
     fn write_file(&self, series: &mut Series) -> Result<()> {
+        // Before the marks that need them. `UserSaver::follow` reports a failure, which must not hold back the keys.
+        let _ = series.users.write(self);
+        let is_restorable = series.full.is_some() && series.users.is_saved(series.auth_version());
         let pending = &mut series.pending;
         if let Some(number) = series.unwritten_number {
             let name = SeriesNumber { time: Time::now(), series: series.id, number }.name();
@@ -661,42 +749,39 @@ impl Recorder {
         self.place.write_with_note(&entry.name(), &pending.position.to_note(), |write| Ok(write(&bytes, 0)?))?;
         self.tenants.iter().for_each(Tenants::note_written);
         self.last_written.replace(Some((entry.name(), pending.position.clone())));
-        if let Some(mark) = pending.marks.last().filter(|_| series.full.is_some()) {
+        if let Some(mark) = pending.marks.last().filter(|_| is_restorable) {
             self.last_success.store(mark.unix_millis / 1000, Ordering::Relaxed);
         }
         *pending = Changes::after(pending.position.clone());
         (series.written_revision, series.pending_bytes, series.failed_at) = (entry.revision(), 0, None);
+        series.has_new_access = false;
+        if let Some(auditor) = &self.auditor {
+            // It may know of a new file already.
+            let _ = auditor.try_send(());
+        }
         series.pending_leases.clear();
         series.asked_leases.clear();
         Ok(())
     }
 
     fn auth_version(&self) -> Result<u64, ClientError> {
-        Ok(self.runtime.block_on(source::auth_version(&self.client))?.unwrap_or_default())
+        Ok(self.runtime.block_on(source::auth_version(&self.client))?.unwrap_or(UNRECORDED))
     }
 
-    /// Returns whether `series` needs a full backup, and the cluster's auth version.
-    fn need_of_full(&self, series: &Series) -> Result<(Need, u64), ClientError> {
-        let (position, auth_version) = (&series.pending.position, self.auth_version()?);
-        // Only a snapshot has the hashes of passwords.
-        let Some(full) = series.full.filter(|_| auth_version == position.auth_version) else {
-            return Ok((Need::ForRestore, auth_version));
-        };
+    fn need_of_full(&self, series: &Series) -> Need {
+        let Some(full) = series.full else { return Need::ForRestore };
         let is_due = Time::now().since(full.time) >= self.schedule.full_every
-            || position.bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2);
-        Ok((if is_due { Need::Routine } else { Need::None }, auth_version))
+            || series.pending.position.bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2);
+        if is_due { Need::Routine } else { Need::None }
     }
 
     fn begin_full_if_due(&mut self, series: &Series) -> Result<()> {
-        if self.full.is_some() {
+        if self.full.is_some() || self.need_of_full(series) == Need::None {
             return Ok(());
         }
         let bytes_since_full = series.pending.position.bytes_since_full;
         let Fingerprint { cluster_id, revision, .. } = series.fingerprint;
-        let (need, auth_version) = self.need_of_full(series)?;
-        if need == Need::None {
-            return Ok(());
-        }
+        let auth_version = series.auth_version();
         let mut entry = Entry { time: Time::now(), series: series.id, content: Content::Full { revision }, bytes: 0 };
         let (runtime, client, place) = (self.runtime.clone(), self.client.clone(), self.place.clone());
         let (endpoints, history, fingerprint) =
@@ -736,7 +821,7 @@ impl Recorder {
         self.report(RecorderEvent::FullSaved { name: entry.name(), bytes: entry.bytes });
         if entry.series == series.id {
             let position = &mut series.pending.position;
-            position.auth_version = auth_version;
+            position.full_auth_version = auth_version;
             position.bytes_since_full = position.bytes_since_full.saturating_sub(bytes_since_full);
             series.full = Some(entry);
         }
@@ -762,6 +847,12 @@ impl Recorder {
         self.is_stopped = self.is_stopped || self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
         self.is_stopped
     }
+}
+
+/// Why a store with `auth_version` cannot continue from `position`, even if it has the same keys.
+fn users_obstacle(position: &Position, auth_version: u64) -> Option<String> {
+    let is_older = auth_version != UNRECORDED && auth_version < position.marked_auth_version;
+    is_older.then(|| "it is of another cluster, or this one was restored since (its users are older)".to_owned())
 }
 
 /// The newest full backup of `series`, if the changes after it reach `revision`.

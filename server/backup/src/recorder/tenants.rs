@@ -1,8 +1,9 @@
 //! Keeps a series for each tenant of the cluster that `daymark backup run` backs up.
 //!
-//! The cluster's recorder lists the tenants once a second, through [`Tenants`]. That one call shows which were created,
-//! renamed or deleted, and the revision of each. A [`Scheduler`] on its own thread then runs a step for each tenant
-//! that has work. Steps and full backups are bounded in number, and no tenant waits for a slow one to end.
+//! The cluster's recorder lists the tenants once a second, through [`Tenants`]. Two calls show which were created,
+//! renamed or deleted, and the revision and the auth version of each. A [`Scheduler`] on its own thread then runs a step
+//! for each tenant that has work. Steps and full backups are bounded in number, and no tenant
+//! waits for a slow one to end.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +20,7 @@ use daymark_state::published::tenancy::is_unfinished;
 use parking_lot::Mutex;
 
 use super::follower::{End, Follower, Standing, Step, add_mark};
-use super::{Need, PENDING_BYTES_MAX, RETRY_PAUSE_MAX, Source};
+use super::{Need, PENDING_BYTES_MAX, RETRY_PAUSE_MAX, Source, users};
 use crate::error::OrFail;
 use crate::event::{Event, RecorderEvent};
 use crate::files::changes::Mark;
@@ -73,8 +74,8 @@ struct Ledger {
 }
 
 enum Message {
-    /// The cluster had these tenants at this time.
-    Listed(Vec<ListedTenant>, Time),
+    /// The cluster had these tenants, with these auth versions by id, at this time.
+    Listed(Vec<ListedTenant>, BTreeMap<u64, u64>, Time),
     /// The cluster does not answer.
     Lost,
     /// A step has ended.
@@ -133,18 +134,24 @@ impl Tenants {
             return Ok(true);
         }
         let listed = self.cluster.runtime.block_on(source::tenant_list(&self.cluster.client))?;
-        // The time is taken after the answer, so that a restore to a time never includes a later write.
-        let (now, is_known) = (Time::now(), listed.is_some());
-        self.failed_at.set(None);
+        let is_known = listed.is_some();
         self.unknown_at.set((!is_known).then(Instant::now));
         let (mut listed, defaults) = listed.map(|list| (list.tenants, list.defaults)).unwrap_or_default();
         listed.retain(|listed| listed.tenant.as_ref().is_some_and(|tenant| !is_unfinished(tenant)));
+        let versions = self.cluster.runtime.block_on(users::of_tenants(&self.cluster.client, &listed))?;
+        // A revision without its users is no state that could be restored.
+        for ListedTenant { tenant, usage, .. } in &mut listed {
+            usage.take_if(|_| tenant.as_ref().is_none_or(|tenant| !versions.contains_key(&tenant.id)));
+        }
+        // The time is taken after the answer, so that a restore to a time never includes a later write.
+        let now = Time::now();
+        self.failed_at.set(None);
         match is_known {
-            true => self.shared.ledger.lock().note(&listed, defaults, now),
+            true => self.shared.ledger.lock().note(&listed, &versions, defaults, now),
             false => *self.shared.ledger.lock() = Ledger::default(),
         }
         let is_complete = listed.iter().all(|listed| listed.usage.is_some());
-        self.send(Message::Listed(listed, now));
+        self.send(Message::Listed(listed, versions, now));
         Ok(is_complete)
     }
 
@@ -221,7 +228,13 @@ impl Drop for Tenants {
 }
 
 impl Ledger {
-    fn note(&mut self, listed: &[ListedTenant], defaults: Option<TenantSettings>, now: Time) {
+    fn note(
+        &mut self,
+        listed: &[ListedTenant],
+        versions: &BTreeMap<u64, u64>,
+        defaults: Option<TenantSettings>,
+        now: Time,
+    ) {
         let shared = listed.iter().flat_map(|listed| &listed.shared_names);
         let first_tenants = shared.map(|name| (name.client_name.clone(), name.reaches.clone())).collect();
         if self.directories.last().is_none_or(|last| last.defaults != defaults || last.first_tenants != first_tenants) {
@@ -230,12 +243,18 @@ impl Ledger {
         self.times = Some((self.times.and_then(|(first, _)| first).or(Some(now.0)), now.0));
         let mut before = std::mem::take(&mut self.current);
         for (tenant, usage) in listed.iter().filter_map(|listed| Some((listed.tenant.as_ref()?, &listed.usage))) {
-            let mut record = before.remove(&TenantKey::of(tenant)).unwrap_or_default();
-            if record.tenant != *tenant {
-                if record.since_millis != 0 {
-                    self.ended.push(TenantRecord { until_millis: now.0, ..record.clone() });
+            let last = before.remove(&TenantKey::of(tenant)).unwrap_or_default();
+            let mut record = TenantRecord {
+                tenant: tenant.clone(),
+                auth_version: versions.get(&tenant.id).copied().unwrap_or(last.auth_version),
+                is_switched: usage.as_ref().map_or(last.is_switched, |it| it.alarms.contains(&source::SWITCH_ALARM)),
+                ..last
+            };
+            if !record.is_same_version(&last) {
+                record.since_millis = now.0;
+                if last.since_millis != 0 {
+                    self.ended.push(TenantRecord { until_millis: now.0, ..last });
                 }
-                (record.tenant, record.since_millis) = (tenant.clone(), now.0);
             }
             record.revision = usage.as_ref().map_or(0, |usage| usage.revision);
             self.current.insert(record.key(), record);
@@ -249,6 +268,8 @@ struct Slot {
     name: String,
     /// 0 until a member has listed it.
     cluster_id: u64,
+    /// Its auth version and the version of its settings, in the last list that had its revision.
+    versions: (u64, i64),
     /// The marks for the next step.
     marks: Vec<Mark>,
     /// `None` during a step.
@@ -273,6 +294,7 @@ impl Slot {
         Self {
             name: String::new(),
             cluster_id: 0,
+            versions: (0, 0),
             marks: Vec::new(),
             follower: Some(Box::new(follower)),
             standing: Standing::default(),
@@ -289,7 +311,14 @@ impl Slot {
 
     /// Takes in what the cluster has listed at `time`. A failure is reported only now, because a tenant that was
     /// renamed or deleted has not failed.
-    fn note(&mut self, tenant: &Tenant, listed: &ListedTenant, time: Time, progress: &Progress<Event>) {
+    fn note(
+        &mut self,
+        tenant: &Tenant,
+        listed: &ListedTenant,
+        auth_version: u64,
+        time: Time,
+        progress: &Progress<Event>,
+    ) {
         self.is_deleted = false;
         if self.name != tenant.name {
             (self.name, self.file_due, self.failure) = (tenant.name.clone(), Instant::now(), None);
@@ -306,10 +335,16 @@ impl Slot {
         }
         let Some(usage) = &listed.usage else { return };
         self.cluster_id = usage.cluster_id;
-        add_mark(&mut self.marks, Mark { unix_millis: time.0, revision: usage.revision });
-        if self.failure.is_none() && self.standing.saved_revision == usage.revision {
+        self.versions = (auth_version, tenant.version);
+        add_mark(&mut self.marks, Mark { unix_millis: time.0, revision: usage.revision, auth_version });
+        if self.failure.is_none() && self.standing.saved_revision == usage.revision && !self.has_unsaved_access() {
             self.saved_secs = Some(time.0 / 1000);
         }
+    }
+
+    fn has_unsaved_access(&self) -> bool {
+        self.standing.versions != self.versions
+            || (self.standing.has_unsaved_access && self.standing.saved_revision > 0)
     }
 
     fn has_work(&self, is_reachable: bool, now: Instant) -> bool {
@@ -320,7 +355,7 @@ impl Slot {
             Some(_) => true,
             None => {
                 let is_behind = self.marks.last().is_some_and(|mark| mark.revision > self.standing.revision);
-                is_behind || self.standing.is_saving || now >= self.file_due
+                is_behind || self.has_unsaved_access() || self.standing.is_saving || now >= self.file_due
             }
         }
     }
@@ -358,8 +393,8 @@ impl Scheduler {
         let mut answer = None;
         for message in messages {
             match message {
-                Message::Listed(listed, time) => {
-                    self.note_list(&listed, time);
+                Message::Listed(listed, versions, time) => {
+                    self.note_list(&listed, &versions, time);
                     self.plan(true);
                 }
                 Message::Dropped => return,
@@ -412,13 +447,19 @@ impl Scheduler {
         }
     }
 
-    fn note_list(&mut self, listed: &[ListedTenant], time: Time) {
+    fn note_list(&mut self, listed: &[ListedTenant], versions: &BTreeMap<u64, u64>, time: Time) {
         self.place.bundles().is_collecting.store(listed.len() > UNBUNDLED_MAX, Ordering::Relaxed);
         self.slots.values_mut().for_each(|slot| slot.is_deleted = true);
         for (tenant, listed) in listed.iter().filter_map(|listed| Some((listed.tenant.as_ref()?, listed))) {
             let key = TenantKey::of(tenant);
             let slot = self.slots.entry(key).or_insert_with(|| Slot::new(Follower::new(key.place(&self.place))));
-            slot.note(tenant, listed, time, &self.place.progress);
+            slot.note(
+                tenant,
+                listed,
+                versions.get(&tenant.id).copied().unwrap_or_default(),
+                time,
+                &self.place.progress,
+            );
         }
         let is_over = |slot: &Slot| slot.is_deleted && slot.follower.is_some() && slot.standing.pending_bytes == 0;
         self.slots.retain(|_, slot| !is_over(slot));
@@ -483,6 +524,7 @@ impl Scheduler {
         let step = Step {
             name: slot.name.clone(),
             cluster_id: slot.cluster_id,
+            version: slot.versions.1,
             marks: if fetches { std::mem::take(&mut slot.marks) } else { Vec::new() },
             fetches,
             ends_file,
@@ -543,9 +585,6 @@ impl Scheduler {
                 None if slot.is_deleted => return None,
                 None if slot.cluster_id == 0 => incomplete("the member has not opened it yet"),
                 None if slot.standing.saved_revision == 0 => incomplete("it has no full backup yet"),
-                None if slot.standing.need == Need::ForRestore => {
-                    incomplete("the last changes of its users and roles are missing")
-                }
                 None => return None,
             };
             Some(Event::Recorder { tenant: Some(slot.name.clone()), event: RecorderEvent::Incomplete(reason) })

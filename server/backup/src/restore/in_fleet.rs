@@ -39,8 +39,8 @@ pub struct FleetRestore<'a> {
 
 impl<'a> FleetRestore<'a> {
     /// Looks up the tenant of `request` in the fleet's directory.
-    pub fn new(request: Restore, fleet: &'a Fleet) -> Result<Self> {
-        request.check_choice()?;
+    pub fn new(mut request: Restore, fleet: &'a Fleet) -> Result<Self> {
+        request.settle_choice()?;
         let name = request.tenant.clone().or_fail(ErrorKind::InvalidArgument, "a restore in a fleet needs a tenant")?;
         let (whole, record) = request.from.runtime.block_on(fleet.directory.whole_of(&name))?.unzip();
         let whole = whole.unwrap_or_else(|| name.clone());

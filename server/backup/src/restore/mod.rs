@@ -9,14 +9,17 @@
 pub(crate) mod choice;
 mod compare;
 mod in_fleet;
+pub(crate) mod moment;
 pub(crate) mod replay;
 pub(crate) mod scratch;
 pub(crate) mod tenants;
+pub(crate) mod users;
 mod verify;
 
 use std::collections::BTreeSet;
 
 use daymark_admin::snapshot::{Checksum, EtcdFile, Numbering, PieceWriter, TemporaryFile};
+use daymark_admin::source::SWITCH_ALARM;
 use daymark_admin::tenants::{Destination, Profile, check_not_moved, fill};
 use daymark_admin::{ErrorKind, Progress, Result, fail, require};
 use daymark_client::Client;
@@ -24,14 +27,14 @@ use daymark_client::tenant::{Departure, FenceState, Tenant};
 use daymark_state::published::tenancy::fence_state;
 
 pub use self::choice::Choice;
-use self::choice::Wanted;
+use self::choice::{ALLOW_INCOMPLETE, Wanted};
 pub use self::in_fleet::FleetRestore;
+use self::moment::Moment;
 use self::replay::{Checks, Later, REVISION_GAP, raised, replay};
 use self::scratch::Scratch;
-use self::tenants::{CHOOSE_ONE, Options, State, Tenants, revisions_of_names};
+use self::tenants::{CHOOSE_ONE, Options, State, revisions_of_names};
 use crate::error::OrFail;
-use crate::event::Event;
-use crate::files::catalog::Catalog;
+use crate::event::{Event, HANDED_OVER};
 use crate::location::Location;
 use crate::snapshot::directory::NewMember;
 use crate::snapshot::tenants::TenantImport;
@@ -53,7 +56,7 @@ pub struct Restore {
     pub skip_hash_check: bool,
     /// The tenants that the restore of a whole cluster leaves out.
     pub without_tenants: Vec<String>,
-    /// Restore a whole cluster even if some tenants are older than was asked for, or missing.
+    /// Restore even if the users or some tenants are older than was asked for, or missing.
     pub allow_incomplete: bool,
 }
 
@@ -125,19 +128,13 @@ impl Restore {
                 "--without-tenant needs a continuous backup: delete it afterwards"
             );
             let file = directory.open(&input, self.skip_hash_check)?;
+            self.check_not_switched(file.alarms()?.contains(&SWITCH_ALARM))?;
             return directory.fill(&file, self.numbering.unwrap_or(Numbering::RaiseBy(REVISION_GAP)));
         }
         let place = self.from.place()?;
-        let catalog = Catalog::read(&place)?;
-        let wanted = self.choice.find(&place, &catalog)?;
-        let tenants = Tenants::find(&place, &catalog, wanted)?;
+        let Moment { catalog, wanted, tenants } = Moment::find(&place, &self.choice)?;
         let numbering = self.numbering.unwrap_or(raised(catalog.newest_revision()));
-        let options = Options {
-            numbering: self.numbering,
-            checks: self.checks(),
-            left_out: &self.without_tenants,
-            allows_incomplete: self.allow_incomplete,
-        };
+        let options = Options { numbering: self.numbering, checks: self.checks(), left_out: &self.without_tenants };
         let report = |name, Wanted { series, revision, .. }: Wanted, _| {
             place.progress.report(Event::TenantRestored { name, series, revision })
         };
@@ -180,7 +177,7 @@ impl Restore {
     }
 
     fn begin(&mut self, target: Target) -> Result<()> {
-        self.check_choice()?;
+        self.settle_choice()?;
         self.target = target;
         if let Some(name) = &self.tenant {
             self.from.progress.report(Event::OnlyTenant { name: name.clone() });
@@ -188,7 +185,8 @@ impl Restore {
         Ok(())
     }
 
-    fn check_choice(&self) -> Result<()> {
+    fn settle_choice(&mut self) -> Result<()> {
+        self.choice.allows_incomplete = self.allow_incomplete;
         require!(
             !self.from.is_snapshot() || !self.choice.is_given(),
             InvalidArgument,
@@ -217,6 +215,7 @@ impl Restore {
     /// Fails if `state` is what a move has left behind, and thus older than the time that was asked for.
     fn check_current(&self, state: &State) -> Result<()> {
         let is_wanted = self.accepts_moved || self.choice.revision.is_some();
+        self.check_not_switched(state.is_switched && !is_wanted)?;
         let remains = state.tenant.as_ref().filter(|saved| !is_wanted && fence_state(saved) == FenceState::Moved);
         let Some(Err(moved)) = remains.map(check_not_moved) else { return Ok(()) };
         let Wanted { series, revision, .. } = state.wanted;
@@ -225,6 +224,15 @@ impl Restore {
             "{moved}, so these backups lack its later changes: use those of that cluster. --series {series:08x} \
              --revision {revision} restores the last state before the move"
         )
+    }
+
+    fn check_not_switched(&self, is_switched: bool) -> Result<()> {
+        require!(
+            !is_switched || self.allow_incomplete,
+            TenantMoved,
+            "{HANDED_OVER}: use the backups of that cluster; {ALLOW_INCOMPLETE}"
+        );
+        Ok(())
     }
 
     fn checks(&self) -> Checks {
@@ -248,7 +256,11 @@ impl Restore {
             let place = self.from.place()?;
             let state = match self.tenant.as_deref() {
                 Some(name) => State::find(&place, name, &self.choice)?,
-                None => State::of_plain_cluster(place.clone(), &self.choice)?,
+                None => {
+                    let Moment { catalog, wanted, tenants } = Moment::find(&place, &self.choice)?;
+                    require!(!tenants.has_any(), FailedPrecondition, "{CHOOSE_ONE}");
+                    State::new(place.clone(), catalog, wanted, None)
+                }
             };
             self.check_current(&state)?;
             state.import(&mut import, 1, Numbering::Keep, self.checks())?;
@@ -278,6 +290,7 @@ impl Restore {
                 import.import(1, &file, None, Numbering::Keep).map(|()| 1)?
             }
         };
+        self.check_not_switched(import.tables(id)?.1.contains(&SWITCH_ALARM))?;
         import.export(id, write)?;
         Ok((Numbering::RaiseBy(REVISION_GAP), tenants.into_iter().find(|tenant| tenant.id == id)))
     }

@@ -6,18 +6,23 @@ use std::sync::OnceLock;
 use std::sync::mpsc;
 
 use daymark_admin::snapshot::{Change, EtcdFile, Numbering};
+use daymark_admin::source::SWITCH_ALARM;
 use daymark_admin::{Error, ErrorKind, Result, require};
+use daymark_api::etcdserverpb::AlarmMember;
 use daymark_api::mvccpb::event::EventType;
+use daymark_state::apply::state::auth::StoredAuth;
 use daymark_state::snapshot_writer::Lease;
 use daymark_storage::mvcc::{Keyspace, Revision, hash};
 
 use super::choice::Wanted;
 use super::compare::compare;
+use super::users;
 use crate::error::{OfKind, OrFail};
 use crate::event::{Compared, Event, Meter, Stage};
 use crate::files::catalog::{Catalog, Entry};
 use crate::files::changes::Changes;
 use crate::files::place::Place;
+use crate::files::users::UNRECORDED;
 use crate::snapshot::import::LaterChanges;
 
 /// A restored cluster continues at least this far above the newest revision in the backups. The gap must exceed the
@@ -77,7 +82,7 @@ pub fn replay(
             Ok(file)
         });
         let (files, compared) = (catalog.changes_after(full), OnceLock::new());
-        let later = Later { place, files, last: wanted.revision, checks, compared };
+        let later = Later { place, catalog, wanted, full: *full, files, last: wanted.revision, checks, compared };
         let filled = usable.and_then(|file| {
             let filled = build(&file, &later);
             file.check()?;
@@ -99,6 +104,9 @@ pub fn replay(
 /// The files of changes after a full backup, up to a revision.
 pub struct Later<'a> {
     place: &'a Place,
+    catalog: &'a Catalog,
+    wanted: Wanted,
+    full: Entry,
     files: Vec<Entry>,
     last: i64,
     checks: Checks,
@@ -115,6 +123,19 @@ impl Later<'_> {
 impl LaterChanges for Later<'_> {
     fn last_revision(&self) -> i64 {
         self.last
+    }
+
+    /// An alarm describes the disk or the data of a member that the restore replaces, so none is restored. But programs
+    /// before 0.6.0 went on after a cutover, and only its alarm shows that their backups are outdated.
+    fn tables(&self, file: &EtcdFile) -> Result<(StoredAuth, Vec<AlarmMember>)> {
+        let is_switched = self.wanted.auth_version == UNRECORDED
+            && file.alarms()?.contains(&SWITCH_ALARM)
+            && file.revision()? >= self.last;
+        if is_switched {
+            self.place.progress.report(Event::SwitchAlarmKept);
+        }
+        let users = users::read(self.place, self.catalog, &self.wanted, &self.full, file)?;
+        Ok((users, Vec::from_iter(is_switched.then_some(SWITCH_ALARM))))
     }
 
     fn check(&self, restored: &Keyspace, revision: i64) -> Result<()> {

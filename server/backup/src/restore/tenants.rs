@@ -8,19 +8,21 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use daymark_admin::snapshot::{EtcdFile, Numbering};
+use daymark_admin::source::SWITCH_ALARM;
 use daymark_admin::{Context, Error, ErrorKind, Result, fail, require};
 use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::directory::Listed;
 
-use super::choice::{Choice, MARK_AGE_MAX, Wanted, marks_around};
+use super::choice::{ALLOW_INCOMPLETE, Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
 use crate::error::OrFail;
 use crate::event::{Compared, Event};
-use crate::files::catalog::{Catalog, Entry, Span};
-use crate::files::changes::{Changes, Position};
+use crate::files::catalog::{Catalog, Entry};
+use crate::files::changes::{Changes, Mark, Position};
 use crate::files::encryption::Unreadable;
 use crate::files::place::Place;
-use crate::files::roster::{Roster, TenantKey, TenantRecord, in_parallel};
+use crate::files::roster::{Roster, SavedTenant, TenantKey, TenantRecord, in_parallel};
+use crate::files::users::{UNRECORDED, version_of};
 use crate::snapshot::tenants::TenantImport;
 use crate::time::Time;
 
@@ -35,6 +37,22 @@ pub struct Tenants<'a> {
     lost_at: Option<Time>,
     /// When the roster was written. It says nothing about the files in later bundles.
     written_at: Time,
+    /// The roster of the following file, if the moment is before its first list.
+    next: Option<Roster>,
+    /// The state of the cluster itself.
+    wanted: Wanted,
+    /// When the next series of the cluster began, if there is one.
+    superseded_at: Option<Time>,
+}
+
+/// What the backups of one tenant have of the moment.
+pub struct Plan {
+    pub state: Option<State>,
+    /// Why that is less than was asked for.
+    pub shortfall: Option<String>,
+    /// The revision up to which it is known to have been saved.
+    expected_revision: i64,
+    newest_revision: i64,
 }
 
 /// How the tenants are restored.
@@ -44,8 +62,6 @@ pub struct Options<'a> {
     pub checks: Checks,
     /// The names of the tenants to leave out.
     pub left_out: &'a [String],
-    /// Whether a tenant may be older than was asked for, or missing.
-    pub allows_incomplete: bool,
 }
 
 /// A state in the backups of one tenant.
@@ -57,24 +73,44 @@ pub struct State {
     pub tenant: Option<Tenant>,
     /// What it lacks of the state that was asked for.
     lack: Option<String>,
+    /// Why its keys do not belong to the users and settings of the roster.
+    mismatch: Option<&'static str>,
+    /// Whether the alarm of a cutover had stopped it.
+    pub is_switched: bool,
 }
 
 impl<'a> Tenants<'a> {
-    /// Finds the tenants that `cluster` had in the state `wanted`.
-    pub fn find(cluster: &'a Place, catalog: &Catalog, wanted: Wanted) -> Result<Self> {
-        let mut files: Vec<_> = catalog.series(wanted.series).filter(|entry| !entry.is_full()).collect();
-        files.sort_by_key(|entry| (entry.revision(), !catalog.is_future(entry.time), entry.time));
+    /// Finds the tenants that `cluster` had in the state `wanted`. A caller that `lacks_key` gets what the note of an
+    /// encrypted file says about them.
+    pub fn find(cluster: &'a Place, catalog: &Catalog, wanted: Wanted, lacks_key: bool) -> Result<Self> {
+        let files = catalog.changes(wanted.series);
         // The moment is in the first file that goes beyond it, or in the one before.
         let beyond = match wanted.time {
             Some(time) => files.iter().position(|entry| entry.time > time),
             None => files.iter().position(|entry| entry.revision() > wanted.revision),
         };
         let end = beyond.map_or(files.len(), |beyond| beyond + 1);
+        let next_series = catalog.series_in_order().into_iter().skip_while(|series| *series != wanted.series).nth(1);
         let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
-        let mut found = Self { cluster, roster: None, time: wanted.time, lost_at: None, written_at: Time(0) };
+        let mut found = Self {
+            cluster,
+            roster: None,
+            time: wanted.time,
+            lost_at: None,
+            written_at: Time(0),
+            next: None,
+            wanted,
+            superseded_at: next_series.and_then(|series| catalog.series(series).next()).map(|file| file.time),
+        };
         for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
             let changes = match Changes::try_read(cluster, file) {
                 Ok(changes) => changes,
+                Err(Unreadable::NoKey(_)) if lacks_key => {
+                    let records =
+                        Position::read(cluster, file)?.saved_tenants.iter().map(SavedTenant::record).collect();
+                    let roster = Roster { last_millis: file.time.0, records, ..Roster::default() };
+                    return Ok(Self { roster: Some(roster), written_at: file.time, ..found });
+                }
                 // A restore goes up to a damaged file, and needs none without events.
                 Err(Unreadable::Damaged(_) | Unreadable::NoKey(_)) if Some(place) == beyond => continue,
                 Err(_) if !has_tenants => continue,
@@ -84,7 +120,7 @@ impl<'a> Tenants<'a> {
                         .context("the tenants of that time are unknown: choose another --time"));
                 }
             };
-            found.roster = changes.roster()?;
+            found.next = std::mem::replace(&mut found.roster, changes.roster()?);
             found.written_at = file.time;
             if wanted.time.is_none() && beyond.is_some() {
                 // A revision of the cluster stands for the last moment at which it is known to have been current.
@@ -111,8 +147,72 @@ impl<'a> Tenants<'a> {
         self.records().next().is_some()
     }
 
-    fn records(&self) -> impl Iterator<Item = &TenantRecord> {
+    /// The tenants of the moment.
+    pub fn records(&self) -> impl Iterator<Item = &TenantRecord> {
         self.roster.iter().flat_map(|roster| roster.at(self.time))
+    }
+
+    /// Whether the chosen time is long after the last list, because no backup was running or a file is missing.
+    fn is_in_gap(&self) -> bool {
+        self.wanted
+            .time
+            .zip(self.roster.as_ref())
+            .is_some_and(|(time, it)| time.since(Time(it.last_millis)) > MARK_AGE_MAX)
+    }
+
+    /// The tenants in the first list after the moment.
+    fn next_records(&self) -> impl Iterator<Item = &TenantRecord> {
+        self.next.iter().flat_map(|next| next.at(Some(Time(next.first_millis))))
+    }
+
+    /// Whether a tenant is known not to have gone beyond the revision in its `record` by the moment.
+    fn is_listed_last(&self, record: &TenantRecord) -> bool {
+        !self.is_in_gap()
+            || self.next_records().any(|next| next.key() == record.key() && next.revision == record.revision)
+    }
+
+    /// Fails unless the tenant is known to have had the settings and the users of `record` at the chosen time.
+    fn check_record(&self, record: &TenantRecord) -> Result<()> {
+        let Some(time) = self.wanted.time.filter(|_| self.roster.is_some()) else { return Ok(()) };
+        let is_same = |next: &TenantRecord| next.is_same_version(record);
+        if record.since_millis <= time.0 && (!self.is_in_gap() || self.next_records().any(is_same)) {
+            return Ok(());
+        }
+        let lack = format!("tenant {}: the backups do not show its settings and users at {time}", record.tenant.name);
+        self.wanted.accept(self.cluster, Error::new(ErrorKind::NotBackedUp, lack))
+    }
+
+    /// Fails if tenants may have been created, or their defaults changed, between the last list and the chosen time.
+    fn check_directory(&self) -> Result<()> {
+        let Some((roster, next)) = self.roster.as_ref().zip(self.next.as_ref()).filter(|_| self.is_in_gap()) else {
+            return Ok(());
+        };
+        let known: BTreeSet<_> = self.records().map(TenantRecord::key).collect();
+        let is_later = |key: TenantKey| Some(Time(key.created_unix_secs.saturating_mul(1000))) > self.time;
+        let directories = roster.directory_at(None).zip(next.directory_at(Some(Time(next.first_millis))));
+        if self.next_records().all(|next| known.contains(&next.key()) || is_later(next.key()))
+            && directories.is_none_or(|(last, next)| last.defaults == next.defaults)
+        {
+            return Ok(());
+        }
+        let lack = format!(
+            "tenants or their defaults have changed between {} and {}, and the backups have no state in between",
+            Time(roster.last_millis),
+            Time(next.first_millis)
+        );
+        self.wanted.accept(self.cluster, Error::new(ErrorKind::NotBackedUp, lack))
+    }
+
+    /// Finds what the tenant of `record` would be restored from.
+    pub fn plan(&self, record: &TenantRecord) -> Result<Plan> {
+        let place = record.key().place(self.cluster);
+        let catalog = Catalog::read(&place)?;
+        let newest_revision = catalog.newest_revision().max(record.revision);
+        let saved = record.series.and_then(|series| catalog.last_changes(series));
+        let expected_revision = saved.map_or(0, Entry::revision).max(record.saved_revision);
+        let state = self.state_of(record, place, catalog)?;
+        let shortfall = self.shortfall(record, state.as_ref(), expected_revision);
+        Ok(Plan { state, shortfall, expected_revision, newest_revision })
     }
 
     /// Adds the tenants to a restored member. `full` is the full backup that the member was restored from. `report`
@@ -125,9 +225,10 @@ impl<'a> Tenants<'a> {
         report: &dyn Fn(String, Wanted, Compared),
     ) -> Result<()> {
         let progress = &self.cluster.progress;
-        if let Some(time) = self.lost_at.filter(|_| self.time.is_some() && !options.allows_incomplete) {
+        if let Some(time) = self.lost_at.filter(|_| self.time.is_some() && !self.wanted.allows_incomplete) {
             fail!(Incomplete, "the backup could not list tenants after {time}; {ALLOW_INCOMPLETE}");
         }
+        self.check_directory()?;
         let stored = full.tenants()?;
         let unfollowed = stored.iter().map(|tenant| TenantRecord { tenant: tenant.clone(), ..TenantRecord::default() });
         let mut records: Vec<_> =
@@ -140,41 +241,36 @@ impl<'a> Tenants<'a> {
             absent.push(records.remove(place).tenant);
             progress.report(Event::TenantLeftOut { name: name.clone() });
         }
-        let stored: BTreeSet<_> = stored.iter().map(TenantKey::of).collect();
+        let stored: BTreeMap<_, _> = stored.iter().map(|tenant| (TenantKey::of(tenant), tenant.version)).collect();
         let (mut restored, mut copied, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         let mut stored_revisions = None;
         let used = if options.numbering.is_none() { revisions_of_names(self.cluster, None)? } else { BTreeMap::new() };
         for record in &records {
             let Tenant { id, name, .. } = &record.tenant;
             let failed = |error| of_tenant(name, &error);
-            let place = record.key().place(self.cluster);
-            let catalog = Catalog::read(&place).map_err(failed)?;
-            let newest = catalog.newest_revision().max(record.revision).max(used.get(name).copied().unwrap_or(0));
-            let saved_until =
-                catalog.entries().iter().filter(|file| Some(file.series) == record.series && !file.is_full());
-            let expected = saved_until.map(Entry::revision).fold(record.saved_revision, i64::max);
-            let state = self.state_of(record, place, catalog).map_err(failed)?;
-            let shortfall = self.shortfall(record, state.as_ref(), expected);
+            self.check_record(record)?;
+            let Plan { state, shortfall, expected_revision, newest_revision } = self.plan(record).map_err(failed)?;
+            let newest = newest_revision.max(used.get(name).copied().unwrap_or(0));
             let saved = state.as_ref().map_or(0, |state| state.wanted.revision);
             if let Some(shortfall) = shortfall.as_ref().filter(|_| options.checks == Checks::Everything) {
                 fail!(Incomplete, "tenant {name}: {shortfall}");
             }
-            let is_stored = stored.contains(&record.key());
-            if options.checks == Checks::Everything && is_stored && state.is_none() && self.roster.is_some() {
-                fail!(
-                    Incomplete,
-                    "tenant {name}: its own backup has no state of this time, only the cluster's full backup has it"
-                );
-            }
+            let is_stored = stored.contains_key(&record.key());
             // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
             if is_stored && stored_revisions.is_none() && state.as_ref().is_none_or(|state| state.lack.is_some()) {
                 stored_revisions = Some(full.tenant_revisions()?);
             }
             let stored_revision = stored_revisions.as_ref().and_then(|all| all.get(id).copied()).filter(|_| is_stored);
             let is_stored_newer = stored_revision > Some(saved);
-            let is_stored_complete =
-                is_stored_newer && record.revision > 0 && stored_revision >= Some(expected.max(record.revision));
-            if let Some(shortfall) = shortfall.as_ref().filter(|_| !is_stored_complete && !options.allows_incomplete) {
+            let is_stored_complete = is_stored_newer
+                && record.revision > 0
+                && stored_revision >= Some(expected_revision.max(record.revision))
+                && self.is_listed_last(record)
+                && stored.get(&record.key()) <= Some(&record.tenant.version)
+                && state.as_ref().is_none_or(|state| state.lack.is_some());
+            if let Some(shortfall) =
+                shortfall.as_ref().filter(|_| !is_stored_complete && !self.wanted.allows_incomplete)
+            {
                 fail!(
                     Incomplete,
                     "tenant {name}: {shortfall}; --without-tenant {name} restores all others, and {ALLOW_INCOMPLETE}"
@@ -184,12 +280,13 @@ impl<'a> Tenants<'a> {
                 Some(state) => {
                     let numbering = options.numbering.unwrap_or(raised(newest));
                     let compared = state.import(import, *id, numbering, options.checks).map_err(failed)?;
+                    import.replace_alarms(*id, &[], record.is_switched.then_some(SWITCH_ALARM))?;
                     report(name.clone(), state.wanted, compared);
                     warnings.extend(
                         state.lack.or(shortfall).map(|lack| Event::TenantOlder { name: name.clone(), reason: lack }),
                     );
                 }
-                None if is_stored => copied.push((&record.tenant, newest)),
+                None if is_stored => copied.push((record, newest)),
                 None => {
                     warnings.push(Event::TenantMissing { name: name.clone() });
                     absent.push(record.tenant.clone());
@@ -198,8 +295,17 @@ impl<'a> Tenants<'a> {
             }
             restored.push(record.tenant.clone());
         }
-        import.copy(full, &copied.iter().map(|(tenant, _)| tenant.id).collect())?;
-        for (Tenant { id, name, .. }, newest) in copied {
+        import.copy(full, &copied.iter().map(|(record, _)| record.tenant.id).collect())?;
+        for (record, newest) in copied {
+            let Tenant { id, name, .. } = &record.tenant;
+            let (users, alarms) = import.tables(*id)?;
+            if version_of(&users) < record.auth_version {
+                let lack = format!("tenant {name}: only the cluster's full backup has it, with older users and roles");
+                self.wanted.accept(self.cluster, Error::new(ErrorKind::Incomplete, lack))?;
+            }
+            let is_switched =
+                record.is_switched || (record.auth_version == UNRECORDED && alarms.contains(&SWITCH_ALARM));
+            import.replace_alarms(*id, &alarms, is_switched.then_some(SWITCH_ALARM))?;
             let revision = import.revision(*id)?;
             import.renumber(*id, options.numbering.unwrap_or(raised(newest.max(revision))))?;
             warnings.push(Event::TenantFromFull { name: name.clone(), revision });
@@ -227,10 +333,11 @@ impl<'a> Tenants<'a> {
     fn shortfall(&self, record: &TenantRecord, state: Option<&State>, expected: i64) -> Option<String> {
         self.roster.as_ref()?;
         let bundles = self.cluster.bundles();
-        let Some(State { catalog, wanted, lack, .. }) = state else {
+        let Some(State { catalog, wanted, lack, mismatch, .. }) = state else {
             return match self.time {
                 Some(time) => Some(format!("its own backup has no state of {time}")),
-                None => (record.saved_revision > 0).then(|| missing_files(self.cluster, None, record.saved_revision)),
+                None if record.saved_revision > 0 => Some(missing_files(self.cluster, None, record.saved_revision)),
+                None => Some("it has no full backup of its own".to_owned()),
             };
         };
         let ended =
@@ -241,39 +348,80 @@ impl<'a> Tenants<'a> {
         }
         // A new series has changes before its first full backup is complete.
         let expected = if record.series == Some(wanted.series) { expected } else { record.saved_revision };
-        match wanted.revision < expected {
-            true => Some(missing_files(self.cluster, ended, expected)),
-            false => bundles.fault_in(&|time| time > self.written_at && Some(time) >= ended),
+        if wanted.revision < expected && !wanted.is_exact {
+            return Some(missing_files(self.cluster, ended, expected));
         }
+        let is_unusable = |series: &u32| wanted.revision < record.revision && catalog.full_backups(*series).is_empty();
+        if let Some(series) = record.series.filter(is_unusable) {
+            return Some(format!("its newest series, {series:08x}, has no full backup"));
+        }
+        bundles.fault_in(&|time| time > self.written_at && Some(time) >= ended).or(mismatch.map(str::to_owned))
+    }
+
+    /// Makes one moment of the newest `state` of a tenant and of its `record`, which has the settings. The files of the
+    /// tenant and of the cluster are written independently, so either may be the later one.
+    fn align(&self, record: &TenantRecord, mut state: State) -> Result<State> {
+        let State { place, catalog, wanted, mismatch, .. } = &mut state;
+        let position = wanted.take_last_users(place, catalog)?.unwrap_or_default();
+        let Some(roster) = self.roster.as_ref().filter(|_| record.auth_version != UNRECORDED) else { return Ok(state) };
+        let revision = record.revision.max(record.saved_revision);
+        let has_listed = catalog
+            .spans()
+            .iter()
+            .any(|span| span.series == wanted.series && (span.from_revision..=span.to_revision).contains(&revision));
+        let last = catalog.series(wanted.series).next_back();
+        // A full backup does not say which settings the tenant had.
+        let ends_with_full =
+            record.saved_revision > 0 && last.is_some_and(|it| it.is_full() && it.time.0 > roster.last_millis);
+        // The tenant's series may outlast the chosen revision or series of the cluster.
+        let end = if self.wanted.is_exact { Some(self.written_at) } else { self.superseded_at };
+        let outlasts = last.zip(end).is_some_and(|(last, end)| last.time > end) && wanted.revision >= revision;
+        let is_later = outlasts || position.tenant_version > record.tenant.version;
+        if has_listed && (is_later || ends_with_full) {
+            *wanted = Wanted { revision, auth_version: record.auth_version, is_exact: true, ..*wanted };
+        } else if is_later {
+            *mismatch = Some("its own backup has only later states than the cluster's");
+        } else if position.tenant_version < record.tenant.version || wanted.auth_version < record.auth_version {
+            wanted.auth_version = wanted.auth_version.max(record.auth_version);
+            *mismatch =
+                (wanted.revision < record.revision).then_some("its saved keys are older than its users or settings");
+        }
+        Ok(state)
     }
 
     /// The last state that the backups of a tenant have at this moment.
     fn state_of(&self, record: &TenantRecord, place: Place, catalog: Catalog) -> Result<Option<State>> {
         let Some(roster) = &self.roster else { return Ok(None) };
         // A later series may be of a cluster that was restored from this one.
+        let is_first = record.series.is_none() && self.superseded_at.is_none();
         let span = catalog.spans().into_iter().rfind(|span| {
-            (Some(span.series) == record.series || span.from_time.0 <= roster.last_millis)
+            (Some(span.series) == record.series || span.from_time.0 <= roster.last_millis || is_first)
                 && self.time.is_none_or(|time| span.from_time <= time)
         });
         let Some(span) = span else { return Ok(None) };
+        let wanted =
+            Wanted { series: span.series, allows_incomplete: self.wanted.allows_incomplete, ..Wanted::default() };
         let Some(time) = self.time else {
             let (revision, reached) = (span.to_revision, record.revision.max(record.saved_revision));
             let lack = format!("the CHANGES AFTER {} ARE MISSING, from revision {revision} to {reached}", span.to_time);
-            let wanted = Wanted { series: span.series, revision, is_exact: false, time: None };
-            return Ok(Some(State {
-                place,
-                catalog,
-                wanted,
-                tenant: Some(record.tenant.clone()),
-                lack: (revision < reached).then_some(lack),
-            }));
+            let state = State::new(place, catalog, Wanted { revision, ..wanted }, Some(record));
+            return self.align(record, State { lack: (revision < reached).then_some(lack), ..state }).map(Some);
         };
-        let (before, after) = marks_around(&place, &catalog, &span, time)?;
+        let (mut before, after) = marks_around(&place, &catalog, &span, time)?;
+        // The last list is a mark, too. A single run makes those of its tenants only afterwards.
+        if (before.unix_millis..=time.0).contains(&roster.last_millis)
+            && record.series == Some(span.series)
+            && (before.revision..=span.to_revision).contains(&record.revision)
+        {
+            before = Mark { unix_millis: roster.last_millis, revision: record.revision, ..before };
+        }
         let at = Time(before.unix_millis);
         let revision = before.revision.clamp(span.from_revision, span.to_revision);
         // An idle tenant writes no files, but the roster shows that it has not changed.
-        let is_idle = record.revision == revision && time.since(Time(roster.last_millis)) <= MARK_AGE_MAX;
-        let is_current = time.since(at) <= MARK_AGE_MAX || after.is_some_and(|after| after.revision == revision);
+        let is_idle = record.revision == revision && self.lost_at.is_none() && self.is_listed_last(record);
+        // A mark from before the record would combine older keys with its settings and users.
+        let is_recent = time.since(at) <= MARK_AGE_MAX && at.0 >= record.since_millis.min(time.0);
+        let is_current = is_recent || after.is_some_and(|after| after.revision == revision);
         let is_cut = Some(span.series) == record.series
             && span.to_revision < record.saved_revision
             && span.to_time < time
@@ -283,12 +431,19 @@ impl<'a> Tenants<'a> {
             (false, false) => Some(format!("its revision {revision} is of {at}; CHANGES UP TO {time} MAY BE MISSING")),
             (false, true) => None,
         };
-        let wanted = Wanted { series: span.series, revision, is_exact: true, time: Some(time) };
-        Ok(Some(State { place, catalog, wanted, tenant: Some(record.tenant.clone()), lack }))
+        let auth_version = before.auth_version.max(record.auth_version);
+        let wanted = Wanted { revision, auth_version, is_exact: true, time: Some(time), ..wanted };
+        Ok(Some(State { lack, ..State::new(place, catalog, wanted, Some(record)) }))
     }
 }
 
 impl State {
+    pub fn new(place: Place, catalog: Catalog, wanted: Wanted, record: Option<&TenantRecord>) -> Self {
+        let tenant = record.map(|record| record.tenant.clone());
+        let is_switched = record.is_some_and(|record| record.is_switched);
+        Self { place, catalog, wanted, tenant, lack: None, mismatch: None, is_switched }
+    }
+
     /// Like [`State::find`], but returns `None` if the backups do not have the tenant, or begin after the chosen time.
     pub fn find_if_present(cluster: &Place, name: &str, choice: &Choice) -> Result<Option<Self>> {
         let catalog = Catalog::read(cluster)?;
@@ -304,7 +459,7 @@ impl State {
 
     /// The place of the tenant that has the name `name`, or had it last. With `series`, of the one that has that series.
     pub fn place_of(cluster: &Place, name: &str, series: Option<u32>) -> Result<Place> {
-        let choice = Choice { time: None, revision: None, series };
+        let choice = Choice { series, ..Choice::default() };
         Ok(Self::identify(cluster, &Catalog::read(cluster)?, name, &choice)?.0.place(cluster))
     }
 
@@ -315,14 +470,17 @@ impl State {
         name: &str,
         choice: &Choice,
     ) -> Result<(TenantKey, Option<Tenants<'a>>)> {
-        let newest =
-            |span: Span| Wanted { series: span.series, revision: span.to_revision, is_exact: false, time: None };
+        // The roster needs no full backup of the cluster.
+        let newest = |series| {
+            let revision = catalog.last_changes(series)?.revision();
+            Some(Wanted { series, revision, allows_incomplete: choice.allows_incomplete, ..Wanted::default() })
+        };
         let moment = match (choice.series, choice.time) {
             (Some(_), _) => None,
-            (None, Some(_)) => Some(choice.find(cluster, catalog)?),
-            (None, None) => catalog.spans().pop().map(newest),
+            (None, Some(_)) => Some(choice.find_keys(cluster, catalog)?.0),
+            (None, None) => catalog.series_in_order().into_iter().rev().find_map(newest),
         };
-        let tenants = moment.map(|moment| Tenants::find(cluster, catalog, moment)).transpose()?;
+        let tenants = moment.map(|moment| Tenants::find(cluster, catalog, moment, false)).transpose()?;
         let record = tenants.iter().flat_map(Tenants::records).find(|record| record.tenant.name == name);
         let key = match (record, choice.time.filter(|_| moment.is_some())) {
             (Some(record), _) => record.key(),
@@ -338,19 +496,38 @@ impl State {
     /// then. Otherwise it is the one that has it now, or else the one that had it last.
     pub fn find(cluster: &Place, name: &str, choice: &Choice) -> Result<Self> {
         let of_cluster = Catalog::read(cluster)?;
-        let (key, tenants) = Self::identify(cluster, &of_cluster, name, choice)?;
+        let mut state = Self::find_with_last_settings(cluster, &of_cluster, name, choice)?;
+        // Together with earlier users, the last settings could give access that no state gave.
+        let is_earlier = choice.revision.is_some() || choice.series.is_some();
+        let time =
+            choice.time.or(state.wanted.marked_at).filter(|_| is_earlier && state.wanted.auth_version != UNRECORDED);
+        if let Some((tenant, time)) = state.tenant.as_mut().zip(time) {
+            match record_near(cluster, &of_cluster, TenantKey::of(tenant), time, state.wanted.auth_version)? {
+                Some(record) => tenant.settings = record.tenant.settings,
+                None => {
+                    let lack = format!("tenant {name}: the backups do not show its settings at {time}");
+                    state.wanted.accept(cluster, Error::new(ErrorKind::NotBackedUp, lack))?;
+                }
+            }
+        }
+        Ok(state)
+    }
+
+    fn find_with_last_settings(cluster: &Place, of_cluster: &Catalog, name: &str, choice: &Choice) -> Result<Self> {
+        let (key, tenants) = Self::identify(cluster, of_cluster, name, choice)?;
         let place = key.place(cluster);
         let listed = tenants.as_ref().and_then(|all| Some((all, all.records().find(|it| it.tenant.name == name)?)));
         if listed.is_none() {
             let state = Self::choose(&place, Catalog::read(&place)?, name, choice, None)?;
-            return Ok(Self { tenant: last_record(cluster, &of_cluster, key, &state.catalog)?, ..state });
+            return Ok(Self { tenant: last_record(cluster, of_cluster, key, &state.catalog)?, ..state });
         }
         let fits = |full: &Entry| {
             choice.time.is_none_or(|time| full.time <= time) && choice.revision.is_none_or(|at| full.revision() <= at)
         };
         // The roster shows whether a few bundles have been enough. Only all of them show that one series alone has a revision.
         let near = Catalog::read_near(&place, fits)?;
-        if (choice.revision.is_none() || near.series_in_order().len() == 1)
+        if !choice.allows_incomplete
+            && (choice.revision.is_none() || near.series_in_order().len() == 1)
             && let Ok(state) = Self::choose(&place, near, name, choice, listed)
         {
             return Ok(state);
@@ -369,14 +546,17 @@ impl State {
         let elsewhere = "a full backup of the cluster may have it: give that file to --from";
         require!(!catalog.spans().is_empty(), NotBackedUp, "the tenant {name} has no backups of its own; {elsewhere}");
         let state = if let (Some((tenants, record)), Some(time)) = (listed, choice.time) {
+            tenants.check_record(record)?;
             let state = tenants.state_of(record, place.clone(), catalog)?;
             state.or_fail_with(ErrorKind::NotBackedUp, || {
                 format!("the backups of the tenant {name} begin after {time}")
             })?
+        } else if let Some((tenants, record)) = listed.filter(|_| !choice.is_given()) {
+            let (wanted, _) = choice.find_keys(place, &catalog)?;
+            tenants.align(record, Self::new(place.clone(), catalog, wanted, Some(record)))?
         } else {
             let wanted = choice.find(place, &catalog)?;
-            let tenant = listed.map(|(_, record)| record.tenant.clone());
-            Self { place: place.clone(), catalog, wanted, tenant, lack: None }
+            Self::new(place.clone(), catalog, wanted, listed.map(|(_, record)| record))
         };
         let Wanted { series, revision, is_exact, .. } = state.wanted;
         let shortfall = match listed {
@@ -386,23 +566,17 @@ impl State {
             None => later_fault(place, &state.catalog),
         };
         if let Some(shortfall) = shortfall {
-            fail!(
+            require!(
+                choice.allows_incomplete,
                 Incomplete,
                 "tenant {name}: {shortfall}; --series {series:08x} --revision {revision} restores what is left"
             );
+            place.progress.report(Event::TenantOlder { name: name.into(), reason: shortfall });
         }
         if let Some((_, record)) = listed.filter(|(_, record)| !choice.is_given() && revision < record.revision) {
             place.progress.report(Event::TenantBehind { name: name.into(), reached_revision: record.revision });
         }
         Ok(state)
-    }
-
-    /// The state that `choice` asks for of the cluster itself. Fails if the cluster had tenants.
-    pub fn of_plain_cluster(place: Place, choice: &Choice) -> Result<Self> {
-        let catalog = Catalog::read(&place)?;
-        let wanted = choice.find(&place, &catalog)?;
-        require!(!Tenants::find(&place, &catalog, wanted)?.has_any(), FailedPrecondition, "{CHOOSE_ONE}");
-        Ok(Self { place, catalog, wanted, tenant: None, lack: None })
     }
 
     /// Writes this state as the tenant `id`. Returns what the result was compared with.
@@ -445,10 +619,8 @@ fn of_tenant(name: &str, error: &Error) -> Error {
     Error::new(kind, format!("tenant {name}: {error}; --without-tenant {name} restores all others"))
 }
 
-const ALLOW_INCOMPLETE: &str = "--allow-incomplete restores what is left";
-
 /// Says that a tenant's files stop at the time `ended`, before `revision`. Names a bundle that may have the others.
-pub fn missing_files(place: &Place, ended: Option<Time>, revision: i64) -> String {
+fn missing_files(place: &Place, ended: Option<Time>, revision: i64) -> String {
     let fault =
         ended.and_then(|ended| place.bundles().fault_in(&|time| time >= ended)).map(|fault| format!(" ({fault})"));
     format!("files are missing{}; it was saved up to revision {revision}", fault.unwrap_or_default())
@@ -537,6 +709,28 @@ fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Cata
     let later = Vec::from_iter(after..files.len()).partition_point(|place| record(*place).is_some());
     let found = (after + later).checked_sub(1).and_then(record).map(|record| record.tenant);
     failure.into_inner().map_or(Ok(found), |error| Err(error.context("the last settings of the tenant are unknown")))
+}
+
+/// The record that the tenant `key` had with the users `auth_version`, at `time` or else next to it.
+fn record_near(
+    cluster: &Place,
+    of_cluster: &Catalog,
+    key: TenantKey,
+    time: Time,
+    auth_version: u64,
+) -> Result<Option<TenantRecord>> {
+    let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
+    let after = files.partition_point(|entry| entry.time < time);
+    let mut records = Vec::new();
+    for file in files.iter().take(after + 2).skip(after.saturating_sub(1)) {
+        match Changes::try_read(cluster, file) {
+            Ok(changes) => records.extend(changes.roster()?.unwrap_or_default().records),
+            Err(Unreadable::Failed(error)) => return Err(error.context("the settings of the tenant are unknown")),
+            Err(_) => {}
+        }
+    }
+    records.retain(|record| record.key() == key && record.auth_version == auth_version);
+    Ok(records.into_iter().min_by_key(|record| (record.since_millis > time.0, record.since_millis.abs_diff(time.0))))
 }
 
 /// Of the tenants whose last name was `name`, and that have `series`, the one that was backed up last.

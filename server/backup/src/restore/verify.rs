@@ -6,35 +6,36 @@ use daymark_admin::{Error, ErrorKind, Result};
 
 use super::Restore;
 use super::choice::Wanted;
+use super::moment::Moment;
 use super::replay::{Checks, Later, replay};
 use super::scratch::Scratch;
 use super::tenants::{Options, State, Tenants};
 use crate::event::{Compared, Event};
 use crate::files::catalog::Catalog;
+use crate::files::users::INITIAL;
 use crate::snapshot::directory::NewMember;
 
 impl Restore {
     /// Restores the chosen state of a continuous backup into a scratch directory, with all checks, and removes it again.
     /// Reports [`Event::Verified`] for the cluster and for each tenant.
     pub fn verify(&self) -> Result<()> {
-        let place = self.from.place()?;
+        let cluster = self.from.place()?;
         let progress = &self.from.progress;
-        let (place, catalog, wanted) = match &self.tenant {
+        let (place, catalog, wanted, tenants) = match &self.tenant {
             Some(name) => {
-                let State { place, wanted, .. } = State::find(&place, name, &self.choice)?;
+                let state = State::find(&cluster, name, &self.choice)?;
+                self.check_current(&state)?;
+                let State { place, wanted, .. } = state;
                 let catalog = Catalog::read(&place)?;
-                (place, catalog, wanted)
+                (place, catalog, wanted, None)
             }
             None => {
-                let catalog = Catalog::read(&place)?;
-                let wanted = self.choice.find(&place, &catalog)?;
-                (place, catalog, wanted)
+                let Moment { catalog, wanted, tenants } = Moment::find(&cluster, &self.choice)?;
+                (cluster.clone(), catalog, wanted, Some(tenants))
             }
         };
-        let tenants = self.tenant.is_none().then(|| Tenants::find(&place, &catalog, wanted)).transpose()?;
         let (numbering, checks) = (Numbering::RaiseBy(1), Checks::Everything);
-        let options =
-            Options { numbering: Some(numbering), checks, left_out: &self.without_tenants, allows_incomplete: false };
+        let options = Options { numbering: Some(numbering), checks, left_out: &self.without_tenants };
         let report = |tenant, Wanted { series, revision, .. }: Wanted, compared: Compared| {
             progress.report(Event::Verified { tenant, series, revision, compared })
         };
@@ -52,16 +53,19 @@ impl Restore {
             Ok::<_, Error>(compared)
         };
         let compared = restore(wanted, tenants.as_ref())?;
-        // The backup has a hash for about one revision of each file, so a neighbour may have to serve.
+        // The backup has a hash for about one revision of each file, so a neighbour may have to serve. Only its keys
+        // matter.
         let has = |revision: &i64| {
             let mut spans = catalog.spans().into_iter().filter(|span| span.series == wanted.series);
             spans.any(|span| (span.from_revision..=span.to_revision).contains(revision))
         };
         match compared.other_summary_revision.filter(|_| compared.summary.is_none()).filter(has) {
-            Some(revision) => match restore(Wanted { revision, is_exact: true, time: None, ..wanted }, None) {
-                Err(error) if error.kind() != ErrorKind::BackupTooNew => Err(error),
-                _ => Ok(()),
-            },
+            Some(revision) => {
+                match restore(Wanted { revision, is_exact: true, time: None, auth_version: INITIAL, ..wanted }, None) {
+                    Err(error) if error.kind() != ErrorKind::BackupTooNew => Err(error),
+                    _ => Ok(()),
+                }
+            }
             None => Ok(()),
         }
     }

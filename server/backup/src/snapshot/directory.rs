@@ -98,6 +98,9 @@ impl NewDirectory {
     /// chooses the revision at which the cluster continues. If writing fails, the function removes what it has written.
     /// The tenants are those in `file`.
     pub fn fill(&self, file: &EtcdFile, numbering: Numbering) -> Result<()> {
+        if file.alarms()?.contains(&daymark_admin::source::SWITCH_ALARM) {
+            self.progress.report(Event::SwitchAlarmKept);
+        }
         self.fill_with(file, None, numbering, &|import| import.copy_all(file, numbering))
     }
 

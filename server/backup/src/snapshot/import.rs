@@ -48,6 +48,9 @@ pub trait LaterChanges {
     /// are attached to.
     fn visit(&self, revision: i64, visit: &mut dyn FnMut(Change) -> Result<()>) -> Result<Vec<Lease>>;
 
+    /// The users and the alarms that take the place of those in the snapshot `file`.
+    fn tables(&self, file: &EtcdFile) -> Result<(auth::StoredAuth, Vec<daymark_api::etcdserverpb::AlarmMember>)>;
+
     /// Fails if `restored`, the result of the restore, is not the state that the cluster had at `revision`.
     fn check(&self, restored: &Keyspace, revision: i64) -> Result<()>;
 }
@@ -128,8 +131,12 @@ pub fn import_keyspace(
     // A key whose lease is missing is changed on purpose.
     let is_faithful = in_use.is_subset(&leases.iter().map(|lease| lease.id).collect());
     import_leases(leases, &mut import)?;
-    auth::import(&mut import, &file.auth()?)?;
-    for alarm in file.alarms()? {
+    let (users, active) = match later {
+        Some(later) => later.tables(file)?,
+        None => (file.auth()?, file.alarms()?),
+    };
+    auth::import(&mut import, &users)?;
+    for alarm in active {
         alarms::import(&mut import, &alarm)?;
     }
     let revision = import.revision().max(compact);

@@ -11,9 +11,10 @@ use aws_lc_rs::digest;
 use daymark_admin::snapshot::{EtcdFile, Numbering, PieceWriter};
 use daymark_admin::{Error, ErrorKind, Progress, Result, require};
 use daymark_api::daymark::v1::Tenant;
+use daymark_api::etcdserverpb::AlarmMember;
 use daymark_core::error::Error as ServerError;
 use daymark_core::limits::EXPORT_SORT_BYTES;
-use daymark_state::apply::state::{alarms, directory};
+use daymark_state::apply::state::{alarms, auth, directory};
 use daymark_state::published::members::MemberList;
 use daymark_state::snapshot_writer::{Export, Exported};
 use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
@@ -93,6 +94,19 @@ impl TenantImport {
     /// The revision of a tenant that was written.
     pub fn revision(&mut self, id: u64) -> Result<i64> {
         Ok(Keyspace::open(self.scope(id)?)?.0.current_revision())
+    }
+
+    /// The users and the alarms of a tenant that was written.
+    pub fn tables(&mut self, id: u64) -> Result<(auth::StoredAuth, Vec<AlarmMember>)> {
+        let (keyspace, _) = Keyspace::open(self.scope(id)?)?;
+        let pin = keyspace.pin();
+        let tables = pin.tables()?;
+        Ok((auth::pinned(&tables)?, alarms::pinned(&tables)?))
+    }
+
+    /// Replaces the alarms `old` of a tenant that was written.
+    pub fn replace_alarms(&mut self, id: u64, old: &[AlarmMember], new: Option<AlarmMember>) -> Result<()> {
+        Ok(alarms::replace(&*self.scope(id)?, old, new)?)
     }
 
     /// Raises the revision of a tenant that was copied.

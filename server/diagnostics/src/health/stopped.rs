@@ -25,17 +25,22 @@ pub enum Stop {
 }
 
 impl Stop {
+    /// How a store whose `Status` has these `errors` was handed over to another cluster, if it was.
+    pub fn of_hand_over<'a>(errors: impl Iterator<Item = StatusError<'a>>) -> Option<Self> {
+        let stops = errors.filter_map(|error| match error {
+            StatusError::Moved(place) => Some(Self::Moved(place.to_owned())),
+            StatusError::Alarm { member_id: SWITCH_MEMBER_ID, .. } => Some(Self::Switched),
+            _ => None,
+        });
+        stops.max()
+    }
+
     /// Why the store that has answered with `report` is stopped, if it is.
     pub fn of_report(report: &Report) -> Option<Self> {
-        let place = report
-            .errors()
-            .find_map(|it| if let StatusError::Moved(place) = it { Some(place.to_owned()) } else { None });
         let mut series = report.metrics.series("etcd_debugging_server_alarms").filter(|series| series.value > 0.0);
-        let is_switched =
-            report.errors().any(|it| matches!(it, StatusError::Alarm { member_id: SWITCH_MEMBER_ID, .. }))
-                || series.any(|series| series.label("server_id") == format!("{SWITCH_MEMBER_ID:x}"));
+        let is_switched = series.any(|series| series.label("server_id") == format!("{SWITCH_MEMBER_ID:x}"));
         let alarm = if is_switched { Self::Switched } else { Self::Corrupt };
-        place.map(Self::Moved).or(report.has_alarm("CORRUPT").then_some(alarm))
+        Self::of_hand_over(report.errors()).or(report.has_alarm("CORRUPT").then_some(alarm))
     }
 
     /// Why the tenant of `row` is stopped, if it is.

@@ -35,7 +35,7 @@ enum Form {
 
 /// Runs `daymark backup list`.
 pub fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
-    let Listing { spans, mut tenants, .. } = daymark_backup::list(&args.store.location(&args.from, runtime))?;
+    let Listing { spans, mut tenants, problem, .. } = daymark_backup::list(&args.store.location(&args.from, runtime))?;
     if let Some(name) = &args.tenant {
         tenants.retain(|tenant| tenant.name == *name);
         ensure!(!tenants.is_empty(), "{} has no tenant {name:?}", args.from);
@@ -48,6 +48,9 @@ pub fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
         };
         if !tenants.is_empty() {
             listed["tenants"] = tenants.iter().map(tenant).collect();
+        }
+        if let Some(problem) = problem {
+            listed["problem"] = problem.to_string().into();
         }
         outln!("{listed}");
         return Ok(());
@@ -62,6 +65,9 @@ pub fn list(args: &ListArgs, runtime: &Background) -> anyhow::Result<()> {
         if spans.is_empty() {
             outln!("{:<106}{name}", "no backup of its own");
         }
+    }
+    if let Some(problem) = problem {
+        errln!("warning: the newest state cannot be restored: {problem}");
     }
     Ok(())
 }

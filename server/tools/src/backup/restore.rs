@@ -12,7 +12,7 @@ use daymark_backup::{ErrorKind, FleetRestore, Numbering, Restore, RestoredTenant
 
 use super::flags::{ChoiceFlags, DecryptFlags, StoreFlags};
 use crate::blocking::Background;
-use crate::client_flags::{ClientFlags, boolean};
+use crate::client_flags::{ClientFlags, boolean, is_on_command_line};
 use crate::etcd_snapshot::output;
 use crate::etcd_snapshot::restore::MemberFlags;
 use crate::tenant_fill;
@@ -49,8 +49,8 @@ pub struct RestoreArgs {
     /// Leave this tenant out of the restored cluster, for example because its files are damaged. May be repeated.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
     without_tenant: Vec<String>,
-    /// Restore the cluster even if some tenants are older than was asked for, or missing. Each gets a warning.
-    #[arg(long, conflicts_with_all = ["selected_tenant", "to_snapshot", "into_tenant"])]
+    /// Restore even if the users or some tenants are older than was asked for, or missing. Each gets a warning.
+    #[arg(long)]
     allow_incomplete: bool,
     /// Write a snapshot in place of a data directory, usually of one --tenant: a file, a pipe, or - for standard
     /// output.
@@ -81,6 +81,12 @@ pub fn restore(args: &RestoreArgs, runtime: &Background) -> anyhow::Result<()> {
         errln!("warning: with --keep-revision, clients that have seen later revisions miss events and are not told");
     }
     ensure!(args.reach.command_timeout().is_none(), "a restore has no --command-timeout");
+    let has_target =
+        args.into_tenant.is_some() || args.to_snapshot.is_some() || args.member.member().data_dir.is_some();
+    ensure!(
+        has_target || is_on_command_line("name") || !is_on_command_line("endpoints"),
+        "give --into-tenant NAME to restore into the cluster at --endpoints, or --data-dir to create a data directory"
+    );
     let mut restore = Restore::new(args.store.source(&args.from, &args.keys, args.scratch_dir.as_deref(), runtime)?);
     restore.choice = args.choice.into();
     restore.without_tenants.clone_from(&args.without_tenant);

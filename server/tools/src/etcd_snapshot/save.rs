@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::Args;
 use daymark_admin::fleet::Fleet;
 use daymark_admin::snapshot::PieceWriter;
-use daymark_admin::source;
+use daymark_admin::{ErrorKind, source};
 use daymark_backup::snapshot::{receive, save_to};
 use daymark_backup::units::plural;
 use daymark_client::Client;
@@ -65,6 +65,7 @@ pub async fn save_tenant(
 ) -> anyhow::Result<bool> {
     let client = root.in_tenant(name)?.as_host();
     let endpoint = source::member_with(&client, endpoints, &source::header(&client).await?).await?;
+    source::check_not_handed_over(&client).await?;
     let runtime = runtime.clone();
     save_aside(path, move |write| runtime.wait(receive(&client, &endpoint, write, &progress::display())).map(drop))
         .await
@@ -136,6 +137,14 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
     if let Some(tenants) = tenants.and_then(Result::ok).filter(|tenants| !tenants.is_empty()) {
         let tenants = plural(tenants.len(), "tenant");
         errln!("it has {tenants}; daymark restores them, but etcd and Daymark before 0.3.0 would not serve them");
+    }
+    // The file is kept as an archive, but a scheduled job has to notice that it saves the wrong cluster.
+    let check =
+        async { tokio::time::timeout(args.reach.answer_timeout(), source::check_not_handed_over(client)).await };
+    match runtime.wait(check) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) if error.kind() == ErrorKind::TenantMoved => return Err(error.into()),
+        _ => errln!("warning: the member did not say whether it has been handed over to another cluster"),
     }
     Ok(())
 }

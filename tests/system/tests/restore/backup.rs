@@ -1,5 +1,6 @@
 //! `daymark backup`: what is restored for a time or a revision is what the cluster had then.
 
+mod moments;
 mod truth;
 
 use std::fs;
@@ -140,10 +141,8 @@ async fn any_moment_is_restored(backups: &Backups, program: &Program) {
                 server.kill();
                 server.restart();
             }
-            // Only a full backup has users.
             1 => {
                 original.auth().user_add("later", "secret").await.expect("added");
-                recorder.says("saved the full backup", 2).await;
             }
             _ => {}
         }

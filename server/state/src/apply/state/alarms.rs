@@ -106,6 +106,18 @@ pub fn end_no_space(scope: &dyn Backend) -> Result<()> {
     scope.write(&mut batch)
 }
 
+/// Replaces the alarms `old` with `new`, in the restored tenant whose rows are in `scope`.
+pub fn replace(scope: &dyn Backend, old: &[pb::AlarmMember], new: Option<pb::AlarmMember>) -> Result<()> {
+    let mut batch = WriteBatch::default();
+    for alarm in old.iter().filter(|alarm| Some(**alarm) != new) {
+        batch.delete(Family::Meta, &key((alarm.member_id, alarm.alarm)));
+    }
+    if let Some(alarm) = new {
+        batch.put(Family::Meta, &key((alarm.member_id, alarm.alarm)), &[]);
+    }
+    if batch.is_empty() { Ok(()) } else { scope.write(&mut batch) }
+}
+
 /// Returns the elements of `alarms` whose type equals `alarm`, or all elements if `alarm` is `AlarmType::None`.
 pub fn select(alarms: &[pb::AlarmMember], alarm: i32) -> Vec<pb::AlarmMember> {
     let all = alarm == pb::AlarmType::None as i32;
