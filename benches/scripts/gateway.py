@@ -25,10 +25,12 @@ def prefix(text: str) -> dict[str, object]:
     return {"key": encoded(text), "range_end": encoded(text[:-1] + chr(ord(text[-1]) + 1))}
 
 
-def call(member: Server, path: str, request: Mapping[str, object], tenant: str = "", timeout: float = 30) -> dict[str, Any]:
+def call(member: Server, path: str, request: Mapping[str, object], tenant: str = "", timeout: float = 30,
+         token: str = "") -> dict[str, Any]:
+    headers = {name: value for name, value in [("daymark-tenant", tenant), ("authorization", token)] if value}
     connection = http.client.HTTPConnection("127.0.0.1", member.client, timeout=timeout)
     try:
-        connection.request("POST", f"/v3/{path}", json.dumps(request), {"daymark-tenant": tenant} if tenant else {})
+        connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
         response = connection.getresponse()
         answer = response.read()
     except (OSError, http.client.HTTPException) as error:
