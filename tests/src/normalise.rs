@@ -21,7 +21,7 @@ struct Difference {
 const DIFFERENCES: &[Difference] = &[
     Difference {
         applies: |args| args.iter().any(|a| a.starts_with("--keys-only")),
-        why: "etcd 3.7 answers keys-only reads from its index, where the lease is 0; 3.5.1 reads the record",
+        why: "etcd 3.7 answers keys-only reads from its index, where the lease is 0; clients of 3.5 need it",
         members: &["lease"],
         fields: &["Lease"],
     },

@@ -170,14 +170,10 @@ impl Scan {
     }
 
     #[inline]
-    fn accept(&mut self, mut kv: KeyValue, unread: Option<Unread>) -> Result<(), Error> {
+    fn accept(&mut self, kv: KeyValue, unread: Option<Unread>) -> Result<(), Error> {
         self.accepted += 1;
-        // All members must agree on this size, which includes the lease.
+        // All members must agree on this size.
         let bytes = encoded_len(&kv, unread);
-        if self.options.keys_only {
-            // As in etcd since 3.7.
-            kv.lease = 0;
-        }
         self.bytes += bytes;
         match &mut self.sorter {
             Some(sorter) => self.bytes -= sorter.add(Placed { kv, unread, bytes, order: sorter.order }),

@@ -102,10 +102,10 @@ pub fn error(request: &Request, status: &Status, old: bool) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Equal elements of a sorted answer come in any order, and a limit picks any of them. Of `old` etcd 3.5.1 only: it
-/// reads the record for a range of keys and shows the lease, where 3.7 answers from its index, without.
+/// Equal elements of a sorted answer come in any order, and a limit picks any of them. The leases of a keys-only range
+/// are compared only with the `old` etcd 3.5.1, because 3.7 omits them.
 pub fn range(request: &RangeRequest, answer: &mut RangeResponse, old: bool) {
-    if old && request.keys_only {
+    if !old && request.keys_only {
         answer.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }
     let target = request.sort_target;

@@ -233,7 +233,7 @@ impl Side {
 
     /// The chunks put together, which must be what a Range would have answered, and where the header was.
     async fn range_stream(&mut self, range: RangeRequest) -> Result<String, Status> {
-        let mut chunks = self.kv.range_stream(range).await?.into_inner();
+        let mut chunks = self.kv.range_stream(range.clone()).await?.into_inner();
         let mut whole = RangeResponse::default();
         let mut headers = Vec::new();
         while let Some(chunk) = chunks.message().await? {
@@ -244,6 +244,7 @@ impl Side {
             whole.count += chunk.count;
             whole.header = chunk.header.or(whole.header);
         }
+        known::range(&range, &mut whole, self.old);
         self.level(&mut whole.header);
         let last_only = headers.iter().rposition(|has| !has).is_none_or(|at| at + 2 == headers.len());
         Ok(format!("header in the last chunk only: {last_only} {whole:?}"))

@@ -1,4 +1,4 @@
-//! Lists keys without their values, for the pages Keys and Locks. etcd's `keys_only` would hide the lease and the size.
+//! Lists keys without their values, for the pages Keys and Locks. etcd's `keys_only` would hide the size.
 //! As in `space`, one call reads a bounded number of keys, and says where the next call begins.
 
 use std::ops::ControlFlow;

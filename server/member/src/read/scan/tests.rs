@@ -66,7 +66,6 @@ fn model(stored: &[mvccpb::KeyValue], request: &pb::RangeRequest) -> pb::RangeRe
     kvs.truncate(limit);
     for kv in kvs.iter_mut().filter(|_| request.keys_only) {
         kv.value.clear();
-        kv.lease *= i64::from(request.sort_target == 4);
     }
     pb::RangeResponse { header: None, kvs, more, count: KEYS as i64 }
 }
