@@ -90,6 +90,24 @@ fn root_takes_a_move_back_and_moves_a_tenant_home() {
 }
 
 #[test]
+fn only_its_first_cluster_reports_the_term_of_a_tenant() {
+    runtime().block_on(async {
+        let (old, new) = hosts().await;
+        let headers = async |host: &Host| {
+            let blue = host.anybody.tenant("blue");
+            let watched = blue.watch(1).await.message().await.header.expect("a header");
+            [blue.header().await, watched].map(|header| (header.cluster_id, header.raft_term))
+        };
+        let [(id, term), _] = headers(&old).await;
+        assert!(term > 0);
+        old.run(&moving(&new, "--switch")).await;
+        assert_eq!(headers(&new).await, [(id, 0); 2]);
+        old.run(&moving(&new, "--take-back")).await;
+        assert_eq!(headers(&old).await, [(id, term); 2]);
+    });
+}
+
+#[test]
 fn a_take_back_yields_to_a_move_in_the_opposite_direction() {
     runtime().block_on(async {
         let (old, new) = hosts().await;

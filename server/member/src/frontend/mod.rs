@@ -224,15 +224,7 @@ impl Frontend {
             move || raft.term()
         };
         let (keyspace, mailbox) = (published.keyspace.clone(), published.mailboxes[thread].clone());
-        let engine = Engine::new(
-            keyspace,
-            mailbox,
-            published.cluster_id,
-            published.member_id,
-            term,
-            watch,
-            history_pool.clone(),
-        );
+        let engine = Engine::new(keyspace, mailbox, published.responder(), term, watch, history_pool.clone());
         engine.borrow_mut().on_fatal(shared.on_fatal.clone());
         let recorder = zero.map(|zero| zero.recorder.clone()).unwrap_or_default();
         engine.borrow_mut().on_events = meter::count_events(recorder.clone());

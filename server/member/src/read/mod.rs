@@ -28,6 +28,8 @@ use daymark_core::response::{Reservation, ResponseMemory};
 use daymark_core::timeline::Timeline;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
+use daymark_state::published::headers::Responder;
+pub use daymark_state::published::headers::header;
 use daymark_state::published::members::Role;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::{Keyspace, ReadTxn};
@@ -50,6 +52,7 @@ pub struct Reader {
     /// The keyspace, users, members and applied index. The apply thread, which executes committed Raft entries, shares
     /// this state with the other threads.
     published: Arc<Published>,
+    responder: Responder,
     raft: Handle,
     settings: Arc<Settings>,
     /// The memory limit for responses, shared with the other net threads.
@@ -71,13 +74,31 @@ impl Reader {
         pool: Pool,
         thread: usize,
     ) -> Self {
-        Self { published, raft, settings, answers, pool, thread, waiting: Rc::default() }
+        Self {
+            responder: published.responder(),
+            published,
+            raft,
+            settings,
+            answers,
+            pool,
+            thread,
+            waiting: Rc::default(),
+        }
     }
 
     /// Creates the reader of the tenant of `published`, on the same thread.
     pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<ResponseMemory>, pool: Pool) -> Self {
         let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
-        Self { published, raft, settings, answers, pool, thread: self.thread, waiting }
+        Self {
+            responder: published.responder(),
+            published,
+            raft,
+            settings,
+            answers,
+            pool,
+            thread: self.thread,
+            waiting,
+        }
     }
 
     /// The keyspace of this member.
@@ -90,10 +111,9 @@ impl Reader {
         header(self.keyspace().current_revision())
     }
 
-    /// A response header with `revision`, the ids of the cluster and of this member, and the current Raft term.
+    /// The complete response header for `revision`.
     pub fn full_header(&self, revision: i64) -> pb::ResponseHeader {
-        let (cluster_id, member_id) = (self.published.cluster_id, self.published.member_id);
-        pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.raft.term() }
+        self.responder.header(revision, self.raft.term())
     }
 
     /// Whether this member knows a leader. A replica that is so far behind that linearizable reads time out has none,
@@ -344,9 +364,4 @@ impl Reader {
 /// The time until the deadline of the current call, if it has one.
 pub fn time_left() -> Option<Duration> {
     Some(Caller::current()?.deadline?.saturating_duration_since(Instant::now().into_std()))
-}
-
-/// A response header that has only the revision. The other fields are filled in before a unary reply is sent.
-pub fn header(revision: i64) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }

@@ -142,6 +142,7 @@ mod tests {
     use super::*;
     use daymark_core::error::Code;
     use daymark_core::request::NextMessage;
+    use daymark_state::published::headers::Responder;
     use daymark_state::published::mailbox::Mailbox;
     use daymark_state::watch::{Options, WatchTurn};
 
@@ -156,7 +157,7 @@ mod tests {
             progress_interval: Duration::from_secs(600),
         };
         let pool = Rc::new(tokio::runtime::Handle::current());
-        Engine::new(keyspace, Mailbox::new(1000), 1, 2, || 3, options, pool)
+        Engine::new(keyspace, Mailbox::new(1000), Responder::new(1, 2, None), || 3, options, pool)
     }
 
     fn requests() -> (Requests, impl Stream<Item = Result<pb::WatchRequest, Error>>) {

@@ -15,6 +15,7 @@ pub mod diagnosis;
 pub mod durability_lag;
 pub mod fence;
 pub mod happenings;
+pub mod headers;
 pub mod journals;
 pub mod leases;
 pub mod mailbox;
@@ -215,6 +216,11 @@ impl Published {
         let cluster_id = tenancy::cluster_id(self.cluster_id, &tenant.record());
         let mailboxes = self.threads.iter().map(|_| Mailbox::of_tenant(Use::AppliedEvents.bytes() / 8)).collect();
         Self::of(Some(tenant), self.member.clone(), keyspace, cluster_id, mailboxes, self.tokens.for_tenant(cluster_id))
+    }
+
+    /// Returns the builder of this store's response headers.
+    pub fn responder(&self) -> headers::Responder {
+        headers::Responder::new(self.cluster_id, self.member_id, self.tenant.as_deref())
     }
 
     fn of(

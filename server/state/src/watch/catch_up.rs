@@ -309,8 +309,7 @@ impl Engine {
             && let Some((payload, next)) =
                 self.catch_up.payload_cache.get(watcher.group, watcher.next_revision, compact_revision)
         {
-            let prefix =
-                self.headers.progress(self.keyspace.current_revision(), watcher.watch_id).encode_to_vec().into();
+            let prefix = self.headers.progress(next - 1, watcher.watch_id).encode_to_vec().into();
             payload.fragments(prefix, fragment_bytes, |parts| sink.push(parts));
             self.events_sent += payload.len() as u64;
             (self.on_events)(sink, payload.byte_len(), false, &|| self.groups.rows[watcher.group].interest.range());
@@ -509,7 +508,7 @@ impl Engine {
         let backlog = self.backlog.clone();
         let prev_floor = self.kept.floor(&self.keyspace, &self.mailbox);
         let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded: HashMap::new() };
-        let mut prefixes = self.headers.prefixes(self.keyspace.current_revision());
+        let mut prefixes = self.headers.prefixes(up_to);
         let needs = |key: &SlotKey| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
         let mut needs: Vec<(SlotKey, i64, SlotKey)> = watchers.iter().map(needs).collect();
         needs.sort_unstable();
@@ -523,7 +522,8 @@ impl Engine {
         }
     }
 
-    /// Sends `matches` to watchers of one group that need the same revisions.
+    /// Sends `matches` to watchers of one group that need the same revisions. `prefixes` are those of `up_to`, for
+    /// the last response.
     fn send_to_group(
         &mut self,
         mut run: Vec<SlotKey>,
@@ -542,6 +542,7 @@ impl Engine {
             let before_end = &matches[..matches.partition_point(|found| responses.revision(found) < end)];
             // The payload is built for the first watcher with credit. There may be none.
             let mut payload = Payload::default();
+            let mut earlier_prefixes = None;
             run.retain(|key| {
                 let watcher = &mut self.watchers[*key];
                 let sink = &self.streams[watcher.stream].sink;
@@ -551,11 +552,14 @@ impl Engine {
                 }
                 if payload.is_empty() {
                     payload = responses.pack(before_end, with_prev, receivers);
+                    let unsent = matches.get(payload.len());
+                    earlier_prefixes = unsent.map(|found| self.headers.prefixes(responses.revision(found) - 1));
                 }
                 watcher.flags.set(Flags::QUIET, false);
                 self.events_sent += payload.len() as u64;
                 (self.on_events)(sink, payload.byte_len(), false, &|| self.groups.rows[group].interest.range());
-                payload.fragments(prefixes.get(watcher.watch_id), fragment_bytes, |parts| sink.push(parts));
+                let prefix = earlier_prefixes.as_mut().unwrap_or(prefixes).get(watcher.watch_id);
+                payload.fragments(prefix, fragment_bytes, |parts| sink.push(parts));
                 true
             });
             if run.is_empty() {

@@ -16,6 +16,7 @@ use daymark_storage::mvcc::Event;
 use prost::Message;
 use smallvec::{SmallVec, smallvec};
 
+use crate::published::headers::Responder;
 use crate::query::encode_event;
 
 /// The field `fragment` of a response, set to true.
@@ -156,11 +157,14 @@ pub fn long_fragments(
     })
 }
 
-/// Builds the response headers of this member.
+/// Builds the headers of watch responses.
+///
+/// Clients such as APISIX resume after the revision in a header, so it names a revision up to which the watcher has all
+/// its events. There are two exceptions, on which etcd's clients rely. The response to a create request has the
+/// store's revision. All fragments have the header of the whole response, because the Go client keeps the first one.
 #[derive(Clone)]
 pub struct Headers {
-    pub cluster_id: u64,
-    pub member_id: u64,
+    pub responder: Responder,
     /// Returns the current Raft term.
     pub term: Rc<dyn Fn() -> u64>,
 }
@@ -168,12 +172,7 @@ pub struct Headers {
 impl Headers {
     /// The header with this revision and the current term.
     pub fn at(&self, revision: i64) -> pb::ResponseHeader {
-        pb::ResponseHeader {
-            cluster_id: self.cluster_id,
-            member_id: self.member_id,
-            revision,
-            raft_term: (self.term)(),
-        }
+        self.responder.header(revision, (self.term)())
     }
 
     /// Builds a progress response: a response without events, which tells the client that a watcher has received all
@@ -281,7 +280,7 @@ mod tests {
             term: u64,
             fragment_bytes in 0usize..2000,
         ) {
-            let headers = Headers { cluster_id: u64::MAX, member_id: 3, term: Rc::new(move || term) };
+            let headers = Headers { responder: Responder::new(u64::MAX, 3, None), term: Rc::new(move || term) };
             let mut prefixes = headers.prefixes(revision);
             let mut payload = Payload::default();
             let backlog = Backlog::new(0);

@@ -71,7 +71,7 @@ impl GroupEvents {
     pub(super) fn send(&self, engine: &mut Engine, key: SlotKey) {
         let watcher = &mut engine.watchers[key];
         let (sink, group) = (&engine.streams[watcher.stream].sink, watcher.group);
-        let prefix = engine.headers.prefixes(engine.keyspace.current_revision()).get(watcher.watch_id);
+        let prefix = engine.headers.prefixes(watcher.next_revision).get(watcher.watch_id);
         let bytes_max = engine.groups.fragment_bytes(group, &engine.options);
         for message in encode::long_fragments(prefix.clone(), prefix, &self.pieces, bytes_max) {
             (engine.on_events)(sink, message.byte_len(), false, &|| engine.groups.rows[group].interest.range());

@@ -49,6 +49,7 @@ use hashbrown::hash_map::Entry;
 use slotmap::{KeyData, SlotMap};
 use tokio::sync::Notify;
 
+use crate::published::headers::Responder;
 use crate::published::mailbox::{AppliedBatch, Mailbox, UNWANTED_REVISIONS_MAX};
 
 use catch_up::{BlockingPool, CatchUp};
@@ -253,14 +254,13 @@ impl Engine {
     pub fn new(
         keyspace: Arc<Keyspace>,
         mailbox: Arc<Mailbox>,
-        cluster_id: u64,
-        member_id: u64,
+        responder: Responder,
         term: impl Fn() -> u64 + 'static,
         options: Options,
         pool: Rc<dyn BlockingPool>,
     ) -> Rc<RefCell<Self>> {
         let engine = Self {
-            headers: Headers { cluster_id, member_id, term: Rc::new(term) },
+            headers: Headers { responder, term: Rc::new(term) },
             cursor: keyspace.current_revision(),
             ring: Ring::new(options.ring_bytes_max),
             streams: SlotMap::default(),
@@ -480,8 +480,12 @@ impl Engine {
         let Some(state) = self.streams.get_mut(stream.0) else { return };
         let Entry::Occupied(watcher) = state.watchers.entry(watch_id) else { return };
         let watcher = watcher.remove();
+        let complete = match &self.watchers[watcher] {
+            Watcher { state: WatcherState::Live, .. } => self.cursor,
+            Watcher { next_revision, .. } => self.keyspace.current_revision().min(next_revision - 1),
+        };
         self.drop_watcher(watcher);
-        let header = self.headers.at(self.keyspace.current_revision());
+        let header = self.headers.at(complete);
         let canceled = pb::WatchResponse { header: Some(header), watch_id, canceled: true, ..Default::default() };
         self.respond(stream.0, canceled);
     }

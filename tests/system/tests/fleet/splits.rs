@@ -41,6 +41,9 @@ async fn a_part_has_the_history_and_the_leases_of_its_keys() {
     fleet.refuses("fleet split big pods/default --to c1", "is no resource").await;
     fleet.run("fleet split big pods --to c1").await;
     let listed = big.ok(list("/registry/pods/")).await;
+    let home = big.header().await;
+    assert!(home.raft_term > 0);
+    assert_eq!(listed.header.map(|it| (it.cluster_id, it.raft_term)), Some((home.cluster_id, 0)), "one id, one term");
     assert_eq!((revision_of(listed.header), listed.kvs), (last, pods));
     let mut history = big.stream(watch("/registry/pods/", first)).await.expect("a stream");
     assert_eq!(Vec::from_iter(history.events(2).await.into_iter().map(|pair| pair.value)), ["1", "2"]);
@@ -65,6 +68,7 @@ async fn a_part_has_the_history_and_the_leases_of_its_keys() {
 
     // The home keeps its fence through a move, and the two may share a cell.
     fleet.run("fleet move big --to c1").await;
+    assert_eq!(big.header().await.raft_term, 0);
     let direct = Caller::connect(&fleet.cells[1].endpoint()).await.tenant("big");
     assert_says(&direct.refused(get(POD)).await, MOVED);
     fleet.run("tenant suspend big --fleet").await;

@@ -45,6 +45,7 @@ use prost::Message;
 
 use crate::auth::authorize;
 use crate::auth::table::AuthTable;
+use crate::published::headers::header;
 use crate::published::journals::JournalRanges;
 use crate::published::leases::{LeaseChange, LeaseRecord};
 use crate::published::mailbox::{self, CommandResult, Mailbox};
@@ -577,11 +578,6 @@ fn format_step(writer: &mut Writer, step: FormatStep) -> Outcome<Reply> {
     writer.separate_values(step.large_keys);
     // No client gets this reply.
     Ok(lease_reply(writer))
-}
-
-/// A response header in which only the revision is set. The thread that sends the reply fills in the rest.
-fn header(revision: i64) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }
 
 /// The reply to a revocation, also used for expiry and checkpoints, which have no client.

@@ -355,6 +355,8 @@ impl Run {
                 assert!(last < response.compact_revision, "seed {seed}: it has got beyond the compaction already");
                 watch.compacted = Some(response.compact_revision);
             } else {
+                let due = expected(&self.history, watch, header).len();
+                assert!(watch.received.len() >= due, "seed {seed}: the cancellation is ahead of the events");
                 watch.over = true;
             }
             return;
@@ -403,6 +405,8 @@ fn check_events(seed: u64, history: &[Expected], compact: i64, watch: &mut Watch
     }
     revisions.dedup();
     assert!(revisions.len() <= 1000, "seed {seed}");
+    let is_complete = all.get(watch.received.len()).is_none_or(|next| next.revision() > header);
+    assert!(is_complete || response.fragment, "seed {seed}: the header {header} is ahead of the events");
     watch.in_fragments = response.fragment;
 }
 

@@ -31,6 +31,28 @@ fn records_read(world: &World) -> u64 {
     world.engine.borrow().keyspace.history_records_read()
 }
 
+/// Responses come from a scan, from the cache of a group, and from a revision that is read while it is sent.
+#[test]
+fn no_header_of_a_catch_up_is_ahead_of_its_events() {
+    let mut world = World::new();
+    fill(&mut world, (0..1000).map(|number| format!("a/{number}")), 3000);
+    let large = "v".repeat(5 << 18);
+    world.write(&[&["a/1", "a/2", "a/3", "a/4"].map(|key| (key, Some(&large[..])))]);
+    world.put("a/last", "");
+    let clients = [world.open(), world.open()];
+    clients.iter().for_each(|client| client.create(from(2, on_range("a/", "a0"))));
+    for client in &clients {
+        assert!(client.next().is_some_and(|response| response.created));
+        let mut received = 0;
+        while received < 1003 {
+            world.run_until_idle();
+            let response = client.next().expect("a response");
+            received = response.events.last().and_then(|event| event.kv.as_ref()).expect("an event").mod_revision;
+            assert_eq!(response.header.expect("a header").revision, received);
+        }
+    }
+}
+
 #[test]
 fn a_quiet_range_is_read_without_the_changes_of_others() {
     let mut world = World::new();

@@ -19,6 +19,7 @@ use daymark_storage::mvcc::{Event, Keyspace, Writer};
 use futures_util::FutureExt;
 use prost::Message;
 
+use crate::published::headers::Responder;
 use crate::published::mailbox::Mailbox;
 use crate::published::mailbox::{AppliedBatch, Compaction};
 use crate::watch::catch_up::BlockingPool;
@@ -90,7 +91,8 @@ impl World {
             backlog_bytes_max: bounds.backlog_bytes_max,
             progress_interval: Duration::from_secs(600),
         };
-        let engine = Engine::new(keyspace.clone(), mailbox.clone(), 77, 88, || 9, options, pool.clone());
+        let engine =
+            Engine::new(keyspace.clone(), mailbox.clone(), Responder::new(77, 88, None), || 9, options, pool.clone());
         let (fatal_out, fatal) = mpsc::channel();
         engine.borrow_mut().on_fatal(Arc::new(move |failure| drop(fatal_out.send(failure.facts))));
         Self { backend, keyspace, mailbox, engine, pool, jobs: 0, fatal, writer, log_index: 0 }
