@@ -4,7 +4,7 @@
 //! - This member gets no connection to the leader, not even a reverse one, but heartbeats still arrive on an older
 //!   connection. The leader would stay in office although its followers cannot forward requests to it. So this member
 //!   tries to replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
-//! - Another follower has failed. Followers send no Raft messages to each other, so their connections exist only to
+//! - Another follower has failed. Followers send no Raft messages to each other, so only their idle connections
 //!   show such a failure in logs and metrics.
 //! - This member was removed from the cluster. The leader stops sending to a removed member at once, so this member may
 //!   never receive the entry with its removal. A member without a leader therefore connects to the others. Any member
@@ -16,7 +16,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
@@ -125,6 +124,7 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
     let (mut lost_at, mut logged_at) = (now, now);
     let mut pause = shared.election;
     let (mut of_voters, mut of_replicas) = (Questions::new(1), Questions::new(PROBE_ELECTIONS));
+    let mut connecting = JoinSet::new();
     loop {
         if shared.leadership.view().leads_alone() {
             shared.leadership.wait_for_others().await;
@@ -132,7 +132,7 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
         }
         runtime::sleep(shared.election / 2).await;
         let view = shared.leadership.view();
-        connect_to_all(&peers, &view);
+        connect_to_all(&peers, &view, &mut connecting);
         probe_direct_ways(&peers);
         let Some(leader) = view.leader else {
             reached_at = runtime::now();
@@ -174,7 +174,11 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
 /// Opens missing connections without waiting for them, unless the last attempt has just failed. As in etcd every member
 /// has a connection to every other one, which `etcd_network_active_peers` counts. Replicas have none to each other,
 /// because they may be in networks that reach only the voters.
-fn connect_to_all(peers: &Peers, view: &ClusterView) {
+///
+/// Voters also keep the connections that they need only after an election. By then it may be impossible to open new
+/// ones, for example because the certificates have expired or were renewed with a mistake.
+fn connect_to_all(peers: &Peers, view: &ClusterView, connecting: &mut JoinSet<()>) {
+    while connecting.try_join_next().is_some() {}
     let own = peers.context.identity.member_id;
     let mut members = [&view.voters[..], &view.learners[..]].concat();
     if !members.contains(&own) {
@@ -182,8 +186,13 @@ fn connect_to_all(peers: &Peers, view: &ClusterView) {
         members = peers.context.options.dialer.members();
     }
     for member in members.into_iter().filter(|id| is_connected(view, own, *id)) {
-        // The first poll starts a task that connects.
-        let _ = peers.peer(member).control.connection().now_or_never();
+        let peer = peers.peer(member);
+        let are_voters = view.voters.contains(&own) && view.voters.contains(&member);
+        runtime::spawn_in(connecting, async move {
+            if peer.control.connection().await.is_ok() && are_voters {
+                join_all([&peer.append, &peer.forward, &peer.call].map(|link| link.connection())).await;
+            }
+        });
     }
 }
 

@@ -46,6 +46,7 @@ pub(crate) struct Peers {
 }
 
 /// One other member. Each [`Link`] field maintains one connection to that member, and opens that connection on demand.
+/// Between voters, `reachability` keeps all of them open.
 pub(crate) struct Peer {
     context: Arc<Context>,
     pub(crate) id: u64,
