@@ -5,6 +5,7 @@
 #
 #   ci             the default: all that ./test.sh --system needs
 #   clients        the etcd clients for Python, Node and Rust
+#   patroni        Patroni, PostgreSQL and etcd 3.5
 #   consumers      the Go consumer of bookmarks, and the packages for the Python one
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
@@ -247,13 +248,32 @@ install_rust_load() {
     stamp "$source"/Cargo.* "$source"/examples/load.rs >"$dir/built-from"
 }
 
-install_python_clients() {
-    local source="$here/tests/clients/python/requirements.txt" dir="$tools_dir/client-python"
+# install_requirements FILE DIR
+install_requirements() {
+    local source=$1 dir=$2
     is_built "$dir" "$source" && return 0
-    say "fetching the Python clients into $dir"
+    say "fetching Python packages into $dir"
     rm -rf "$dir"
-    run_pip install --target "$dir" -r "$source" || fail "the Python clients could not be installed"
+    run_pip install --target "$dir" -r "$source" || fail "the packages of $source could not be installed"
     stamp "$source" >"$dir/built-from"
+}
+
+install_python_clients() {
+    install_requirements "$here/tests/clients/python/requirements.txt" "$tools_dir/client-python"
+}
+
+# PostgreSQL is only unpacked, because installing it would start a service.
+install_patroni() {
+    local dir="$tools_dir/postgresql-15" package
+    install_requirements "$here/tests/clients/patroni/requirements.txt" "$tools_dir/patroni"
+    install_packages libicu72 libpq5 libreadline8 libxml2 tzdata util-linux
+    has_files "$dir" && return 0
+    say "fetching PostgreSQL into $dir"
+    rm -rf "$dir" "$dir.new"
+    for package in 'postgresql-15=15.*' 'postgresql-client-15=15.*'; do
+        unpack_debian_package "$package" "$dir.new" || fail "$package could not be fetched"
+    done
+    mv "$dir.new" "$dir"
 }
 
 install_node_client() {
@@ -407,6 +427,7 @@ for group; do
     case $group in
     ci) install_ci ;;
     clients) install_python_clients; install_node_client; install_rust_client ;;
+    patroni) install_etcd_3_5; install_patroni ;;
     consumers)
         install_go
         install_go_consumer
