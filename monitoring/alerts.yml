@@ -302,6 +302,20 @@ groups:
             Put a new certificate and its key into the files of the {{ $labels.use }} certificate on {{ $labels.instance
             }}. It needs no restart.
 
+      - alert: DaymarkCertificateRefused
+        expr: daymark_certificate_refused == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The other members will refuse the {{ $labels.use }} certificate of {{ $labels.instance }}:
+            {{ $labels.reason }}.
+          finding: certificate-refused
+          remedy: >-
+            Replace the certificate before you restart any member. It is judged by the member's own peer TLS settings,
+            so correct those if they differ from the other members'.
+
   - name: daymark-consumers
     rules:
       # 128 MiB is half of the default maximum lag. A consumer that restarts raises no alert.

@@ -269,6 +269,16 @@ tests:
         eval_time: 61m
         exp_samples: [{ labels: '{instance="m:2"}', value: 1 }]
 
+  - name: one peer certificate stays invalid, and another is corrected at once
+    interval: 1m
+    input_series:
+      - { series: 'daymark_certificate_refused{job="j", instance="m:1"}', values: 1x5 }
+      - { series: 'daymark_certificate_refused{job="j", instance="m:2"}', values: 1 stale }
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="DaymarkCertificateRefused", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
+
   - name: a consumer is away until its bookmark is lost
     interval: 1m
     input_series:

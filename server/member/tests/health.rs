@@ -68,6 +68,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("QuotaReached", "quota-reached", remedies::quota_reached()),
         ("CertificateExpiresSoon", "certificate-expires", certificate.clone()),
         ("CertificateExpires", "certificate-expired", certificate),
+        ("CertificateRefused", "certificate-refused", remedies::CERTIFICATE_REFUSED.into()),
         ("BookmarkLagging", "consumer-lags", remedies::consumer_lags("NAME")),
         ("BookmarkLost", "bookmark-lost", remedies::bookmark_lost("NAME")),
         ("SlowWatchers", "slow-watchers", remedies::SLOW_WATCHERS.into()),

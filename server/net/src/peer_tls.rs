@@ -17,7 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::dns_client;
-use crate::listen::tls::client_certs::AllowedNames;
+use crate::listen::tls::client_certs::Restrictions;
 use crate::listen::tls::files::{self, TlsError};
 use crate::listen::tls::own_certs::OwnCertificate;
 use crate::listen::tls::reload::Reloaded;
@@ -156,11 +156,13 @@ fn load(files: &Files, options: &PeerTlsOptions) -> Result<Current, TlsError> {
     let builder = ClientConfig::builder_with_provider(Arc::new(tls::provider(&options.server)));
     let builder = builder.with_protocol_versions(&tls::versions(options.server.versions)).map_err(refused)?;
     let authorities = options.server.trusted_ca.as_deref().map(files::authorities).transpose()?;
+    let restrictions = Arc::new(Restrictions::read(&options.server)?);
     let verifier = match &authorities {
         // As in etcd, both sides check the name. Otherwise any certificate of the same CA would do for a member.
         Some(authorities) => {
-            let allowed = AllowedNames::of(&options.server);
-            Verifier::new(authorities.clone()).demanding(move |last, _| allowed.check(last))
+            let restrictions = restrictions.clone();
+            Verifier::new(authorities.clone())
+                .demanding(move |last, shown| restrictions.check(last, shown, Role::Server))
         }
         // With `--peer-auto-tls`, members have self-signed certificates.
         None => Verifier::accepting_any(),
@@ -173,7 +175,7 @@ fn load(files: &Files, options: &PeerTlsOptions) -> Result<Current, TlsError> {
     let check = |names, path: &Path, identity, roles: &[Role]| {
         // Without authorities nobody checks the certificate.
         let roles = if authorities.is_some() { roles } else { &[] };
-        OwnCertificate::check(names, path, identity, roles, authorities.as_ref())
+        OwnCertificate::check(names, path, identity, roles, authorities.as_ref().zip(Some(&*restrictions)))
     };
     let own_path = &files.certificate;
     let own = match &of_client {

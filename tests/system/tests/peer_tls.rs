@@ -8,6 +8,7 @@ use std::{
 
 use daymark_tests::{
     cluster::Cluster,
+    command::{Run, daymark},
     ctl::Etcdctl,
     etcd,
     pki::{self, Authority},
@@ -227,4 +228,56 @@ fn members_go_from_http_to_https_one_by_one() {
             assert_eq!(read.stdout.trim(), "value", "{key}");
         }
     }
+}
+
+#[test]
+fn a_bad_renewal_is_reported_and_survives_an_election() {
+    let authority = Authority::new();
+    authority.issue("peer", "member");
+    let mut cluster = Cluster::builder(3).flags(&texts(&among_members(&authority, "peer", BY_NAME))).start();
+    eventually("each member has four connections from each other one", || {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
+        (0..3).all(|place| {
+            let port = cluster.peer_url(place).rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+            // The remote port, followed by the state "established".
+            sockets.matches(&format!(":{:04X} 01 ", port.expect("a port"))).count() >= 8
+        })
+    });
+    authority.issue("peer", "stranger");
+    (0..3).for_each(|place| cluster.wait_logged(place, &["new connections with other members will fail"]));
+    cluster.ask(0, "status").expect(1, &["will refuse the peer certificate", "--peer-cert-allowed-cn"]);
+
+    let leader = cluster.reported_leader();
+    cluster.kill(leader);
+    for place in (0..3).filter(|place| *place != leader) {
+        cluster.until(place, "put key value", |outcome| outcome.code == Some(0));
+    }
+    authority.issue("peer", "member");
+    cluster.start(leader);
+    cluster.until(0, "status", |outcome| outcome.stdout.contains("leader") && !outcome.stdout.contains("will refuse"));
+}
+
+#[test]
+fn check_judges_a_peer_certificate_as_the_others_will() {
+    let (authority, other) = (Authority::new(), Authority::new());
+    authority.revoke("revoked.crl", &[7]);
+    let mut flags = among_members(&authority, "peer", BY_NAME);
+    flags.push(format!("--peer-crl-file={}", authority.file("revoked.crl")));
+    let cluster = Cluster::builder(3).flags(&texts(&flags)).build();
+    let check = |more: &[String]| daymark(&texts(&[&["check".to_owned()], &cluster.flags(0)[..], more].concat())).run();
+
+    authority.issue("peer", "stranger");
+    check(&[]).expect(1, &["would refuse --peer-cert-file", "--peer-cert-allowed-cn"]);
+    authority.issue_numbered("peer", "member", 7);
+    check(&[]).expect(1, &["it is revoked"]);
+    authority.issue_with("peer", "member", |parameters| {
+        parameters.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 9].into())];
+    });
+    check(&[]).expect(1, &["does not name the host"]);
+    authority.issue("peer", "member");
+    check(&[]).expect(0, &["The member would start."]);
+    other.issue("client", "member");
+    let foreign = [("cert", "client.pem"), ("key", "client.key")];
+    check(&foreign.map(|(kind, file)| format!("--peer-client-{kind}-file={}", other.file(file))))
+        .expect(1, &["would refuse --peer-client-cert-file"]);
 }

@@ -1,5 +1,5 @@
 //! The part of the health rules that looks for certificates that have expired or will expire within 30 days. It checks
-//! the certificates that the members present to clients and to peers.
+//! the certificates that the members present to clients and to peers. It also reports those that peers refuse.
 
 use daymark_tls::Time;
 
@@ -13,6 +13,8 @@ use super::survey::Survey;
 pub const NOTICE_SECS: i64 = 30 * 24 * 3600;
 /// The metric in which a Daymark member reports when its certificates expire.
 pub const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
+/// The metric in which a Daymark member reports the certificates that its peers refuse.
+pub const REFUSED: &str = "daymark_certificate_refused";
 
 /// Returns the findings about certificates: a problem for each that has expired, and a warning for each that expires
 /// soon.
@@ -35,6 +37,22 @@ pub fn findings(survey: &Survey, now_secs: i64) -> Vec<Finding> {
             let title = format!("The {title} of {name}");
             let finding = judge(&title, end, now_secs, &effect, &remedies::certificate(flag, &name));
             findings.extend(finding.map(|finding| Finding { member_id, ..finding }));
+        }
+    }
+    findings
+}
+
+/// Returns a problem for each peer certificate that the other members refuse for another reason than its expiry.
+pub fn refusals(survey: &Survey) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for member in &survey.members {
+        for series in member.report.iter().flat_map(|report| report.metrics.series(REFUSED)) {
+            let flag = if series.label("use") == "peer" { "--peer-cert-file" } else { "--peer-client-cert-file" };
+            let summary = format!("The other members will refuse the peer certificate of {}.", member.label());
+            let reason = series.label("reason");
+            let cause = format!("Its {flag} is invalid: {reason}. Open connections stay, but new ones fail.");
+            let finding = Problem.of("certificate-refused", summary, cause, remedies::CERTIFICATE_REFUSED);
+            findings.push(Finding { member_id: Some(member.listed.id), ..finding });
         }
     }
     findings

@@ -68,6 +68,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     let mut findings = certificates::findings(survey, now_secs);
     findings.extend(of_files);
     let has_expired = findings.iter().any(|finding| finding.severity == Severity::Problem);
+    findings.extend(certificates::refusals(survey));
     findings.extend(space::findings(survey));
     findings.extend(memory::findings(survey));
     findings.extend(repairs::findings(survey, now_secs));
@@ -84,11 +85,11 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
         findings.extend(tenants::findings(survey, tenants, now_secs));
     }
     keep_the_quorum(survey, &mut findings);
-    // If enough voters run and elect nobody, an expired certificate is the likely cause.
+    // If enough voters run and elect nobody, an invalid certificate is the likely cause.
     let has_no_leader = findings.iter().any(|finding| finding.kind == "no-leader");
     findings.sort_by_key(|finding| {
         let rank = match finding.kind {
-            "certificate-expired" if has_no_leader => 0,
+            "certificate-expired" | "certificate-refused" if has_no_leader => 0,
             "tenant-corrupt" if tenant.is_none() => usize::MAX,
             "quorum-endangered" | "overload" => 1 + calls::STOPS.len(),
             kind => calls::STOPS.iter().position(|stop| *stop == kind).map_or(usize::MAX, |place| 1 + place),

@@ -102,6 +102,9 @@ pub fn certificate(files: &str, member: &str) -> String {
     format!("Put a new certificate and its key into the files of {files} on {member}. It needs no restart.")
 }
 
+pub const CERTIFICATE_REFUSED: &str = "Replace the certificate before you restart any member. It is judged by the \
+    member's own peer TLS settings, so correct those if they differ from the other members'.";
+
 /// `argument` is the bookmark's name, quoted for a shell.
 pub fn consumer_lags(argument: &str) -> String {
     format!("Start that consumer, or make it faster. It resumes where it stopped. {}", give_up(argument))

@@ -1,20 +1,25 @@
 //! Keeps track of when a member's or a proxy's own TLS certificates expire. A background task logs those that expire
-//! soon or have expired. The metrics and the web console list all certificates.
+//! soon, have expired or are refused by the other members. The metrics and the web console list all
+//! certificates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_core::metrics::exposition::Exposition;
-use daymark_diagnostics::health::certificates::NOTICE_SECS;
+use daymark_core::values::parse_url;
+use daymark_diagnostics::health::certificates::{NOTICE_SECS, REFUSED};
+use daymark_diagnostics::health::remedies;
 use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
 use daymark_net::listen::tls::{ProxyCertificate, Tls};
+use daymark_state::published::Published;
 
 use crate::peers::tls::PeerTls;
 
 /// How often the certificate files are checked for changes. Handshakes check them, too, but may be rare, because
 /// connections live for months.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval while a renewal is due, so that `daymark status` and the alerts confirm it promptly.
+/// The interval while a renewal is due, so that `daymark status` and the alerts confirm it promptly. Members with
+/// peer certificates always use it, because a mistake in those has to be known before the next restart.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS configurations that hold this member's certificates.
@@ -26,15 +31,17 @@ pub struct OwnCertificates {
     pub(super) peers: Option<Arc<PeerTls>>,
     /// TLS from a proxy to its cells.
     cells: Option<Arc<ProxyCertificate>>,
+    /// The source of the member list; `None` in a proxy.
+    published: Option<Arc<Published>>,
 }
 
 impl OwnCertificates {
-    pub(super) fn of_member(clients: Option<Arc<Tls>>, peers: Option<Arc<PeerTls>>) -> Self {
-        Self { clients, peers, cells: None }
+    pub(super) fn of_member(clients: Option<Arc<Tls>>, peers: Option<Arc<PeerTls>>, published: Arc<Published>) -> Self {
+        Self { clients, peers, cells: None, published: Some(published) }
     }
 
     pub fn of_proxy(clients: Option<Arc<Tls>>, cells: Option<Arc<ProxyCertificate>>) -> Self {
-        Self { clients, peers: None, cells }
+        Self { clients, peers: None, cells, published: None }
     }
 
     /// Writes the metric that the alerts about expiry use.
@@ -44,6 +51,21 @@ impl OwnCertificates {
             "end of this member's certificates in seconds since 1970",
         );
         self.list().iter().for_each(|own| expiry.row(&[("use", &own.usage)], own.expires));
+    }
+
+    /// Writes the metric of the certificates that the other members refuse.
+    pub(super) fn expose_refusals(&self, out: &mut Exposition) {
+        let mut refused = out.gauges(REFUSED, "1 for a certificate of this member that the other members refuse");
+        self.refusals().iter().for_each(|(usage, reason)| refused.row(&[("use", usage), ("reason", reason)], 1));
+    }
+
+    /// The usage of each certificate that the other members refuse, and the reason.
+    fn refusals(&self) -> Vec<(&'static str, String)> {
+        let (Some(tls), Some(published)) = (&self.peers, &self.published) else { return Vec::new() };
+        let list = published.members.load();
+        let own = list.members.iter().filter(|member| member.id == published.member_id && list.members.len() > 1);
+        let urls: Vec<_> = own.flat_map(|member| &member.peer_ur_ls).filter_map(|url| parse_url(url).ok()).collect();
+        tls.own_certificates().iter().filter_map(|own| Some((own.usage, own.refusal(&urls)?))).collect()
     }
 
     /// The certificates in use.
@@ -66,16 +88,25 @@ impl OwnCertificates {
     }
 
     /// Logs once a day which certificates expire soon, and logs at once when one has expired. Also reloads certificate
-    /// files that have changed; a reload checks the expiry of the new certificate. Never returns.
+    /// files that have changed; a new certificate is logged if it expires soon or is refused. Never returns.
     pub async fn watch_expiry(self) {
+        let mut refusals = Vec::new();
         loop {
             let left = self.list().into_iter().map(|own| own.left() + 1).filter(|left| *left > 0).min();
             let left = left.map_or(DAY, |left| Duration::from_secs(left.unsigned_abs())).min(DAY);
             let started = Instant::now();
             while started.elapsed() < left {
-                let interval = reload_interval(self.list().iter().map(OwnCertificate::left));
+                let interval = match self.peers {
+                    Some(_) => RENEWAL_INTERVAL,
+                    None => reload_interval(self.list().iter().map(OwnCertificate::left)),
+                };
                 tokio::time::sleep(interval.min(left.saturating_sub(started.elapsed()))).await;
                 self.reload().await;
+                let known = std::mem::replace(&mut refusals, self.refusals());
+                for (usage, error) in refusals.iter().filter(|refusal| !known.contains(refusal)) {
+                    let remedy = remedies::CERTIFICATE_REFUSED;
+                    tracing::error!(usage, error, remedy, "new connections with other members will fail");
+                }
             }
             self.list().iter().for_each(OwnCertificate::report_expiry);
         }

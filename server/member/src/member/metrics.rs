@@ -62,6 +62,7 @@ pub(super) fn source(
         out.counter("etcd_debugging_server_lease_expired_total", "expired leases", shared.lessor.expired());
         out.counter("etcd_debugging_lease_renewed_total", "renewed leases", shared.lessor.renewed());
         certificates.expose(out);
+        certificates.expose_refusals(out);
         out.counter("daymark_log_lines_dropped_total", "dropped log lines", crate::logging::dropped_lines());
     })
 }

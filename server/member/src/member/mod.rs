@@ -251,7 +251,7 @@ impl Member {
             on_left_behind: on_fatal.clone(),
         };
         let peer_http = HttpHandover::default();
-        let certificates = OwnCertificates::of_member(tls, peer_tls);
+        let certificates = OwnCertificates::of_member(tls, peer_tls, published.clone());
         // From here on, other members can connect.
         PeerAcceptor::new(raft.clone(), &dialer, identity.member_id, peer_http.clone()).listen(for_peers);
         let repeat = |name, interval, step: Box<dyn FnMut() -> daymark_storage::Result<()> + Send>| {

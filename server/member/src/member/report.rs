@@ -40,6 +40,7 @@ impl Reporter {
         let certificates = certificates.iter().map(|own| json!({ "use": own.usage, "expires": own.expires }));
         let mut diagnosis = Exposition::default();
         metrics::diagnosis(&self.shared, &self.address, true, &mut diagnosis);
+        self.certificates.expose_refusals(&mut diagnosis);
         let connected = self.shared.raft.peer_traffic().into_iter().filter(|peer| peer.open > 0);
         let [in_tenants, behind_in_tenants] = tenant_metrics::watchers(&tenant_metrics::list(&self.tenants));
         json!({

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use daymark_tls::{Certificate, FileError, Verifier, revoked_serials};
+use daymark_tls::{Certificate, FileError, Role, Verifier, revoked_serials};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -23,14 +23,30 @@ pub(super) fn verifier(options: &TlsOptions) -> Result<Option<Verifier>, TlsErro
     let Some(path) = &options.trusted_ca else { return Ok(None) };
     let authorities = authorities(path)?;
     own_certs::warn_of_expired_authorities(path, &authorities);
-    let revocations = options.revocations.as_deref().map(Revocations::read).transpose()?;
-    let allowed = AllowedNames::of(options);
-    Ok(Some(Verifier::new(authorities).demanding(move |last, shown| {
-        if revocations.as_ref().is_some_and(|revocations| revocations.contain(last, shown)) {
+    let restrictions = Restrictions::read(options)?;
+    Ok(Some(Verifier::new(authorities).demanding(move |last, shown| restrictions.check(last, shown, Role::Client))))
+}
+
+/// What the operator demands of a certificate, in addition to a trusted issuer.
+pub(crate) struct Restrictions {
+    revocations: Option<Revocations>,
+    allowed: AllowedNames,
+}
+
+impl Restrictions {
+    /// Takes the allowed names from `options`, and reads the revocation list.
+    pub fn read(options: &TlsOptions) -> Result<Self, TlsError> {
+        let revocations = options.revocations.as_deref().map(Revocations::read).transpose()?;
+        Ok(Self { revocations, allowed: AllowedNames::of(options) })
+    }
+
+    /// Checks the certificate `last` of a client or a server. As in etcd, revocations apply only to clients.
+    pub fn check(&self, last: &Certificate<'_>, shown: &[Certificate<'_>], role: Role) -> Result<(), rustls::Error> {
+        if role == Role::Client && self.revocations.as_ref().is_some_and(|revoked| revoked.contain(last, shown)) {
             return Err(CertificateError::Revoked.into());
         }
-        allowed.check(last)
-    })))
+        self.allowed.check(last)
+    }
 }
 
 tokio::task_local! {
@@ -86,7 +102,7 @@ impl ClientCertVerifier for NamingVerifier {
 /// The names that flags such as `--peer-cert-allowed-cn` and `--client-cert-allowed-hostname` allow. A certificate must
 /// have at least one of these names. If no names are configured, every certificate is allowed.
 #[derive(Debug)]
-pub(crate) struct AllowedNames {
+struct AllowedNames {
     /// Host names and IP addresses, which are compared with the subject alternative names.
     hosts: Vec<String>,
     common_names: Vec<String>,
@@ -94,12 +110,12 @@ pub(crate) struct AllowedNames {
 
 impl AllowedNames {
     /// Takes the allowed names from `options`.
-    pub fn of(options: &TlsOptions) -> Self {
+    fn of(options: &TlsOptions) -> Self {
         Self { hosts: options.allowed_hostnames.clone(), common_names: options.allowed_common_names.clone() }
     }
 
     /// Succeeds if the certificate has an allowed name or if no names are configured. Fails otherwise.
-    pub fn check(&self, shown: &Certificate<'_>) -> Result<(), rustls::Error> {
+    fn check(&self, shown: &Certificate<'_>) -> Result<(), rustls::Error> {
         let is_allowed = self.hosts.is_empty() && self.common_names.is_empty()
             || self.hosts.iter().any(|host| shown.is_for(host))
             || self.common_names.iter().any(|name| shown.common_name() == Some(name));

@@ -6,7 +6,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use daymark_tls::{Authorities, Identity, Role, Time};
+use daymark_core::values::Url;
+use daymark_tls::{Authorities, Certificate, Identity, Role, Time};
+use rustls::CertificateError;
+
+use super::client_certs::Restrictions;
 
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A warning is logged this long before a certificate expires.
@@ -21,48 +25,61 @@ pub struct OwnCertificate {
     pub usage: &'static str,
     /// The last second in which the certificate is valid, as Unix time.
     pub expires: i64,
-    flag: &'static str,
+    /// The flag that names the file, without dashes.
+    pub flag: &'static str,
     path: PathBuf,
+    /// Why the other end refuses it at any time and address.
+    fault: Option<String>,
+    /// The certificate itself, if other members verify it.
+    verified: Option<Identity>,
+    is_for_server: bool,
 }
 
 impl OwnCertificate {
     /// Logs the problems of the certificate in `identity`, and returns a description of the certificate with the given
     /// [`usage`](Self::usage). `path` is the certificate's file, and `flag` is the flag that named this file. `roles`
-    /// says whether the member presents the certificate as a TLS server, as a TLS client, or as both. `authorities` are
-    /// the CAs that the other end trusts, if they are known.
+    /// says whether the member presents the certificate as a TLS server, as a TLS client, or as both. `peers` has the
+    /// rules of the other end, if that is a member. All members are taken to have the same ones.
     pub(crate) fn check(
         (usage, flag): (&'static str, &'static str),
         path: &Path,
         identity: &Identity,
         roles: &[Role],
-        authorities: Option<&Authorities>,
+        peers: Option<(&Authorities, &Restrictions)>,
     ) -> Self {
         let chain = identity.chain();
         let (last, shown) = chain.split_first().expect("an identity has a certificate");
-        let this = Self { usage, expires: last.not_after().0, flag, path: path.to_owned() };
-        let warn = |error: &dyn std::fmt::Display, remedy| {
-            let file = this.path.display();
-            tracing::warn!(file = format!("--{flag} {file}"), error = %error, remedy, "others will refuse a certificate of this member");
-        };
+        let expires = last.not_after().0;
+        // The dates are judged separately, because that result changes without a reload.
+        let time = Time(now().max(last.not_before().0).min(expires));
+        let fault = roles.iter().find_map(|role| judge(last, shown, *role, time, peers).err());
+        if let Some(error) = &fault {
+            let file = format!("--{flag} {}", path.display());
+            let remedy = "issue it anew, for servers and clients alike, with the names and by an authority that the others accept";
+            tracing::warn!(file, error, remedy, "others will refuse a certificate of this member");
+        }
+        let verified = peers.map(|_| identity.clone());
+        let is_for_server = roles.contains(&Role::Server);
+        let this = Self { usage, expires, flag, path: path.to_owned(), fault, verified, is_for_server };
         this.report_expiry();
-        let names = last.names();
-        if roles.contains(&Role::Server) && names.hosts.is_empty() && names.addresses().next().is_none() {
-            let remedy = "issue it with the hosts and addresses of this member as subjectAltName; the common name does not count";
-            warn(&"it names no host and no address", remedy);
-        }
-        // Expiry was reported above.
-        let time = Time(now().max(last.not_before().0).min(this.expires));
-        for role in roles {
-            let judged = match authorities {
-                Some(authorities) => authorities.verify(last, shown, *role, time),
-                None => last.check_role(*role),
-            };
-            if let Err(error) = judged {
-                warn(&error, "issue it anew, for servers and clients alike, by an authority that the others trust");
-                break;
-            }
-        }
         this
+    }
+
+    /// Why the other members would refuse this peer certificate now, unless the only reason is its expiry. `peer_urls`
+    /// are the addresses at which they reach this member. The text reveals none of them.
+    pub fn refusal(&self, peer_urls: &[Url]) -> Option<String> {
+        let secure = || peer_urls.iter().filter(|url| url.scheme.is_secure());
+        let chain = secure().next().and(self.verified.as_ref())?.chain();
+        let certificate = chain.first()?;
+        let is_named = |url: &Url| certificate.is_for(url.host_and_port().map_or("localhost", |(host, _)| host));
+        if self.fault.is_some() {
+            self.fault.clone()
+        } else if certificate.not_before().0 > now() {
+            Some(format!("it is not valid before {}", certificate.not_before()))
+        } else {
+            (self.is_for_server && !secure().any(is_named))
+                .then(|| "it does not name the host of the member's peer URL".into())
+        }
     }
 
     /// Logs an error if the certificate has expired, and a warning if it expires within 30 days.
@@ -90,6 +107,28 @@ impl OwnCertificate {
         let (flag, path) = (self.flag, self.path.display());
         (self.expires < now()).then(|| format!("--{flag} {path} expired on {}", Time(self.expires)))
     }
+}
+
+/// Fails with the reason for which the other end refuses the certificate `last` in `role`.
+fn judge(
+    last: &Certificate<'_>,
+    shown: &[Certificate<'_>],
+    role: Role,
+    time: Time,
+    peers: Option<(&Authorities, &Restrictions)>,
+) -> Result<(), String> {
+    let names = last.names();
+    if role == Role::Server && names.hosts.is_empty() && names.addresses().next().is_none() {
+        return Err("it names no host and no address as subjectAltName; the common name does not count".into());
+    }
+    let Some((authorities, restrictions)) = peers else {
+        return last.check_role(role).map_err(|error| error.to_string());
+    };
+    authorities.verify(last, shown, role, time).map_err(|error| error.to_string())?;
+    restrictions.check(last, shown, role).map_err(|error| match error {
+        rustls::Error::InvalidCertificate(CertificateError::Revoked) => "it is revoked by --peer-crl-file".into(),
+        _ => "it has no name that --peer-cert-allowed-cn or --peer-cert-allowed-hostname allows".into(),
+    })
 }
 
 /// Logs a warning if all CA certificates in the file at `path` have expired. Members still trust an expired CA, so that

@@ -114,7 +114,19 @@ impl<'a> Inspection<'a> {
 
     fn peer_certificate(&mut self) -> Result<Option<String>, StartError> {
         let Some(options) = &self.config.peer_tls else { return Ok(None) };
-        certificate("--peer-cert-file", &options.server, || Ok(PeerTls::open(options).map(drop)?))
+        certificate("--peer-cert-file", &options.server, || {
+            for own in PeerTls::open(options)?.own_certificates() {
+                let Some(reason) = own.refusal(&self.config.advertise_peer) else { continue };
+                let cause = format!("other members would refuse --{}: {reason}", own.flag);
+                let remedy = "issue it anew, or correct this member's peer settings";
+                if self.config.initial_cluster.len() > 1 {
+                    return Err(StartError::new(cause, remedy));
+                }
+                // The member may be alone.
+                tracing::warn!(remedy, "{cause}");
+            }
+            Ok(())
+        })
     }
 
     fn data_directory(&mut self) -> Result<Option<String>, StartError> {
