@@ -173,7 +173,7 @@ impl Net {
             switches.wires += 1;
             let (net, kind, number) = (self.clone(), kind.clone(), switches.wires);
             let inner = Slow { inner, under_way: VecDeque::new(), next: None };
-            Box::new(Wire { inner, net, kind, number, from, to, target }) as PeerStream
+            Box::new(Wire { inner, net, kind, number, from, to, target, sends_appends: false }) as PeerStream
         };
         (wire(near, to, from, to), wire(far, from, to, to))
     }
@@ -255,6 +255,8 @@ struct Wire {
     to: u64,
     /// The member that the connection was opened to.
     target: u64,
+    /// Such an end reads only answers, which are never clogged.
+    sends_appends: bool,
 }
 
 impl Drop for Wire {
@@ -270,7 +272,7 @@ impl AsyncRead for Wire {
         }
         self.net.0.lock().unwrap().readers.insert(self.number, cx.waker().clone());
         ready!(self.net.poll_open(self.from, self.to, cx));
-        let kind = self.kind.load(Ordering::Relaxed);
+        let kind = if self.sends_appends { 0 } else { self.kind.load(Ordering::Relaxed) };
         ready!(self.net.poll_unclogged(self.to, kind, cx));
         let (before, delay) = (buffer.filled().len(), self.net.0.lock().unwrap().delay);
         let polled = self.inner.poll_read(cx, buffer, delay);
@@ -290,6 +292,7 @@ impl AsyncWrite for Wire {
         }
         // A reverse connection gets a second hello.
         if bytes.get(HELLO_AT..).is_some_and(|rest| rest.starts_with(HELLO)) {
+            self.sends_appends = bytes.get(KIND_AT) == Some(&APPENDS);
             self.kind.store(bytes.get(KIND_AT).copied().unwrap_or(0), Ordering::Relaxed);
         }
         Pin::new(&mut self.inner.inner).poll_write(cx, bytes)
