@@ -235,6 +235,20 @@ impl Client {
         Self::of(pool)
     }
 
+    /// The addresses of the members that this client calls.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// for endpoint in client.endpoints() {
+    ///     println!("{}", client.maintenance().status(&endpoint).await?.version);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn endpoints(&self) -> Vec<String> {
+        self.pool.endpoints().map(|(endpoint, _)| endpoint.clone()).collect()
+    }
+
     /// Tells whether the keys in `range` still have the history that a follower has read. See
     /// [`Fingerprint`](history::Fingerprint) for an example.
     pub fn history(&self, range: impl Into<KeyRange>) -> history::History {

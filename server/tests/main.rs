@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests use real files and real time")]
 
 mod admin;
+mod apply;
 mod backup;
 mod host;
 mod installers;

@@ -126,7 +126,7 @@ class Round:
             return {}
         assert done.stdout, f"{command}: {done.stderr}"
         report = json.loads(done.stdout)
-        is_useful = any(report[kind] for kind in WRITTEN) or report["same"] != report["created_and_deleted"]
+        is_useful = any(report[kind] for kind in WRITTEN) or bool(report["same"])
         is_complete = is_useful and not report["changed_later"] + report["lost_lease"]
         assert done.returncode == int("--apply" in flags and not is_complete), f"{command}: {done.stderr}"
         return report

@@ -1,7 +1,7 @@
 // The console names the cause of real faults of a cluster. `tests/system/tests/console.rs` runs this file.
 
 import assert from 'node:assert/strict';
-import { execFile } from 'node:child_process';
+import { execFile, execFileSync } from 'node:child_process';
 import { before, it } from 'node:test';
 
 import { fitsBothWidths, group, open, post, shows, showsRows } from './browser.mjs';
@@ -129,4 +129,52 @@ group('a cluster with faults', () => {
     await shows(await open(t, x.console), /Wrong --initial-cluster: z started with other --initial flags/);
     assert.equal((await post(z, 'v3/kv/range', { key: base64('a'), serializable: true })).status, 503);
   });
+});
+
+group('a cluster with a member down', () => {
+  // For each page: its parameters, and what it shows once it has its data.
+  const PAGES = {
+    members: ['', /c is down/],
+    keys: ['', /jobs\//],
+    key: ['key=jobs/2a', /a value/],
+    watch: ['prefix=jobs/', /No change yet/],
+    changes: ['prefix=jobs/', /jobs\/2a/],
+    tenants: ['', /blue/],
+    top: ['', /Methods/],
+    lag: ['', /reader/],
+    leases: ['', /jobs\/2a/],
+    locks: ['', /jobs/],
+    users: ['', /alice/],
+    space: ['prefix=jobs/', /in 1 key/],
+    plots: ['', /Not counted: c\.[^]*Requests a second[^]*b has started/],
+  };
+  let a;
+  before(async () => {
+    const members = await prepare('a', 'b', 'c');
+    a = members[0].withConsole();
+    await startAll(members);
+    await a.call('lease/grant', { ID: 0x2a, TTL: 3600 });
+    await a.call('kv/put', { key: base64('jobs/2a'), value: base64('a value'), lease: 0x2a });
+    await a.call('bookmark/create', { name: 'reader', key: base64('quiet') });
+    await a.call('auth/user/add', { name: 'alice', options: { no_password: true } });
+    execFileSync(process.env.DAYMARK_BIN, ['tenant', 'create', 'blue', '--allow-unprotected', '--endpoints', a.client]);
+    await members[2].kill();
+    await eventually(() => a.put('elected', ''));
+  });
+
+  it('leaves out no page', async () => {
+    const app = await (await fetch(`${a.console}/app.js`)).text();
+    const names = [...app.matchAll(/\['(\w+)', \{ title:/g)].map(([, name]) => name);
+    assert.deepEqual(Object.keys(PAGES), names);
+  });
+
+  for (const [name, [parameters, content]] of Object.entries(PAGES)) {
+    it(`shows the page ${name}`, async (t) => {
+      const page = await open(t, `${a.console}/#${name}?${parameters}`);
+      await shows(page, /\d problem/);
+      await shows(page, content);
+      // The frame catches the errors of a page, and shows them here.
+      assert.equal((await page.locator('main [role=alert], #connection').allInnerTexts()).join(''), '');
+    });
+  }
 });

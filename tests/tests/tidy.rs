@@ -35,6 +35,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("server/proxy", &["api", "client", "core", "net"]),
     ("server/admin", &["api", "storage", "tls", "client", "core", "state", "diagnostics", "proxy"]),
     ("server/backup", &["api", "raft", "storage", "tls", "client", "core", "state", "member", "proxy", "admin"]),
+    ("server/undo", &["api", "storage", "client", "core", "diagnostics", "proxy", "admin", "backup"]),
     (
         "server/tools",
         &[
@@ -52,6 +53,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "proxy",
             "admin",
             "backup",
+            "undo",
         ],
     ),
     ("server", &["core", "member", "tools"]),
@@ -148,7 +150,7 @@ fn the_libraries_leave_the_process_to_their_caller() {
         ["anyhow", "clap", "stdin()", "stdout()", "stderr()", "signal::", "Runtime::new", "new_current_thread"];
     let mut found = Vec::new();
     for (path, text) in files(".rs") {
-        if path.starts_with("server/admin/src/") || path.starts_with("server/backup/src/") {
+        if ["admin", "backup", "undo"].iter().any(|name| path.starts_with(&format!("server/{name}/src/"))) {
             let lines = production(&path, &text).lines().map(code);
             let hits = lines.filter(|line| unwanted.iter().any(|name| line.contains(name)));
             found.extend(hits.map(|line| format!("{path}: {}", line.trim())));

@@ -12,6 +12,8 @@ pub struct Access {
     pub token: Option<String>,
     /// The tenant that the calls go to.
     pub tenant: Option<String>,
+    /// Whether the calls may read the outdated copy that a move has left of a tenant.
+    pub reads_moved_copy: bool,
 }
 
 impl Access {
@@ -22,7 +24,12 @@ impl Access {
 
     /// Access with the token and the tenant of `caller`.
     pub fn of(config: Config, caller: Caller<'_>) -> Self {
-        Self { config, token: caller.token.map(str::to_owned), tenant: caller.tenant.map(str::to_owned) }
+        Self {
+            config,
+            token: caller.token.map(str::to_owned),
+            tenant: caller.tenant.map(str::to_owned),
+            reads_moved_copy: caller.reads_moved_copy,
+        }
     }
 
     /// The same credentials, for the tenant `name`.
@@ -45,7 +52,7 @@ impl Access {
 
     /// The token and the tenant.
     pub fn caller(&self) -> Caller<'_> {
-        Caller { token: self.token.as_deref(), tenant: self.tenant.as_deref() }
+        Caller { token: self.token.as_deref(), tenant: self.tenant.as_deref(), reads_moved_copy: self.reads_moved_copy }
     }
 
     /// Creates a client. Must be called within a tokio runtime.
@@ -61,20 +68,22 @@ pub struct Caller<'a> {
     pub token: Option<&'a str>,
     /// The tenant that the calls go to.
     pub tenant: Option<&'a str>,
+    /// Whether the calls may read the outdated copy that a move has left of a tenant.
+    pub reads_moved_copy: bool,
 }
 
 /// Creates a client. Must be called within a tokio runtime.
 pub fn new_client(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
-    client_builder(config, caller).build()
+    build(Client::builder(config), caller)
 }
 
-pub(crate) fn client_builder(config: Config, caller: Caller<'_>) -> ClientBuilder {
-    let mut builder = Client::builder(config);
+pub(crate) fn build(mut builder: ClientBuilder, caller: Caller<'_>) -> Result<Client, ClientError> {
     if let Some(token) = caller.token {
         builder = builder.token(token);
     }
     if let Some(tenant) = caller.tenant {
         builder = builder.tenant(tenant);
     }
-    builder
+    let client = builder.build()?;
+    Ok(if caller.reads_moved_copy { client.as_host().aware_of_remains() } else { client })
 }

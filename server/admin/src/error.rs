@@ -99,6 +99,24 @@ pub enum Remedy {
     RaiseQuota,
     /// Allow the target more leases.
     RaiseMaxLeases,
+    /// Read compacted history from a backup.
+    ReadBackup,
+    /// Vouch for a backup that cannot be compared with the store.
+    TrustBackup,
+    /// Choose one series of backups.
+    ChooseSeries,
+    /// Name the tenant that a certificate leads to.
+    NameTenant,
+    /// Restore a separate copy, and take the keys from there.
+    RestoreCopy,
+    /// Select changes by their revisions.
+    NameRevisions,
+    /// Select the revisions of each part of a split tenant.
+    NamePartRevisions,
+    /// Undo all changes from this revision on.
+    UndoSince(i64),
+    /// Stop kube-controller-manager, or accept the risk.
+    StopControllers,
 }
 
 /// The failure of an operation. Its text includes all causes.
@@ -108,12 +126,13 @@ pub struct Error {
     message: String,
     client: Option<ClientError>,
     remedy: Option<Remedy>,
+    tenant: Option<Box<str>>,
 }
 
 impl Error {
     /// Creates an error that no failed call has caused.
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
-        Self { kind, message: message.to_string(), client: None, remedy: None }
+        Self { kind, message: message.to_string(), client: None, remedy: None, tenant: None }
     }
 
     /// Why the operation failed.
@@ -147,8 +166,21 @@ impl Error {
         self.remedy
     }
 
-    pub(crate) fn with_remedy(self, remedy: Remedy) -> Self {
+    /// Says what the caller can do.
+    #[must_use]
+    pub fn with_remedy(self, remedy: Remedy) -> Self {
         Self { remedy: Some(remedy), ..self }
+    }
+
+    /// The tenant or part to which the remedy applies, if the operation has named one.
+    pub fn tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// Sets [`Error::tenant`].
+    #[must_use]
+    pub fn with_tenant(self, name: Option<&str>) -> Self {
+        Self { tenant: name.map(Into::into), ..self }
     }
 
     /// Replaces the kind, where the caller knows better what a failure means.
@@ -182,7 +214,7 @@ impl From<ClientError> for Error {
             _ if has_code(Code::PermissionDenied) || has_code(Code::Unauthenticated) => ErrorKind::PermissionDenied,
             _ => ErrorKind::FailedPrecondition,
         };
-        Self { kind, message: error.to_string(), client: Some(error), remedy: None }
+        Self { kind, message: error.to_string(), client: Some(error), remedy: None, tenant: None }
     }
 }
 

@@ -63,6 +63,9 @@ pub struct ClientFlags {
     /// --endpoints is the directory of a fleet. Work in this cell.
     #[arg(id = "selected_cell", long = "cell", value_name = "NAME")]
     cell: Option<String>,
+    /// Read the outdated copy that a move has left of a tenant, as root of the cluster.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
+    moved_copy: Option<bool>,
     /// Once the directory was asked: the members that these two flags lead to, and the parts that the tenant lacks there.
     #[arg(skip)]
     members_in_fleet: OnceLock<(Vec<String>, Vec<Part>)>,
@@ -169,6 +172,11 @@ impl ClientFlags {
     /// Whether `--fleet` is given.
     pub fn is_fleet(&self) -> bool {
         self.fleet == Some(true)
+    }
+
+    /// Whether `--moved-copy` is given.
+    pub fn reads_moved_copy(&self) -> bool {
+        self.moved_copy == Some(true)
     }
 
     /// Returns the value of `--cell`, if it is given.
@@ -310,13 +318,14 @@ impl ClientFlags {
         let dialers: Vec<_> = config.endpoints.iter().flat_map(|at| Dialer::new(at, config.tls.as_ref())).collect();
         let limit = self.dial_timeout.or(self.command_timeout).unwrap_or(LOOKUP_TIMEOUT).min(LOOKUP_TIMEOUT);
         tcp::look_up_ahead(&dialers.iter().map(Dialer::host).collect::<Vec<_>>(), limit);
+        let caller = Caller { token: None, tenant: self.tenant(), reads_moved_copy: self.reads_moved_copy() };
         if let Some(token) = self.auth_jwt_token.as_deref().filter(|token| !token.is_empty()) {
-            return Ok((config, Caller { token: Some(token), tenant: self.tenant() }));
+            return Ok((config, Caller { token: Some(token), ..caller }));
         }
         if let Some((user, password)) = self.credentials()? {
             config = config.with_user(user, password);
         }
-        Ok((config, Caller { token: None, tenant: self.tenant() }))
+        Ok((config, caller))
     }
 
     /// Returns the TLS settings, or `None` if neither a flag nor the scheme of the first endpoint asks for TLS.
@@ -369,6 +378,8 @@ impl ClientFlags {
              one of its users or root of the cluster"
         } else if (is(ServerError::Moved) || is(ServerError::TenantSplit)) && !self.parts_elsewhere().is_empty() {
             "a part of this tenant has these keys: give its name to --tenant, or use a proxy"
+        } else if is(ServerError::Moved) && !self.reads_moved_copy() {
+            "use the new cluster; with --moved-copy, root of this cluster reads the outdated copy of a tenant"
         } else if is(ServerError::TenantSplit) {
             "change or delete it with --fleet; to copy, rename or migrate it, run `daymark tenant save NAME FILE --fleet` \
              and restore that file"
@@ -453,7 +464,7 @@ impl TargetFlags {
 
     /// Returns the caller in the target cluster. It has the token of `first`, unless `--to-user` is given.
     pub fn caller<'a>(&'a self, first: Caller<'a>) -> Caller<'a> {
-        Caller { token: first.token.filter(|_| self.to_user.is_none()), tenant: self.tenant() }
+        Caller { token: first.token.filter(|_| self.to_user.is_none()), tenant: self.tenant(), reads_moved_copy: false }
     }
 
     /// Returns the configuration for a client of the target cluster. `first` is the configuration for the source

@@ -40,7 +40,7 @@ pub struct SwitchFlags {
     /// Switch as soon as the new cluster has caught up. Default: when the line "switch" is typed.
     #[arg(long = "switch")]
     at_once: bool,
-    /// A shell command that points clients at the new cluster. It runs right after the switch, but not after --take-back.
+    /// A shell command that points clients at the new cluster. It runs right after the switch. Not allowed with --take-back.
     #[arg(long, value_name = "COMMAND")]
     then: Option<String>,
     /// Undo the switch: stop the new side, if no client has written to it, and let the old one serve again.
@@ -73,14 +73,16 @@ impl MigrateArgs {
     }
 
     fn run_with(&self, seed: Seed, runtime: &Background) -> anyhow::Result<()> {
+        ensure!(
+            !self.switch.take_back || self.switch.then.is_none(),
+            "nothing was changed: --then is for pointing clients at the new cluster, which --take-back stops. Leave it \
+             out, and run your rollback command after this one has succeeded"
+        );
         let migration = self.migration(seed)?;
         let explain = |error| self.explain(error, matches!(migration.seed, Seed::Tenant(_)));
         if self.switch.take_back {
             let taken = runtime.wait(self.source.within_timeout(migration.take_back(self.switch.new_is_lost)));
             let revision = taken.context("not taken back; run this command again")?.map_err(explain)?;
-            if self.switch.then.is_some() {
-                errln!("note: the command of --then was not run, because it points clients at the new cluster");
-            }
             outln!("taken back: the old store serves again, at revision {revision}; point clients at it");
             return Ok(());
         }

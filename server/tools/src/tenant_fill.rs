@@ -25,6 +25,10 @@ pub(crate) fn progress() -> daymark_admin::Progress<Event> {
             "the name {name} or one of its client names has used later revisions, so the tenant continues at \
              {revision}; its history is compacted, and running clients list again"
         ),
+        Event::UsersKept { name } => errln!(
+            "warning: {name} keeps its current users and roles, because the saved ones could give its clients more \
+             access; to get those, restore into a new tenant"
+        ),
         _ => {}
     })
 }

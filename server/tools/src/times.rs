@@ -1,78 +1,41 @@
-//! The times of revisions, for `daymark history`, `get --time`, `undo` and `compact`: how people write them, and how the
-//! cluster is asked for them.
+//! Reads times as people write them, for `daymark history`, `get --time`, `undo` and restores.
 
-use std::fmt;
-
-use anyhow::bail;
-use daymark_api::daymark::v1::{TimesRequest, TimesResponse};
-use daymark_backup::Time;
-use daymark_client::{Client, ClientError};
-use daymark_core::error::Code;
 use daymark_core::values::parse_duration;
+use daymark_undo::times::Second;
 use jiff::{
     Timestamp, ToSpan, civil,
     tz::{Offset, TimeZone},
 };
-use prost::Message;
 
-/// The most revisions whose times one call returns.
-pub const REVISIONS_MAX: usize = 1000;
-
-/// A second, counted from 1970.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Second(pub i64);
-
-impl Second {
-    /// Reads `10m` for that long ago, `14:05` for the last time that this machine's clock showed that, or a date with a
-    /// time.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        Self::parse_at(text, Timestamp::now(), local_zone)
-    }
-
-    fn parse_at(text: &str, now: Timestamp, local_zone: LocalZone) -> Result<Self, String> {
-        const FORMS: &str = "a time is expected, as in 10m (ago), 14:05, \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z";
-        if text.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(format!("{FORMS}; a revision has a flag of its own"));
-        }
-        let (civil, zone) = split_zone(text);
-        let secs = if let Some(ago) = seconds_of(text) {
-            now.as_second().saturating_sub_unsigned(ago)
-        } else if let Some(clock) = clock_time(&civil) {
-            let zone = zone.map_or_else(local_zone, Ok)?;
-            let now = zone.to_datetime(now);
-            let day = now.date().saturating_sub(i64::from(clock > now.time()).days());
-            in_zone(day.to_datetime(clock), &zone)?.as_second()
-        } else {
-            date_and_time(text, local_zone).ok_or(FORMS)??.as_second()
-        };
-        // The API takes 0 for no time.
-        Ok(Self(secs.max(2)))
-    }
-
-    /// As `2026-03-01T14:05:00Z`, for programs.
-    pub fn utc(self) -> String {
-        format!("{:.0}", Timestamp::from_second(self.0).unwrap_or(Timestamp::MAX))
-    }
+/// Reads `10m` for that long ago, `14:05` for the last time that this machine's clock showed that, or a date with a
+/// time.
+pub fn parse_second(text: &str) -> Result<Second, String> {
+    second_at(text, Timestamp::now(), local_zone)
 }
 
-impl From<Time> for Second {
-    fn from(time: Time) -> Self {
-        Self(time.0.div_euclid(1000))
+fn second_at(text: &str, now: Timestamp, local_zone: LocalZone) -> Result<Second, String> {
+    const FORMS: &str = "a time is expected, as in 10m (ago), 14:05, \"2026-03-01 14:05\" or 2026-03-01T14:05:00Z";
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("{FORMS}; a revision has a flag of its own"));
     }
-}
-
-impl fmt::Display for Second {
-    /// In the zone of this machine, and in a form that [`Second::parse`] reads.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = Timestamp::from_second(self.0).unwrap_or(Timestamp::MAX).to_zoned_datetime(TimeZone::system());
-        let form = if time.offset().is_zero() { "%Y-%m-%d %H:%M:%SZ" } else { "%Y-%m-%d %H:%M:%S%:z" };
-        write!(f, "{}", time.strftime(form))
-    }
+    let (civil, zone) = split_zone(text);
+    let secs = if let Some(ago) = seconds_of(text) {
+        now.as_second().saturating_sub_unsigned(ago)
+    } else if let Some(clock) = clock_time(&civil) {
+        let zone = zone.map_or_else(local_zone, Ok)?;
+        let now = zone.to_datetime(now);
+        let day = now.date().saturating_sub(i64::from(clock > now.time()).days());
+        in_zone(day.to_datetime(clock), &zone)?.as_second()
+    } else {
+        date_and_time(text, local_zone).ok_or(FORMS)??.as_second()
+    };
+    // The API takes 0 for no time.
+    Ok(Second(secs.max(2)))
 }
 
 /// Reads the time of a restore: a date with a time, or `14:05` for earlier today.
 ///
-/// This is stricter than [`Second::parse`]. Members are restored one by one, so `10m` would give each a different state.
+/// This is stricter than [`parse_second`]. Members are restored one by one, so `10m` would give each a different state.
 /// And a restore has no preview, so a time that is slightly ahead of the clock must not select yesterday's state.
 pub fn parse_restore_time(text: &str) -> Result<Timestamp, String> {
     restore_time_at(text, Timestamp::now(), local_zone)
@@ -161,70 +124,6 @@ fn in_zone(civil: civil::DateTime, zone: &TimeZone) -> Result<Timestamp, String>
     time.map_err(|_| format!("the clocks of this zone skip or repeat that time: {GIVE_OFFSET}"))
 }
 
-/// Calls `Times`. Returns `None` if the server keeps no times: it is etcd, or Daymark before 0.4.0.
-pub async fn ask(client: &Client, request: TimesRequest) -> Result<Option<TimesResponse>, ClientError> {
-    match client.raw().read("/daymark.v1.History/Times", request.encode_to_vec().into()).await {
-        Ok(answer) => TimesResponse::decode(answer).map(Some).map_err(|_| ClientError::Protocol("no answer to Times")),
-        Err(ClientError::Refused { code, .. }) if code as i32 == Code::Unimplemented as i32 => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// The time of each of `revisions`, if it has one.
-pub async fn of(client: &Client, revisions: &[i64]) -> Result<Vec<Option<Second>>, ClientError> {
-    let mut times = Vec::new();
-    for some in revisions.chunks(REVISIONS_MAX) {
-        let answer = ask(client, TimesRequest { revisions: some.to_vec(), ..Default::default() }).await?;
-        let mut known = answer.unwrap_or_default().unix_seconds;
-        known.resize(some.len(), 0);
-        times.extend(known.into_iter().map(|secs| (secs != 0).then_some(Second(secs))));
-    }
-    Ok(times)
-}
-
-/// What the cluster knows of its state at the end of a second.
-pub enum Moment {
-    /// This revision was current.
-    At(i64),
-    /// All revisions from this one on are later. Those before it are compacted.
-    Compacted(i64),
-    /// All revisions from this one on are later. The one before it has no time.
-    Untimed(i64),
-    /// The server keeps no times.
-    Unsupported,
-}
-
-impl Moment {
-    /// Asks for the end of `second`.
-    pub async fn find(client: &Client, second: Second) -> Result<Self, ClientError> {
-        Ok(match ask(client, TimesRequest { unix_seconds: second.0, ..Default::default() }).await? {
-            None => Self::Unsupported,
-            Some(TimesResponse { revision: revision @ 1.., .. }) => Self::At(revision),
-            Some(times) if times.first_later_revision <= times.oldest_revision => {
-                Self::Compacted(times.oldest_revision)
-            }
-            Some(times) => Self::Untimed(times.first_later_revision),
-        })
-    }
-
-    /// The revision, or an error that says why `second` has none. `remedy` ends the message.
-    pub fn revision(self, second: Second, remedy: &str) -> anyhow::Result<i64> {
-        match self {
-            Self::At(revision) => Ok(revision),
-            Self::Compacted(oldest) => {
-                bail!("the history of {second} is compacted, and begins at revision {oldest}; {remedy}")
-            }
-            Self::Untimed(first) => bail!(
-                "the revision of {second} is not known: those before {first} have no time, because they were restored, \
-                 moved here or written before 0.4.0; {remedy}"
-            ),
-            Self::Unsupported => {
-                bail!("this server keeps no times of revisions, as Daymark does from 0.4.0 on; {remedy}")
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -245,8 +144,8 @@ mod tests {
     #[test]
     fn times_are_read_as_people_write_them() {
         let now = "2026-03-01T00:10:00Z".parse::<Timestamp>().unwrap();
-        let read = |text| Second::parse_at(text, now, || Ok(TimeZone::fixed(jiff::tz::offset(2)))).map(Second::utc);
-        let needs_zone = |text| Second::parse_at(text, now, || Err("unknown".into())).is_err();
+        let read = |text| second_at(text, now, || Ok(TimeZone::fixed(jiff::tz::offset(2)))).map(Second::utc);
+        let needs_zone = |text| second_at(text, now, || Err("unknown".into())).is_err();
         assert_eq!(["14:05", "2026-03-01 14:05", "14:05Z", "1h"].map(needs_zone), [true, true, false, false]);
         for (text, expected) in [
             ("1d", "2026-02-28T00:10:00Z"),

@@ -308,8 +308,9 @@ fn a_take_back_reverts_no_change_of_access_or_settings() {
         old.refuses(&line("--take-back"), "other leases, bookmarks").await;
         new.run("lease revoke 9 --tenant blue").await;
         new.run("bookmark delete reader --tenant blue").await;
-        // The command of --then would fail.
-        old.run(&line("--take-back --then false")).await;
+        old.refuses(&line("--take-back --then true"), "nothing was changed").await;
+        assert!(!takes_writes(&old).await);
+        old.run(&line("--take-back")).await;
 
         old.run(&line("--switch")).await;
         new.tenant("blue").auth().user_change_password("alice", "secret").await.expect("changed");

@@ -4,7 +4,7 @@ use daymark_tests::{
     cluster::url,
     ports,
     process::{http_get_within, http_post},
-    wait::WAIT_MAX,
+    wait::{WAIT_MAX, eventually},
 };
 use serde_json::{Value, json};
 
@@ -47,4 +47,21 @@ fn the_console_shows_members_and_keys_and_is_read_only() {
     let refusal = post(port, "/v3/kv/txn", &json!({ "success": [{ "request_delete_range": { "key": "YQ==" } }] }));
     assert!(refusal.to_string().contains("--console-allow-writes"), "{refusal}");
     assert_eq!(ok(&cluster, "get a"), "a\nb\n");
+}
+
+#[test]
+fn the_console_describes_a_member_that_is_down() {
+    let port = ports::free();
+    let mut cluster = members(3).build();
+    cluster[0].flags.push(format!("--listen-console-urls={}", url("http", port)));
+    cluster.start_all();
+    cluster.terminate(2);
+    let member = |path: &str, name: &str| {
+        let response = post(port, path, &json!({}));
+        response["members"].as_array().and_then(|all| all.iter().find(|it| it["name"] == name)).cloned().expect(name)
+    };
+    assert_eq!(member("/api/samples", "m2"), json!({ "name": "m2", "happenings": [] }));
+    assert_eq!(member("/api/cluster", "m2")["report"], Value::Null);
+    eventually("the samples of m1", || member("/api/samples", "m1")["rows"].is_array());
+    eventually("the report of m1", || member("/api/cluster", "m1")["report"]["revision"] == "1");
 }

@@ -46,3 +46,20 @@ fn a_mirror_copies_and_follows_a_prefix() {
     }
     target.until(0, "get a --from-key", |copy| copy.stdout == "app/b\n2\n");
 }
+
+#[tokio::test]
+async fn a_migration_does_not_switch_to_separate_clusters() {
+    let old = members(1).start();
+    let mut new = [(); 2].map(|()| members(1).build());
+    let file = old.home().join("snapshot.db").display().to_string();
+    let line = format!("migrate --switch --snapshot {file} --to {},{}", new[0].endpoint(0), new[1].endpoint(0));
+    let mut migration = Running::start(&mut old.command(0, &line));
+    migration.says("Waiting for the new cluster", 1).await;
+    for (cluster, refusal) in new.iter_mut().zip(["too few members", "not one cluster"]) {
+        cluster.restore(0, &["snapshot", "restore", &file]);
+        cluster.spawn(0);
+        migration.says(refusal, 1).await;
+    }
+    assert_eq!(migration.end().await.code(), Some(1));
+    ok(&old, "put a 1");
+}

@@ -1,7 +1,7 @@
 //! Tenants: their isolation, branches, and moves between clusters.
 
 use daymark_api::etcdserverpb::{self as pb, request_op::Request as Op};
-use daymark_tests::caller::put;
+use daymark_tests::{caller::put, command::Run};
 
 use super::{connect, members, ok, texts};
 
@@ -38,6 +38,19 @@ async fn a_tenant_moves_with_its_history_and_has_one_writer() {
     let target = connect(&new, 0).await.tenant("blue");
     assert_eq!(target.put("a", "3").await, last + 1);
     assert_eq!(texts(&target.watch(first).await.events(3).await), ["a=1", "a=2", "a=3"]);
+
+    let file = old.home().join("blue.db").display().to_string();
+    for line in [
+        "get a --tenant blue",
+        &format!("tenant save blue {file}"),
+        &format!("snapshot save {file} --tenant blue"),
+        "tenant branch blue archive",
+    ] {
+        old.ask(0, line).expect(1, &["has moved", "--moved-copy"]);
+        ok(&old, &format!("{line} --moved-copy"));
+    }
+    assert_eq!(ok(&old, "get a --tenant archive"), "a\n2\n");
+    old.ask(0, "put a lost --tenant blue --moved-copy").expect(1, &["has moved"]);
 }
 
 #[test]
@@ -64,4 +77,50 @@ async fn a_tenant_rewrites_many_large_values_in_one_transaction() {
         txn.success.push(pb::RequestOp { request: Some(rewrite) });
     }
     assert_eq!(blue.ok(txn).await.header.expect("a header").revision, revision + 1);
+}
+
+#[test]
+fn a_replacement_gives_no_access_that_neither_state_gave() {
+    const KEPT: &str = "keeps its current users";
+    let cluster = members(1).start();
+    for line in ["user add root:host", "user grant-role root root", "auth enable"] {
+        ok(&cluster, line);
+    }
+    let root = |line: &str| cluster.ask(0, &format!("{line} --user root:host")).expect(0, &[]);
+    let inside = |lines: &[&str]| lines.iter().for_each(|line| _ = root(&format!("{line} --tenant blue")));
+    let file = cluster.home().join("blue.db").display().to_string();
+    let save = || root(&format!("tenant save blue {file}"));
+    let replace = || root(&format!("tenant restore blue {file} --replace"));
+    root("tenant create blue");
+    inside(&["put a saved"]);
+    save();
+    inside(&["put a later", "user add root:own", "user grant-role root root", "auth enable"]);
+    root("tenant update blue --open");
+    let replaced = replace();
+    cluster.ask(0, "get a --tenant blue").expect(1, &["user name is empty"]);
+    assert!(replaced.says(KEPT));
+    assert_eq!(ok(&cluster, "get a --tenant blue --user root:own"), "a\nsaved\n");
+
+    inside(&["user add api --no-password", "user grant-role api root"]);
+    save();
+    inside(&["user revoke-role api root"]);
+    root("tenant update blue --client-name api");
+    assert!(replace().says(KEPT));
+    assert!(!root("user get api --tenant blue").says("root"));
+
+    // Without that certificate, the saved users give only what they gave then.
+    root("tenant update blue --remove-client-name api");
+    assert!(!replace().says(KEPT));
+    assert!(root("user get api --tenant blue").says("root"));
+}
+
+#[test]
+fn apply_asks_the_cluster_whether_it_allows_tenants() {
+    let cluster = members(1).start();
+    let apply =
+        |flags: &str| cluster.command(0, &format!("tenant apply -f -{flags}")).run_with_input(b"tenants: {a: {}}");
+    apply(" --dry-run").expect(1, &["nothing was changed", "--allow-unprotected"]);
+    ok(&cluster, "tenant create first --allow-unprotected");
+    ok(&cluster, "tenant delete first");
+    apply("").expect(0, &["create a"]);
 }

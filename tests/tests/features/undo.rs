@@ -213,3 +213,87 @@ async fn one_undo_covers_all_parts_of_a_split_tenant() {
     assert_eq!([home.value(SECRET).await, part.value(POD).await], [SECRET, POD].map(|key| Some(object(key, false))));
     run_advice(&done).expect(0, &["3 keys got deleted"]);
 }
+
+#[tokio::test]
+async fn objects_deleted_just_before_a_namespace_are_named() {
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    create_shop(&caller).await;
+    let [cart, other] = ["shop", "other"].map(|name| format!("/registry/example.org/carts/{name}/a"));
+    for key in [&cart, &other] {
+        caller.put(key, "cart").await;
+    }
+    // The owner of the Pod outlives it.
+    for key in [&cart, &other, POD] {
+        ok(&cluster, &format!("del {key}"));
+    }
+    caller.put(NAMESPACE, &object(NAMESPACE, true)).await;
+    for key in [SECRET, NAMESPACE] {
+        ok(&cluster, &format!("del {key}"));
+    }
+    let named = ["NOT INCLUDED: 1 object", &cart];
+    cluster.ask(0, UNDO).expect(0, &named).expect(0, &["--revision 7,10-12 --namespace shop"]);
+    assert_eq!(cluster.ask(0, &format!("{UNDO} -w json")).json()["deleted_before"].as_array().map(Vec::len), Some(1));
+    for key in [NAMESPACE, SECRET] {
+        caller.put(key, &object(key, false)).await;
+    }
+    let check = format!("{UNDO} --check");
+    run_advice(&cluster.ask(0, &check).expect(0, &named)).expect(0, &["1 key came back"]);
+    assert_eq!(caller.value(&cart).await.as_deref(), Some("cart"));
+    assert!(!ok(&cluster, &check).contains("NOT INCLUDED"));
+}
+
+#[tokio::test]
+async fn an_object_with_a_retired_key_or_version_is_refused() {
+    const REFUSED: &str = "1 key that the API server may be unable to read";
+    let cluster = members(1).start();
+    let caller = connect(&cluster, 0).await;
+    caller.put("/k8s/one/namespaces/default", "").await;
+    let encrypted = |key: &str| format!("k8s:enc:aescbc:v1:{key}:data");
+    let plain = |version: &str| {
+        json!({ "apiVersion": version, "kind": "A", "metadata": { "name": "a", "namespace": "shop" } }).to_string()
+    };
+    let definition = |versions: &[&str]| {
+        let versions = Vec::from_iter(versions.iter().map(|name| json!({ "name": name })));
+        json!({ "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": { "versions": versions } }).to_string()
+    };
+    let carts = "apiextensions.k8s.io/customresourcedefinitions/carts.example.org";
+    // The deleted object, and another one before and after the encoding is retired.
+    for (key, value, witness, before, after) in [
+        ("secrets/shop/a", encrypted("key1"), "secrets/default/a", encrypted("key1"), encrypted("key2")),
+        ("example.org/vaults/a", encrypted("key2"), "secrets/default/a", encrypted("key2"), encrypted("key3")),
+        ("configmaps/shop/a", plain("v1"), "configmaps/default/a", plain("v1"), encrypted("key3")),
+        ("cronjobs/shop/a", plain("batch/v1beta1"), "cronjobs/default/a", plain("batch/v1beta1"), plain("batch/v1")),
+        ("example.org/carts/shop/a", plain("example.org/v1"), carts, definition(&["v1", "v2"]), definition(&["v2"])),
+    ] {
+        let [key, witness] = [key, witness].map(|key| format!("/k8s/one/{key}"));
+        let undo = format!("undo {key} --revision {}", caller.put(&key, &value).await + 1);
+        ok(&cluster, &format!("del {key}"));
+        caller.put(&witness, &before).await;
+        cluster.ask(0, &undo).expect(0, &["1 key would come back"]);
+        caller.put(&witness, &after).await;
+        cluster.ask(0, &undo).expect(0, &[REFUSED]);
+        cluster.ask(0, &format!("{undo} --apply --force")).expect(1, &[REFUSED, "give --allow-unreadable"]);
+        assert_eq!(caller.value(&key).await, None);
+        cluster.ask(0, &format!("{undo} --allow-unreadable")).expect(0, &["1 key would come back"]);
+    }
+    // The first Secret with a new key.
+    let revision = caller.put("/k8s/one/secrets/shop/b", &encrypted("key4")).await + 1;
+    ok(&cluster, "del /k8s/one/secrets/shop/b");
+    cluster.ask(0, &format!("undo /k8s/ --prefix --revision {revision}")).expect(0, &["1 key would come back"]);
+}
+
+#[test]
+fn undo_says_that_an_older_series_precedes_a_restore() {
+    let mut cluster = members(1).start();
+    let backups = cluster.home().join("backups").display().to_string();
+    let back_up = format!("backup run --once --to {backups}");
+    for line in ["put a 1", "del a", &back_up] {
+        ok(&cluster, line);
+    }
+    cluster.terminate(0);
+    cluster.restore(0, &["backup", "restore", "--from", &backups]);
+    cluster.start(0);
+    ok(&cluster, &back_up);
+    cluster.ask(0, &format!("undo a --revision 3 --from {backups}")).expect(1, &["older series", "backup restore"]);
+}

@@ -61,8 +61,8 @@ impl Connection {
     }
 
     fn build(&self, config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
-        let builder = crate::access::client_builder(config, caller);
-        if self.is_operator { builder.operator() } else { builder }.build()
+        let builder = Client::builder(config);
+        crate::access::build(if self.is_operator { builder.operator() } else { builder }, caller)
     }
 
     /// The tenant that the calls go to.

@@ -191,6 +191,9 @@ async fn stage_piece(
     // A backup must not bring back access that the other pieces have lost since.
     if let Some(other) = serving_piece(fleet, &image.name).await? {
         image.profile.settings = with_access_of(&image.profile.settings, settings(&other));
+    } else if fleet.directory.whole_of(&image.name).await?.is_some_and(|(_, record)| !record.parts.is_empty()) {
+        // A split tenant gets no users, and they alone may have kept anonymous clients out.
+        image.profile.settings.open &= !image.file.auth()?.is_enabled;
     }
     if options.without_client_names {
         image.profile.settings.client_names.clear();

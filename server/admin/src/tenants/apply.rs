@@ -1,8 +1,10 @@
 //! Makes the tenants of a cluster match a description. [`plan`] finds and validates all steps without changing
 //! anything, so it is also the dry run. [`Plan::execute`] takes the steps, and can be repeated after an interruption.
+//! A step fails if what it was planned from has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use daymark_api::daymark::v1::{TenantResponse, UpdateTenantRequest};
 use daymark_client::Client;
 use daymark_client::ClientError;
 use daymark_client::tenant::{
@@ -12,9 +14,10 @@ use daymark_core::error::Error as ServerError;
 use daymark_core::tenant_settings::{self, with_access_of, with_defaults};
 use daymark_proxy::directory::Contents;
 use daymark_state::published::tenancy;
+use prost::Message;
 
 use super::checks::{check_protection, shared_names};
-use crate::{Context, Error, ErrorKind, Progress, Result};
+use crate::{Context, Error, ErrorKind, Progress, Result, server_error};
 
 /// The tenants that a cluster is to have.
 #[derive(Debug, Default, PartialEq)]
@@ -39,7 +42,7 @@ pub struct DescribedTenant {
 #[non_exhaustive]
 pub struct Options {
     /// Delete the tenants that are not described, except protected ones, parts, those of Kamaji, and those
-    /// that a fleet has moved here.
+    /// that were moved here.
     pub prune: bool,
     /// Create tenants although the cluster's authentication is off.
     pub allow_unprotected: bool,
@@ -67,6 +70,8 @@ pub enum Reason {
     Protected,
     /// It is not described, but a fleet has moved it here, so the description of another cell may have it.
     MovedByFleet,
+    /// It is not described, but a move has brought it from another cluster, whose description may have it.
+    MovedHere,
     /// It is not described, and pruning is off.
     NotDescribed,
 }
@@ -105,7 +110,8 @@ pub async fn plan(root: &Client, described: &Described, options: Options, progre
     let present = list.tenants.iter().filter_map(|listed| listed.tenant.clone());
     let steps = steps(described, list.defaults.clone().unwrap_or_default(), present, options.prune);
     let users = BTreeSet::from_iter(root.auth().user_list().await?);
-    let may_create = options.allow_unprotected || list.count > 0 || root.auth().status().await?.enabled;
+    let creates = steps.iter().any(|step| matches!(step, Step::Create(..)));
+    let may_create = !creates || options.allow_unprotected || allows_tenants(root).await?;
     let by_id =
         BTreeMap::from_iter(list.tenants.iter().filter_map(|listed| Some((listed.tenant.as_ref()?.id, listed))));
     for step in &steps {
@@ -118,6 +124,14 @@ pub async fn plan(root: &Client, described: &Described, options: Options, progre
         }
     }
     Ok(Plan { steps, options })
+}
+
+/// Asks with a request that has no name, and thus creates nothing. Before 0.6.0, a member objects only to the name.
+async fn allows_tenants(root: &Client) -> Result<bool> {
+    match root.tenants().create_with(CreateTenantRequest::default()).await {
+        Err(error @ ClientError::Refused { .. }) => Ok(server_error(&error) != Some(ServerError::TenantsUnprotected)),
+        other => Ok(other.map(|_| true)?),
+    }
 }
 
 fn check_description(described: &Described, progress: &Progress<Event>) -> Result<()> {
@@ -186,10 +200,10 @@ impl Plan {
         for (index, step) in self.steps.iter().enumerate() {
             let (Step::Update(tenant, _) | Step::Delete(tenant)) = step else { continue };
             for client in step.old_names().iter().filter(|client| !step.new_names().contains(client)) {
-                leaving.entry(client).or_default().push((index, &tenant.name));
+                leaving.entry(client).or_default().push((index, tenant));
             }
         }
-        let tenants = root.tenants();
+        let mut writer = ConditionalWriter { root, updated: BTreeMap::new() };
         let mut changed = Vec::new();
         for (index, step) in self.steps.iter().enumerate() {
             let mut released = Vec::new();
@@ -198,19 +212,20 @@ impl Plan {
                 for client in step.new_names() {
                     for (later, holder) in leaving.remove(client).unwrap_or_default() {
                         if later > index {
-                            tenants.update(holder, |old| old.client_names.retain(|name| name != client)).await?;
+                            writer.update(holder, |old| old.client_names.retain(|name| name != client)).await?;
                             released.push((holder, client));
                         }
                     }
                 }
-                self.take(root, step).await
+                self.take(&mut writer, step).await
             };
             match taken.await {
                 Ok(tenant) => changed.extend(tenant),
                 Err(mut error) => {
                     for (holder, client) in released {
-                        if tenants.update(holder, |old| old.client_names.push(client.clone())).await.is_err() {
-                            error = error.context(format!("{holder} has already lost the client name {client:?}"));
+                        if writer.update(holder, |old| old.client_names.push(client.clone())).await.is_err() {
+                            error =
+                                error.context(format!("{} has already lost the client name {client:?}", holder.name));
                         }
                     }
                     return Err(error);
@@ -227,13 +242,13 @@ impl Plan {
     }
 
     /// Returns the tenant that `step` has created or updated.
-    async fn take(&self, root: &Client, step: &Step) -> Result<Option<Tenant>> {
-        let tenants = root.tenants();
+    async fn take(&self, writer: &mut ConditionalWriter<'_>, step: &Step) -> Result<Option<Tenant>> {
+        let tenants = writer.root.tenants();
         let (tenant, asked) = match step {
-            Step::Defaults(_, new) => return Ok(tenants.set_defaults(new.clone()).await.map(|()| None)?),
-            Step::Delete(tenant) => return Ok(tenants.delete_exactly(&tenant.name, tenant.id).await.map(|_| None)?),
+            Step::Defaults(old, new) => return writer.set_defaults(old, new).await.map(|()| None),
+            Step::Delete(tenant) => return writer.delete(tenant).await.map(|()| None),
             Step::Leave(..) => return Ok(None),
-            Step::Update(tenant, new) => (tenants.update(&tenant.name, |old| old.clone_from(new)).await?, new),
+            Step::Update(tenant, new) => (writer.update(tenant, |old| old.clone_from(new)).await?, new),
             Step::Create(name, new) => {
                 let request = CreateTenantRequest {
                     name: name.clone(),
@@ -246,6 +261,65 @@ impl Plan {
         };
         check_protection(&tenant, asked).map(|()| Some(tenant))
     }
+}
+
+/// Changes only what is still as the plan has seen it. The cluster compares the version for an update, and the id for
+/// a delete. Everything else is read again just before the call.
+struct ConditionalWriter<'a> {
+    root: &'a Client,
+    /// The records that this run has written, by id.
+    updated: BTreeMap<u64, Tenant>,
+}
+
+impl ConditionalWriter<'_> {
+    fn expected<'a>(&'a self, planned: &'a Tenant) -> &'a Tenant {
+        self.updated.get(&planned.id).unwrap_or(planned)
+    }
+
+    async fn current(&self, planned: &Tenant) -> Result<Tenant> {
+        let found = self.root.tenants().get(&planned.name).await?.and_then(|listed| listed.tenant);
+        found.filter(|it| it.id == planned.id).ok_or_else(|| outdated(planned))
+    }
+
+    async fn update(&mut self, planned: &Tenant, change: impl FnOnce(&mut TenantSettings)) -> Result<Tenant> {
+        let mut settings = tenancy::settings(self.expected(planned)).clone();
+        change(&mut settings);
+        let mut current = self.current(planned).await?;
+        // Another run with the same description may have taken this step.
+        if *tenancy::settings(&current) != settings {
+            if current != *self.expected(planned) {
+                return Err(outdated(planned));
+            }
+            let Tenant { name, version, .. } = current;
+            let request = UpdateTenantRequest { name, version, settings: Some(settings), ..Default::default() };
+            current = match self.root.raw().write("/daymark.v1.Tenants/Update", request.encode_to_vec().into()).await {
+                Err(error) if server_error(&error) == Some(ServerError::TenantVersion) => {
+                    return Err(outdated(planned));
+                }
+                response => TenantResponse::decode(response?)?.tenant.ok_or(ClientError::Protocol("no tenant"))?,
+            };
+        }
+        self.updated.insert(planned.id, current.clone());
+        Ok(current)
+    }
+
+    async fn delete(&self, planned: &Tenant) -> Result<()> {
+        if self.current(planned).await? != *self.expected(planned) {
+            return Err(outdated(planned));
+        }
+        Ok(self.root.tenants().delete_exactly(&planned.name, planned.id).await.map(drop)?)
+    }
+
+    async fn set_defaults(&self, old: &TenantSettings, new: &TenantSettings) -> Result<()> {
+        let list = self.root.tenants().list_with(ListTenantsRequest { limit: 1, ..Default::default() }).await?;
+        let current = list.defaults.unwrap_or_default();
+        require!([old, new].contains(&&current), Conflict, "somebody else has changed the defaults meanwhile");
+        Ok(self.root.tenants().set_defaults(new.clone()).await?)
+    }
+}
+
+fn outdated(planned: &Tenant) -> Error {
+    Error::new(ErrorKind::Conflict, format!("somebody else has changed the tenant {} meanwhile", planned.name))
 }
 
 impl Step {
@@ -322,7 +396,7 @@ fn steps(
     // Kamaji owns its tenants, and a part belongs to its home.
     for tenant in present.into_values().filter(|tenant| !tenant.kamaji && !tenancy::is_part(tenant)) {
         let protected = tenancy::settings(&tenant).protected.then_some(Reason::Protected);
-        let moved = tenant.origin.as_ref().filter(|origin| origin.in_fleet).map(|_| Reason::MovedByFleet);
+        let moved = tenant.origin.as_ref().map(|it| if it.in_fleet { Reason::MovedByFleet } else { Reason::MovedHere });
         match (!prunes).then_some(Reason::NotDescribed).or(in_transit(&tenant)).or(protected).or(moved) {
             Some(why) => steps.push(Step::Leave(tenant.name, why)),
             None => steps.push(Step::Delete(tenant)),

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 
 use super::checks::check_client_names;
 use super::profile::Profile;
+use super::replacement::Replacement;
 use super::sieve::Sieve;
 use crate::snapshot::{Change, EtcdFile, NewestChanges, Numbering};
 use crate::{Context, Error, ErrorKind, Progress, Result};
@@ -61,6 +62,8 @@ pub enum Event {
     Sent { bytes: u64, total_bytes: u64 },
     /// The name or a client name has used later revisions, so the tenant continues at `revision`, without history.
     Raised { name: String, revision: i64 },
+    /// The tenant keeps its current users, because those of the snapshot could give its clients more access.
+    UsersKept { name: String },
 }
 
 /// Creates the tenant `destination` from `file`, without the file's alarms. Returns the tenant, and the revision at
@@ -94,15 +97,9 @@ pub async fn stage(
     require!(revision.checked_add(bump_revision).is_some(), InvalidArgument, "the raised revision is too large");
     // History would be sent only to be dropped if the revision is raised.
     let compact_revision = if bump_revision == 0 { file.compact_revision()?.max(0) } else { revision };
-    let users = users.map_or_else(|| file.auth(), Ok)?;
+    let mut users = users.map_or_else(|| file.auth(), Ok)?;
     let sieve = only.map(|prefix| Sieve::new(prefix, None));
-    let last = FillTenantRequest {
-        finish: true,
-        auth_enabled: users.is_enabled,
-        auth_revision: users.revision,
-        bump_revision,
-        ..Default::default()
-    };
+    let last = FillTenantRequest { finish: true, bump_revision, ..Default::default() };
     let request = CreateTenantRequest {
         name,
         settings: Some(settings),
@@ -115,9 +112,20 @@ pub async fn stage(
         layout,
     };
     let tenant = root.tenants().create_with(request).await?;
-    let mut staged = Staged { tenants: root.tenants(), tenant, revision, last, progress: progress.clone() };
+    let mut staged =
+        Staged { tenants: root.tenants(), tenant, revision, last, replacement: None, progress: progress.clone() };
     let sent = async {
         check_client_names(root, &staged.tenant, &shared_names).await?;
+        if replace {
+            let replacement = Replacement::begin(root, &destination.name, users.clone()).await?;
+            if let Some(current) = replacement.kept_users().await? {
+                users = current;
+                progress.report(Event::UsersKept { name: destination.name.clone() });
+            }
+            staged.replacement = Some(replacement);
+        }
+        staged.last.auth_enabled = users.is_enabled;
+        staged.last.auth_revision = users.revision;
         let total_bytes = file.reader.byte_len();
         let (full, mut batches) = mpsc::channel(1);
         let batcher = Batcher { full, sieve, batch: Default::default(), bytes: 0, items: 0 };
@@ -146,12 +154,18 @@ pub struct Staged {
     revision: i64,
     /// The request that completes the tenant.
     last: FillTenantRequest,
+    replacement: Option<Replacement>,
     progress: Progress<Event>,
 }
 
 impl Staged {
     /// Lets the tenant serve. Returns it, and the revision at which it continues.
     pub async fn finish(mut self) -> Result<(Tenant, i64)> {
+        if let Some(replacement) = &self.replacement
+            && let Err(error) = replacement.check_unchanged().await
+        {
+            return Err(self.abandon(error).await);
+        }
         // If this request was executed, the tenant serves, and the one that it has replaced is gone.
         self.send(self.last.clone())
             .await

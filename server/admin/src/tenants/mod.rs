@@ -4,6 +4,7 @@ pub mod apply;
 mod checks;
 mod fill;
 mod profile;
+mod replacement;
 pub mod sieve;
 
 pub use checks::{check_client_names, check_not_moved, check_protection, shared_names};

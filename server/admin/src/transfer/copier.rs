@@ -21,7 +21,7 @@ use super::replay::Replay;
 use super::site::Site;
 use super::state::{Identity, Phase, Store};
 use super::users::Users;
-use super::{Event, POLL_INTERVAL, REPORT_INTERVAL, Seed, bookmarks, compare, is_transient};
+use super::{Event, POLL_INTERVAL, REPORT_INTERVAL, Seed, bookmarks, compare, is_transient, target};
 use crate::snapshot::EtcdFile;
 use crate::tenants::sieve::{PADDING_KEY, Sieve};
 use crate::{Context, Error, ErrorKind, Progress, Remedy, Result, source};
@@ -67,6 +67,8 @@ pub struct Copier {
 struct Checks {
     ends: Arc<Ends>,
     copy: Tenant,
+    /// The cluster id of the new store.
+    cluster_id: u64,
     /// The revision of the new store.
     applied: watch::Receiver<i64>,
     users: Users,
@@ -158,7 +160,16 @@ impl Copier {
             replay.sift(Sieve::new(prefix.clone(), padding));
         }
         Ok(Self {
-            checks: Checks { ends: Arc::new(ends), copy, applied, users, history, compared, cutover },
+            checks: Checks {
+                ends: Arc::new(ends),
+                copy,
+                cluster_id: found.cluster_id,
+                applied,
+                users,
+                history,
+                compared,
+                cutover,
+            },
             replay: Arc::new(Mutex::new(replay)),
             following: JoinSet::new(),
             is_first_attempt: true,
@@ -227,11 +238,13 @@ impl Checks {
     /// Returns the time that leases and bookmarks add to the cutover.
     async fn prepare(&mut self) -> Result<Duration> {
         let ends = self.ends.clone();
+        self.survey_target().await?;
         self.compare_if_due().await?;
         self.check_limits().await?;
         if let Some(signal) = self.cutover.take() {
             ends.progress.report(Event::Ready);
             signal.notified().await;
+            self.survey_target().await?;
             self.check_limits().await?;
             self.compare_if_due().await?;
         }
@@ -251,6 +264,14 @@ impl Checks {
         self.history.check().await?;
         require!(self.compared == Some(self.history.epoch()), Conflict, "the watch of the old cluster was interrupted");
         Ok(())
+    }
+
+    async fn survey_target(&mut self) -> Result<()> {
+        // The copy is then ahead of every other store that was restored from its snapshot.
+        while !self.catches_up(LAG_MAX).await? {}
+        let revision = *self.applied.borrow();
+        let Ends { new, seed, progress, .. } = &*self.ends;
+        Box::pin(target::check(new, self.cluster_id, revision, matches!(seed, Seed::Snapshot(_)), progress)).await
     }
 
     async fn check_limits(&self) -> Result<()> {

@@ -40,6 +40,10 @@ pub enum Event {
     BookmarksLeft(usize),
     /// The new cluster has dropped the tenant's protection.
     Unprotected(Error),
+    /// A member of the new cluster has not responded to the survey before the cutover.
+    MemberSilent { name: String },
+    /// An endpoint does not respond, and the new cluster has too few members to account for it.
+    EndpointUnknown(Error),
     /// The transfer waits for the [signal](super::Migration::cutover).
     Ready,
     /// The cutover was not made, and is retried.
@@ -89,6 +93,10 @@ impl fmt::Display for Event {
                 write!(f, "{count} bookmarks stay behind, because the new cluster is not Daymark 0.3.0 or later")
             }
             Self::Unprotected(error) => write!(f, "warning: {error}"),
+            Self::MemberSilent { name } => write!(f, "warning: the member {name} of the new cluster does not respond"),
+            Self::EndpointUnknown(error) => {
+                write!(f, "warning: this endpoint may not belong to the new cluster: {error}")
+            }
             Self::Ready => f.write_str("ready for the cutover"),
             Self::Postponed(error) => write!(f, "not switched: {error}"),
             Self::AlreadyStopped => {

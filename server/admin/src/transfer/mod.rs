@@ -29,6 +29,7 @@ mod replay;
 pub(crate) mod session;
 pub(crate) mod site;
 pub(crate) mod state;
+mod target;
 #[cfg(test)]
 mod tests;
 mod transaction;

@@ -1,6 +1,7 @@
 //! [`Site`], the clients of one side of a transfer.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
@@ -15,6 +16,7 @@ use daymark_state::apply::state::auth::StoredAuth;
 use super::driver::Reply;
 use super::state::{Step, Store};
 use super::{Event, POLL_INTERVAL};
+use crate::cluster::Connection;
 use crate::snapshot::{self, Checksum, EtcdFile, TemporaryFile};
 use crate::{Access, Progress, Result, source};
 
@@ -62,6 +64,16 @@ impl Site {
         Ok(Self { store, root: connect(&access.outside(), in_fleet)?, in_fleet, needs_root: in_fleet, access, place })
     }
 
+    /// Reaches its members one by one.
+    pub fn connection(&self, timeout: Duration) -> Connection {
+        Connection::new(if self.needs_root { self.access.outside() } else { self.access.clone() }, timeout)
+    }
+
+    /// A client of the store that calls only `endpoint`.
+    pub fn store_at(&self, endpoint: &str) -> Result<Client> {
+        connect(&self.access.at(&[endpoint.to_owned()]), self.in_fleet)
+    }
+
     /// The name of its tenant. It is empty for a whole cluster.
     pub fn name(&self) -> &str {
         self.access.tenant.as_deref().unwrap_or_default()
@@ -73,7 +85,7 @@ impl Site {
         let mut endpoints = self.access.config.endpoints.clone();
         let first = source::member_with(&self.store, &endpoints, header).await.ok();
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
-        endpoints.chunks(1).map(|one| connect(&self.access.at(one), self.in_fleet)).collect()
+        endpoints.iter().map(|endpoint| self.store_at(endpoint)).collect()
     }
 
     /// Returns `None` if the tenant does not exist.

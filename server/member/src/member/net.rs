@@ -208,7 +208,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
             ));
             if let Some(asked) = asked.lock().take() {
                 let reporter = reporter.clone();
-                let report = Rc::new(move || reporter.report().to_string());
+                let report = Rc::new(move || serde_json::json!(reporter.report()).to_string());
                 tokio::task::spawn_local(router.clone().answer_members(asked, report));
             }
             tokio::task::spawn_local(sampling::keep_samples(reporter.clone(), sampled.0.clone(), sampled.1.clone()));

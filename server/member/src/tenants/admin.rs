@@ -170,6 +170,13 @@ impl Admin {
 
     async fn propose(&self, actor: &Actor, mut change: TenantChange) -> Result<v1::TenantResponse, Error> {
         let defaults = self.tenants.registry.index().defaults.clone();
+        // Before the validation, so that a dry run can ask with an empty name. Apply checks this again.
+        if matches!(&change, TenantChange::Create(create) if !create.allow_unprotected)
+            && !self.zero.access.auth_enabled()
+            && !self.tenants.registry.index().is_unprotected
+        {
+            return Err(Error::TenantsUnprotected);
+        }
         validate(&mut change, &defaults.unwrap_or_default())?;
         let has_fences = self.prepare_format(&change).await? >= FORMAT_FENCES;
         // All other calls have passed a barrier.
@@ -216,9 +223,6 @@ impl Admin {
         let format = shared.published.keyspace.format();
         let is_first = format < FORMAT_TENANTS;
         match change {
-            TenantChange::Create(create) if is_first && !zero.access.auth_enabled() && !create.allow_unprotected => {
-                return Err(Error::TenantsUnprotected);
-            }
             TenantChange::Create(_) | TenantChange::Fence(v1::FenceRequest { id: 0, .. }) => {}
             TenantChange::Update(update) if update.defaults => {}
             TenantChange::Fill(_) => return Ok(format),

@@ -45,6 +45,8 @@ pub struct Index {
     pub clients: HashMap<String, Vec<u64>>,
     /// The defaults of the cluster for the settings of tenants.
     pub defaults: Option<v1::TenantSettings>,
+    /// Whether the operator has allowed tenants without authentication outside them.
+    pub is_unprotected: bool,
 }
 
 /// What has happened since the last [`Registry::take_news`], for the thread that maintains the data.
@@ -232,6 +234,7 @@ impl Registry {
     /// Publishes what the directory has about the whole cluster.
     fn note_version(&self, directory: &Directory) {
         self.index.write().defaults.clone_from(&directory.defaults);
+        self.index.write().is_unprotected = directory.is_unprotected;
         if self.zero.fence.set(directory.fence.as_ref()) {
             self.zero.mailboxes.iter().for_each(|mailbox| mailbox.wake());
         }

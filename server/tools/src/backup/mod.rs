@@ -124,6 +124,10 @@ fn record(
         !args.reach.is_fleet(),
         "a backup does not follow a tenant to its next cell: back up each cell, with --cell"
     );
+    ensure!(
+        !args.reach.reads_moved_copy(),
+        "a backup has to be current; archive a moved copy with `daymark tenant save`"
+    );
     let mut to = args.store.location(&args.to, runtime);
     to.recipients = args.keys.recipients()?.map(Arc::new);
     to.progress = with_remedies(&to.progress, args.reach.clone());

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use daymark_backup::Recording;
+use daymark_admin::{Error, ErrorKind};
 use daymark_core::text;
+use daymark_undo::Backups;
 
 use super::flags::{DecryptFlags, StoreFlags, series_id};
 use crate::blocking::Background;
@@ -22,7 +23,7 @@ pub struct PastFlags {
     series: Option<u32>,
     /// Use the backup even if it cannot be compared with this store, as with a snapshot or a nightly backup.
     #[arg(long, requires = "from")]
-    pub trust_backup: bool,
+    trust_backup: bool,
     /// A full backup is fetched into this directory. Default: TMPDIR, or else /tmp.
     #[arg(long, value_name = "DIR", requires = "from")]
     scratch_dir: Option<PathBuf>,
@@ -45,11 +46,14 @@ impl PastFlags {
         self.from.is_some()
     }
 
-    /// What `--from` has of `tenant`, or of the store outside the tenants, oldest first. In a fleet, the tenant has been
-    /// in these `cells`. This blocks.
-    pub fn open(&self, tenant: Option<&str>, cells: &[String]) -> anyhow::Result<Vec<Recording>> {
-        let Some(from) = &self.from else { return Ok(Vec::new()) };
-        let location = self.store.source(from, &self.keys, self.scratch_dir.as_deref(), &Background::start()?)?;
-        Ok(Recording::all_in(&location, tenant, self.series, cells)?)
+    /// The backups at `--from`.
+    pub fn backups(&self) -> Option<Backups> {
+        let Self { from, store, keys, scratch_dir, series, trust_backup } = self.clone();
+        let from = from?;
+        let locate = move || {
+            let location = store.source(&from, &keys, scratch_dir.as_deref(), &Background::start()?);
+            location.map_err(|error| Error::new(ErrorKind::InvalidArgument, format!("{error:#}")))
+        };
+        Some(Backups { locate: Box::new(locate), series, is_trusted: trust_backup })
     }
 }

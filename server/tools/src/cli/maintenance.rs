@@ -12,13 +12,13 @@ use daymark_api::etcdserverpb as pb;
 use daymark_client::Client;
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
+use daymark_undo::times;
 use indicatif::BinaryBytes;
 use serde_json::json;
 
 use super::connection::{Connection, ConnectionArgs, Contact, failed_call};
 use super::output::{self, Form};
 use crate::client_flags::server_error;
-use crate::times;
 
 #[derive(Args)]
 pub struct AlarmArgs {

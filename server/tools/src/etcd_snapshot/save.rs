@@ -62,10 +62,13 @@ pub async fn save_tenant(
     endpoints: &[String],
     name: &str,
     path: &Path,
+    reads_moved_copy: bool,
 ) -> anyhow::Result<bool> {
     let client = root.in_tenant(name)?.as_host();
     let endpoint = source::member_with(&client, endpoints, &source::header(&client).await?).await?;
-    source::check_not_handed_over(&client).await?;
+    if !reads_moved_copy {
+        source::check_not_handed_over(&client).await?;
+    }
     let runtime = runtime.clone();
     save_aside(path, move |write| runtime.wait(receive(&client, &endpoint, write, &progress::display())).map(drop))
         .await
@@ -83,10 +86,10 @@ pub async fn save_in_fleet(
     let tenant = cell.expect(name, record.place(name)).await?;
     let is_file = if name != whole {
         errln!("note: {name} is only one part of {whole}");
-        save_tenant(runtime, &cell.root, &cell.endpoints, name, path).await?
+        save_tenant(runtime, &cell.root, &cell.endpoints, name, path, cell.access.reads_moved_copy).await?
     } else if tenant.layout.is_none() {
         // This client is refused if the tenant is split meanwhile.
-        save_tenant(runtime, &cell.access.client()?, &cell.endpoints, name, path).await?
+        save_tenant(runtime, &cell.access.client()?, &cell.endpoints, name, path, cell.access.reads_moved_copy).await?
     } else {
         let _progress = progress::Progress::begin("joining the parts", 0);
         let joined = fleet.joined_snapshot(name).await?;
@@ -137,6 +140,9 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
     if let Some(tenants) = tenants.and_then(Result::ok).filter(|tenants| !tenants.is_empty()) {
         let tenants = plural(tenants.len(), "tenant");
         errln!("it has {tenants}; daymark restores them, but etcd and Daymark before 0.3.0 would not serve them");
+    }
+    if args.reach.reads_moved_copy() {
+        return Ok(());
     }
     // The file is kept as an archive, but a scheduled job has to notice that it saves the wrong cluster.
     let check =

@@ -7,7 +7,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use daymark_storage::mvcc::{KeyRange, ReadResult, ReadTxn};
-use serde_json::{Value, json};
+
+use super::responses::{Head, Heads};
 
 /// A call ends when it has read this many keys, or has listed keys of this many bytes.
 const KEYS_MAX: usize = 50_000;
@@ -18,12 +19,12 @@ const HEAD_BYTES: usize = 120;
 const PAGE_KEYS: usize = 51;
 
 /// Lists the first keys with `prefix` from the key `from` on.
-pub(super) fn page(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Value> {
+pub(super) fn page(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Heads> {
     list(txn, prefix, from, PAGE_KEYS, |_, _| true)
 }
 
 /// Lists the keys that hold a lock or an election, or wait for it.
-pub(super) fn candidates(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Value> {
+pub(super) fn candidates(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Heads> {
     list(txn, prefix, from, KEYS_MAX, is_candidate)
 }
 
@@ -39,14 +40,14 @@ fn is_candidate(key: &[u8], lease: i64) -> bool {
     }
 }
 
-/// Returns `heads`, the keys that `is_wanted` accepts, and `next`, the `from` of the next call or null.
+/// Lists the keys that `is_wanted` accepts.
 fn list(
     txn: &ReadTxn,
     prefix: &Bytes,
     from: &Bytes,
     keys_max: usize,
     is_wanted: fn(&[u8], i64) -> bool,
-) -> ReadResult<Value> {
+) -> ReadResult<Heads> {
     // The caller has the right to read the prefix, and nothing before it.
     let range = KeyRange { start: prefix.max(from).clone(), ..KeyRange::prefix(prefix) };
     let (mut heads, mut keys, mut answer_bytes, mut next) = (Vec::new(), 0, 0, None);
@@ -59,17 +60,17 @@ fn list(
             keys += 1;
             if is_wanted(key, pair.lease) {
                 answer_bytes += key.len() + HEAD_BYTES;
-                heads.push(json!({
-                    "key": BASE64_STANDARD.encode(key),
-                    "createRevision": pair.create_revision.to_string(),
-                    "modRevision": pair.mod_revision.to_string(),
-                    "version": pair.version.to_string(),
-                    "lease": (pair.lease != 0).then(|| pair.lease.to_string()),
-                    "valueBytes": pair.value_len,
-                }));
+                heads.push(Head {
+                    key: BASE64_STANDARD.encode(key),
+                    create_revision: pair.create_revision.to_string(),
+                    mod_revision: pair.mod_revision.to_string(),
+                    version: pair.version.to_string(),
+                    lease: (pair.lease != 0).then(|| pair.lease.to_string()),
+                    value_bytes: pair.value_len,
+                });
             }
             ControlFlow::Continue(())
         })?;
     }
-    Ok(json!({ "heads": heads, "next": next }))
+    Ok(Heads { heads, next })
 }

@@ -5,6 +5,7 @@
 
 mod heads;
 mod objects;
+mod responses;
 mod space;
 mod survey;
 
@@ -21,6 +22,7 @@ use daymark_core::messages::member_name;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_diagnostics::kubernetes::View;
 use daymark_net::{ConsoleOptions, ConsoleSource, Scan, UserView};
+use daymark_storage::mvcc::ReadTxn;
 use futures_util::future::{LocalBoxFuture, join_all};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -35,6 +37,7 @@ use daymark_diagnostics::health::finding::Finding;
 use daymark_diagnostics::health::report::Failure;
 use daymark_diagnostics::health::survey::Survey;
 use daymark_diagnostics::health::{self, Evidence, consumers};
+use responses::{Cluster, FindingRow, LastHour, Samples};
 use survey::Answer;
 
 /// How long the page waits for the report of another member.
@@ -76,15 +79,15 @@ impl Console {
     }
 
     /// The samples and the timeline of one member. A member before 0.4.0 has none.
-    async fn last_hour_of(&self, member_id: u64) -> Option<Value> {
+    async fn last_hour_of(&self, member_id: u64) -> Option<LastHour> {
         let shared = &self.reporter.shared;
         if member_id == shared.published.member_id {
-            return Some(shared.last_hour());
+            return serde_json::from_value(shared.last_hour()).ok();
         }
         let deadline = self.is_ready().then(|| Instant::now() + REPORT_TIMEOUT)?;
         let reply = ask_member(&shared.raft, member_id, &PeerRequest::LastHour, deadline).await;
         let Ok(PeerReply::Report(text)) = reply else { return None };
-        serde_json::from_str(&text).ok().filter(Value::is_object)
+        serde_json::from_str(&text).ok()
     }
 
     async fn ask(&self, member_id: u64) -> Answer {
@@ -135,11 +138,11 @@ impl ConsoleSource for Console {
                 && self.is_ready()
                 && !published.auth.load().is_enabled()
                 && let Some(own) = listed.iter().position(|it| it.id == published.member_id)
-                && let Ok(Value::String(page)) = answers[own].as_mut().map(|report| &mut report["diagnosis"])
+                && let Ok(report) = &mut answers[own]
             {
                 let mut more = Exposition::default();
                 metrics::bookmarks(published, &mut more);
-                page.push_str(&more.finish());
+                report.diagnosis.push_str(&more.finish());
             }
             let alarms = published.alarms.load();
             let members = listed.into_iter().zip(&answers).map(|(it, answer)| survey::member(it, answer, &alarms));
@@ -162,45 +165,36 @@ impl ConsoleSource for Console {
                 lag_time: consumers::LAG_TIME,
                 now_secs: unix_secs() as i64,
             };
-            let finding_json = |finding: &Finding| {
-                let mut json = finding.to_json();
-                json["member"] = finding.member_id.map(id_text).into();
-                json
-            };
-            let findings: Value = health::findings(&evidence, Vec::new()).iter().map(finding_json).collect();
+            let finding_row = |it: &Finding| FindingRow { member: it.member_id.map(id_text), finding: it.to_json() };
+            let findings = health::findings(&evidence, Vec::new()).iter().map(finding_row).collect();
             let members = survey.members.iter().zip(answers);
-            let members: Value = members.map(|(member, answer)| survey::member_json(&survey, member, answer)).collect();
+            let members = members.map(|(member, answer)| survey::member_row(&survey, member, answer)).collect();
             bookmarks.sort_by_key(|it| it.state() != State::Lost && !consumers::lags(it, consumers::LAG_TIME));
-            let bookmarks: Option<Value> =
-                count.map(|_| bookmarks.iter().take(BOOKMARKS_MAX).map(survey::bookmark_json).collect());
-            json!({
-                "id": id_text(published.cluster_id),
-                "self": id_text(published.member_id),
-                "members": members,
-                "findings": findings,
-                "bookmarks": bookmarks,
-                "bookmarkCount": count,
-                "showsTenants": tenants.is_some_and(|tenants| !tenants.is_empty()),
+            let bookmarks = count.map(|_| bookmarks.iter().take(BOOKMARKS_MAX).map(survey::bookmark_row).collect());
+            json!(Cluster {
+                id: id_text(published.cluster_id),
+                own_id: id_text(published.member_id),
+                members,
+                findings,
+                bookmarks,
+                bookmark_count: count,
+                shows_tenants: tenants.is_some_and(|tenants| !tenants.is_empty()),
             })
         })
     }
 
     fn samples(&self, is_root: bool) -> LocalBoxFuture<'_, Value> {
         Box::pin(async move {
-            let listed = self.reporter.shared.published.known_members();
+            let published = &self.reporter.shared.published;
+            let listed = published.known_members();
             let answers = join_all(listed.iter().map(|member| self.last_hour_of(member.id))).await;
-            let member = |(member, answer): (_, Option<Value>)| {
-                let mut json = answer.unwrap_or_else(|| json!({}));
-                json["name"] = member_name(member).into();
-                if let Some(happenings) = json["happenings"].as_array_mut().filter(|_| !is_root) {
-                    happenings.retain(|it| it["kind"] != "delete" && it["tenant"].is_null());
-                }
-                json
+            let member = |(member, answer): (_, Option<LastHour>)| {
+                let mut hour = LastHour { name: member_name(member), ..answer.unwrap_or_default() };
+                hour.happenings.retain(|it| is_root || (it.kind != "delete" && it.tenant.is_none()));
+                hour
             };
-            // This member's own figures stand at the top, too.
-            let mut json = self.reporter.shared.work.samples.to_json();
-            json["members"] = listed.iter().zip(answers).map(member).collect();
-            json
+            let own = self.last_hour_of(published.member_id).await.and_then(|hour| hour.table);
+            json!(Samples { own, members: listed.iter().zip(answers).map(member).collect() })
         })
     }
 
@@ -217,17 +211,20 @@ impl ConsoleSource for Console {
         };
         let Some(published) = published else { return Box::pin(async { Err(Error::TenantChanged) }) };
         let keyspace = published.keyspace.clone();
-        let scan = match scan {
-            Scan::Keys => heads::page,
-            Scan::Locks => heads::candidates,
-            Scan::Space => space::measure,
+        let read = move |keys: &ReadTxn| match scan {
+            Scan::Keys => heads::page(keys, &prefix, &from).map(|heads| json!(heads)),
+            Scan::Locks => heads::candidates(keys, &prefix, &from).map(|heads| json!(heads)),
+            Scan::Space => space::measure(keys, &prefix, &from).map(|space| json!(space)),
         };
-        Box::pin(self.pool.run(move |_| Ok(keyspace.read_current(|keys| scan(keys, &prefix, &from))?)))
+        Box::pin(self.pool.run(move |_| Ok(keyspace.read_current(read)?)))
     }
 
     fn describe(&self, [before, after]: [Bytes; 2], view: Option<View>) -> LocalBoxFuture<'_, Result<Value, Error>> {
         Box::pin(self.pool.run(move |_| {
-            Ok(view.map_or_else(|| objects::summary(&before, &after), |view| objects::in_full(&before, &after, view)))
+            Ok(match view {
+                Some(view) => json!(objects::in_full(&before, &after, view)),
+                None => json!(objects::summary(&before, &after)),
+            })
         }))
     }
 }

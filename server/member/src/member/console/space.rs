@@ -8,7 +8,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use daymark_storage::mvcc::{KeyRange, ReadResult, ReadTxn};
-use serde_json::{Value, json};
+
+use super::responses::{FolderSize, KeySize, Space};
 
 /// A call ends when it reaches one of these three limits: keys read, bytes of keys and values read, and bytes of the
 /// answer.
@@ -28,14 +29,8 @@ struct Folder {
     bytes: u64,
 }
 
-/// Measures the keys that start with `prefix`, beginning at the key `from`. Returns a JSON object with the following
-/// fields. The names of keys and folders in it are in base64.
-///
-/// - `keys`, `bytes`: the number of keys that this call has read, and their size including values.
-/// - `folders`: the same totals for each folder. A folder's name ends with the first slash after `prefix`.
-/// - `largest`: the largest keys, with their sizes.
-/// - `next`: the `from` for the next call, or null if all keys were read.
-pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Value> {
+/// Measures the keys that start with `prefix`, beginning at the key `from`.
+pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult<Space> {
     // The caller has the right to read the prefix, and nothing before it.
     let range = KeyRange { start: prefix.max(from).clone(), ..KeyRange::prefix(prefix) };
     let (mut folders, mut largest) = (Vec::<Folder>::new(), Vec::<(u64, Vec<u8>)>::new());
@@ -68,13 +63,13 @@ pub(super) fn measure(txn: &ReadTxn, prefix: &Bytes, from: &Bytes) -> ReadResult
         txn.for_each_head(&range, &mut |key, pair| visit(key, pair.value_len))?;
     }
     let folder =
-        |it: &Folder| json!({ "prefix": BASE64_STANDARD.encode(&it.prefix), "keys": it.keys, "bytes": it.bytes });
-    let key = |(bytes, key): &(u64, Vec<u8>)| json!({ "key": BASE64_STANDARD.encode(key), "bytes": bytes });
-    Ok(json!({
-        "keys": all.keys,
-        "bytes": all.bytes,
-        "folders": folders.iter().map(folder).collect::<Vec<_>>(),
-        "largest": largest.iter().map(key).collect::<Vec<_>>(),
-        "next": next,
-    }))
+        |it: &Folder| FolderSize { prefix: BASE64_STANDARD.encode(&it.prefix), keys: it.keys, bytes: it.bytes };
+    let key = |(bytes, key): &(u64, Vec<u8>)| KeySize { key: BASE64_STANDARD.encode(key), bytes: *bytes };
+    Ok(Space {
+        keys: all.keys,
+        bytes: all.bytes,
+        folders: folders.iter().map(folder).collect(),
+        largest: largest.iter().map(key).collect(),
+        next,
+    })
 }

@@ -10,13 +10,13 @@ use daymark_diagnostics::health::consumers::{self, LAG_TIME};
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_diagnostics::health::survey::{Member, Survey};
-use serde_json::{Value, json};
 
-use crate::member::report::id_text;
+use super::responses::{BookmarkRow, Lag, MemberRow};
+use crate::member::report::{StatusReport, id_text};
 use crate::services::maintenance::alarm_text;
 
 /// What asking a member has yielded: its report, or why there is none. `Err(None)`: it was not asked.
-pub(super) type Answer = Result<Value, Option<Failure>>;
+pub(super) type Answer = Result<StatusReport, Option<Failure>>;
 
 /// The member `listed` as the health rules see it. `alarms` are those of the cluster.
 pub(super) fn member(listed: pb::Member, answer: &Answer, alarms: &[pb::AlarmMember]) -> Member {
@@ -31,32 +31,29 @@ pub(super) fn member(listed: pb::Member, answer: &Answer, alarms: &[pb::AlarmMem
     Member { listed, has_served, report, peer_certificate_expiry: None }
 }
 
-fn read(member_id: u64, endpoint: String, report: &Value, alarms: &[pb::AlarmMember]) -> Report {
-    let number = |name: &str, radix| u64::from_str_radix(report[name].as_str()?, radix).ok();
-    let mut metrics = Metrics::parse(report["diagnosis"].as_str().unwrap_or_default());
-    for (field, metric) in [
-        ("quotaBytes", "etcd_server_quota_backend_bytes"),
-        ("freeBytes", "daymark_disk_free_bytes"),
-        ("reserveBytes", "daymark_disk_reserve_bytes"),
-        ("slowWatchers", "etcd_debugging_mvcc_slow_watcher_total"),
+fn read(member_id: u64, endpoint: String, report: &StatusReport, alarms: &[pb::AlarmMember]) -> Report {
+    let mut metrics = Metrics::parse(&report.diagnosis);
+    for (metric, value) in [
+        ("etcd_server_quota_backend_bytes", Some(report.quota_bytes as f64)),
+        ("daymark_disk_free_bytes", report.free_bytes.map(|bytes| bytes as f64)),
+        ("daymark_disk_reserve_bytes", report.reserve_bytes.map(|bytes| bytes as f64)),
+        ("etcd_debugging_mvcc_slow_watcher_total", Some(report.slow_watchers as f64)),
+        ("daymark_disk_writes_refused", Some(f64::from(report.refuses_writes))),
     ] {
-        report[field].as_f64().into_iter().for_each(|value| metrics.add(metric, &[], value));
+        value.into_iter().for_each(|value| metrics.add(metric, &[], value));
     }
-    metrics.add("daymark_disk_writes_refused", &[], f64::from(report["refusesWrites"] == true));
-    for certificate in report["certificates"].as_array().into_iter().flatten() {
-        if let Some((usage, end)) = certificate["use"].as_str().zip(certificate["expires"].as_f64()) {
-            metrics.add(EXPIRY, &[("use", usage)], end);
-        }
+    for certificate in &report.certificates {
+        metrics.add(EXPIRY, &[("use", &certificate.usage)], certificate.expires as f64);
     }
-    for id in report["connected"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+    for id in &report.connected {
         metrics.add("etcd_network_active_peers", &[("Remote", id)], 1.0);
     }
     let status = pb::StatusResponse {
         header: Some(pb::ResponseHeader { member_id, ..Default::default() }),
-        leader: number("leader", 16).unwrap_or(0),
-        raft_term: number("term", 10).unwrap_or(0),
-        raft_applied_index: number("appliedIndex", 10).unwrap_or(0),
-        db_size: report["dataBytes"].as_i64().unwrap_or(0),
+        leader: report.leader.as_ref().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or(0),
+        raft_term: report.term.parse().unwrap_or(0),
+        raft_applied_index: report.applied_index.parse().unwrap_or(0),
+        db_size: i64::try_from(report.data_bytes).unwrap_or(0),
         errors: alarms.iter().map(alarm_text).collect(),
         ..Default::default()
     };
@@ -65,32 +62,32 @@ fn read(member_id: u64, endpoint: String, report: &Value, alarms: &[pb::AlarmMem
 }
 
 /// A member for the page. `answer` is what it has said.
-pub(super) fn member_json(survey: &Survey, member: &Member, answer: Answer) -> Value {
-    json!({
-        "id": id_text(member.listed.id),
-        "name": member.label(),
-        "role": survey.role(member),
-        "state": survey.state(member),
-        "lagEntries": member.answer().and_then(|report| survey.lag(report)),
-        "peerUrls": member.listed.peer_ur_ls,
-        "clientUrls": member.listed.client_ur_ls,
-        "report": answer.ok(),
-    })
+pub(super) fn member_row(survey: &Survey, member: &Member, answer: Answer) -> MemberRow {
+    MemberRow {
+        id: id_text(member.listed.id),
+        name: member.label(),
+        role: survey.role(member),
+        state: survey.state(member),
+        lag_entries: member.answer().and_then(|report| survey.lag(report)),
+        peer_urls: member.listed.peer_ur_ls.clone(),
+        client_urls: member.listed.client_ur_ls.clone(),
+        report: answer.ok(),
+    }
 }
 
 /// A bookmark for the page.
-pub(super) fn bookmark_json(bookmark: &Bookmark) -> Value {
+pub(super) fn bookmark_row(bookmark: &Bookmark) -> BookmarkRow {
     let lag = bookmark.lag.unwrap_or_default();
-    json!({
-        "name": bookmark.name,
-        "id": bookmark.id.to_string(),
-        "owner": bookmark.owner,
-        "key": BASE64_STANDARD.encode(&bookmark.key),
-        "range_end": BASE64_STANDARD.encode(&bookmark.range_end),
-        "state": bookmark.state().as_str_name(),
-        "lostReason": bookmark.lost_reason,
-        "lag": { "revisions": lag.revisions, "bytes": lag.bytes, "seconds": lag.seconds },
-        "lagPercent": consumers::lag_percent(bookmark),
-        "lags": consumers::lags(bookmark, LAG_TIME),
-    })
+    BookmarkRow {
+        name: bookmark.name.clone(),
+        id: bookmark.id.to_string(),
+        owner: bookmark.owner.clone(),
+        key: BASE64_STANDARD.encode(&bookmark.key),
+        range_end: BASE64_STANDARD.encode(&bookmark.range_end),
+        state: bookmark.state().as_str_name(),
+        lost_reason: bookmark.lost_reason.clone(),
+        lag: Lag { revisions: lag.revisions, bytes: lag.bytes, seconds: lag.seconds },
+        lag_percent: consumers::lag_percent(bookmark),
+        lags: consumers::lags(bookmark, LAG_TIME),
+    }
 }

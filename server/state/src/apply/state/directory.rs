@@ -69,7 +69,7 @@ pub struct Directory {
     /// The id for a name and for whether the tenant is being filled.
     ids: BTreeMap<(String, bool), u64>,
     /// Whether the operator has allowed tenants without authentication in tenant zero.
-    is_unprotected: bool,
+    pub is_unprotected: bool,
     /// What has changed in the open write batch.
     pub changed: Changed,
 }

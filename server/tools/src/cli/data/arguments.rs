@@ -97,15 +97,6 @@ impl RangeArgs {
     }
 }
 
-/// The range that the fields `key` and `range_end` of a request name.
-pub(super) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
-    match range_end[..] {
-        [] => KeyRange::Key(key),
-        [0] => KeyRange::From(key),
-        _ => KeyRange::Between(key, range_end),
-    }
-}
-
 pub fn bytes(argument: &OsStr) -> Bytes {
     Bytes::copy_from_slice(argument.as_encoded_bytes())
 }

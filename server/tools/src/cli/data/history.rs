@@ -9,17 +9,16 @@ use clap::Args;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb::{Event, event::EventType};
 use daymark_core::text;
+use daymark_undo::times::{Moment, Second};
+use daymark_undo::{Backups, Store, Timeline, changes};
 
 use super::arguments::RangeArgs;
-use super::changes;
 use super::formats::lease_text;
 use super::printer::{self, Format};
 use super::session::Session;
-use super::stores::Store;
-use super::timeline::Timeline;
-use super::{revisions, values};
+use super::{past, revisions, values};
 use crate::backup::PastFlags;
-use crate::times::{Moment, Second};
+use crate::times::parse_second;
 
 #[derive(Args)]
 pub struct HistoryArgs {
@@ -29,7 +28,7 @@ pub struct HistoryArgs {
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
     /// Begin at this time: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
-    #[arg(long, value_name = "TIME", value_parser = Second::parse, conflicts_with = "rev")]
+    #[arg(long, value_name = "TIME", value_parser = parse_second, conflicts_with = "rev")]
     since: Option<Second>,
     /// Show the time of each change of a key, also in a pipe. A terminal, a range and --since always have it.
     #[arg(long)]
@@ -52,7 +51,7 @@ impl HistoryArgs {
         if self.keys.is_range() {
             session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
         }
-        let mut stores = Store::all(&session, &self.keys.wire()).await?;
+        let mut stores = past::stores(&session, &self.keys).await?;
         stores.retain(Store::meets_range);
         ensure!(!stores.is_empty(), "this part of the tenant has no keys of that range");
         ensure!(
@@ -60,20 +59,19 @@ impl HistoryArgs {
             "each part of this tenant has its own revisions: give --since, or a range within one part"
         );
         // Nothing is written, so a backup is refused only if it is known to be of another store.
-        let mut past = self.past.clone();
-        past.trust_backup = true;
+        let backups = self.past.backups().map(|backups| Backups { is_trusted: true, ..backups });
         for store in &stores {
             if (stores.len() > 1 || store.session.tenant() != session.tenant())
                 && session.printer.format == Format::Simple
             {
                 printer::write(format!("In {}:\n", store.name()).as_bytes())?;
             }
-            self.of_store(&Timeline::open(store, &past).await?).await?;
+            self.of_store(&session, &Timeline::open(store, backups.as_ref()).await?).await?;
         }
         Ok(())
     }
 
-    async fn of_store(&self, timeline: &Timeline<'_>) -> anyhow::Result<()> {
+    async fn of_store(&self, session: &Session, timeline: &Timeline<'_>) -> anyhow::Result<()> {
         let Timeline { store, now, .. } = *timeline;
         let wanted = self.rev.unwrap_or(1);
         ensure!(wanted <= now, "--rev {wanted} is in the future; the current revision is {now}");
@@ -84,18 +82,26 @@ impl HistoryArgs {
         };
         let base = if self.since.is_some() || self.keys.is_range() { (first - 1).max(1) } else { first };
         let oldest = timeline.known_until(base)?.map_or_else(|| timeline.known_from(base), Ok)?;
-        if oldest > first {
-            let remedy =
-                if self.past.is_given() { "The backup lacks it, too" } else { "--from reads it from a backup" };
-            errln!("The history before revision {oldest} is compacted. {remedy}.");
+        if oldest > first && self.past.is_given() {
+            errln!("Note: {}.", past::with_remedy(&timeline.beginning().await?));
+        } else if oldest > first {
+            errln!("The history before revision {oldest} is compacted. --from reads it from a backup.");
         }
         if !self.keys.is_range() {
-            return self.of_key(timeline, oldest, first).await;
+            return self.of_key(session, timeline, oldest, first).await;
         }
         // The store still has the changes of its oldest revision.
         let start = if self.past.is_given() { oldest + 1 } else { first.max(oldest) };
         let is_wanted = |key: &[u8]| store.has(key);
-        if !revisions::print(timeline, timeline.reader(start..=now, &is_wanted), self.limit, self.full).await? {
+        if !revisions::print(
+            timeline,
+            timeline.reader(start..=now, &is_wanted),
+            self.limit,
+            self.full,
+            session.printer.format,
+        )
+        .await?
+        {
             let time = if oldest > first { format!("since revision {oldest}") } else { "in that time".to_owned() };
             errln!("No key of this range has changed {time}.");
         }
@@ -103,7 +109,7 @@ impl HistoryArgs {
     }
 
     /// Prints the value that a key had at `oldest`, unless that is from before `--since`, and its later changes.
-    async fn of_key(&self, timeline: &Timeline<'_>, oldest: i64, first: i64) -> anyhow::Result<()> {
+    async fn of_key(&self, session: &Session, timeline: &Timeline<'_>, oldest: i64, first: i64) -> anyhow::Result<()> {
         let key = &timeline.store.range.0;
         let mut now = changes::read(&timeline.store.session, key, 0).await?;
         let last = now.kvs.pop().map_or(now.header.unwrap_or_default().revision, |pair| pair.mod_revision);
@@ -128,7 +134,7 @@ impl HistoryArgs {
                 waiting.push_back(event);
             }
             if self.limit.is_none() {
-                self.print_all(timeline, now.header, waiting.drain(..).collect()).await?;
+                self.print_all(session, timeline, now.header, waiting.drain(..).collect()).await?;
             }
             let Some(batch) = reader.next().await? else { break };
             if let Some((first, last)) = batch.gap.map(|gap| gap.into_inner()) {
@@ -137,16 +143,16 @@ impl HistoryArgs {
             events = batch.events;
         }
         ensure!(!is_empty, "the key {} has not existed since revision {oldest}", text::name(key));
-        self.print_all(timeline, now.header, waiting.into()).await
+        self.print_all(session, timeline, now.header, waiting.into()).await
     }
 
     async fn print_all(
         &self,
+        session: &Session,
         timeline: &Timeline<'_>,
         header: Option<pb::ResponseHeader>,
         events: Vec<Event>,
     ) -> anyhow::Result<()> {
-        let session = &timeline.store.session;
         let is_asked = self.times || self.since.is_some();
         let shows_times = session.printer.format == Format::Simple && (is_asked || std::io::stdout().is_terminal());
         let revisions = events.iter().filter(|_| shows_times).filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
@@ -208,6 +214,6 @@ async fn first_since(timeline: &Timeline<'_>, since: Second) -> anyhow::Result<i
             errln!("The revisions before {first} have no time. They may be later than {since}, too: see --rev.");
             first
         }
-        moment => moment.revision(since, "give --rev")? + 1,
+        moment => moment.revision(since).map_err(|why| anyhow::anyhow!("{why}; give --rev"))? + 1,
     })
 }

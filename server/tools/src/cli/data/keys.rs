@@ -10,14 +10,16 @@ use clap::{Args, ValueEnum};
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_client::kv::GetOptions;
+use daymark_undo::changes::key_range;
+use daymark_undo::times::{Moment, Second};
 
-use super::arguments::{RangeArgs, bytes, key_range, lease_id};
+use super::arguments::{RangeArgs, bytes, lease_id};
 use super::exit::Exit;
 use super::formats::Done;
 use super::go_strings::quote;
 use super::printer::{DecodeArgs, Format};
 use super::session::Session;
-use crate::times::{Moment, Second};
+use crate::times::parse_second;
 
 /// The time to press Ctrl-C after `del a b`, which deletes a range and not two keys.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
@@ -80,7 +82,7 @@ pub struct GetCommand {
     #[command(flatten)]
     query: GetArgs,
     /// Read the state at this time: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
-    #[arg(long, value_parser = Second::parse, conflicts_with = "rev")]
+    #[arg(long, value_parser = parse_second, conflicts_with = "rev")]
     time: Option<Second>,
     /// Print no keys.
     #[arg(long)]
@@ -152,8 +154,11 @@ impl GetCommand {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
         let (mut request, printer) = (self.query.request()?, session.printer.decoding(&self.decode)?);
         if let Some(time) = self.time {
-            request.revision =
-                session.in_time(Moment::find(&session.client, time)).await?.revision(time, "give --rev")?;
+            request.revision = session
+                .in_time(Moment::find(&session.client, time))
+                .await?
+                .revision(time)
+                .map_err(|why| anyhow::anyhow!("{why}; give --rev"))?;
         }
         ensure!(
             !self.print_value_only || printer.format == Format::Simple,

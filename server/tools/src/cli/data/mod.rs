@@ -6,18 +6,16 @@
 
 pub mod arguments;
 mod auth;
-mod changes;
 pub mod exit;
 pub mod formats;
 pub mod go_strings;
 mod history;
 mod keys;
 mod lease;
+mod past;
 pub mod printer;
 mod revisions;
 pub mod session;
-mod stores;
-mod timeline;
 mod txn;
 mod undo;
 mod values;
@@ -102,8 +100,8 @@ impl Command {
             Self::Get(Connected { own, .. }) => own.run(session).await,
             Self::Del(Connected { own, .. }) => own.run(session).await,
             Self::Watch(Connected { own, .. }) => own.run(session).await,
-            Self::History(Connected { own, .. }) => Box::pin(own.run(session)).await,
-            Self::Undo(Connected { own, .. }) => Box::pin(own.run(session)).await,
+            Self::History(Connected { own, .. }) => Box::pin(own.run(session)).await.map_err(past::explain),
+            Self::Undo(Connected { own, .. }) => Box::pin(own.run(session)).await.map_err(past::explain),
             Self::Txn(Connected { own, .. }) => own.run(session).await,
             Self::Lease(Connected { own, .. }) => own.run(session).await,
             Self::User(Connected { own, .. }) => own.run(session).await,

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use daymark_api::mvccpb::event::EventType;
 use daymark_core::text;
 use daymark_diagnostics::health::finding::count;
+use daymark_undo::times::Second;
+use daymark_undo::{Reader, Timeline};
 use serde_json::json;
 
 use super::printer::{self, Format};
-use super::timeline::{Reader, Timeline};
-use crate::times::Second;
 
 const KINDS: [&str; 3] = ["deleted", "created", "changed"];
 /// A line names this many keys of each kind.
@@ -34,6 +34,7 @@ pub async fn print(
     mut reader: Reader<'_>,
     limit: Option<u32>,
     names_all: bool,
+    format: Format,
 ) -> anyhow::Result<bool> {
     let mut waiting = VecDeque::<Row>::new();
     let mut has_any = false;
@@ -56,19 +57,19 @@ pub async fn print(
             has_any = true;
         }
         if limit.is_none() {
-            print_some(timeline, waiting.drain(..).collect(), names_all).await?;
+            print_some(timeline, waiting.drain(..).collect(), names_all, format).await?;
         }
     }
-    print_some(timeline, waiting.into(), names_all).await?;
+    print_some(timeline, waiting.into(), names_all, format).await?;
     Ok(has_any)
 }
 
-async fn print_some(timeline: &Timeline<'_>, rows: Vec<Row>, names_all: bool) -> anyhow::Result<()> {
+async fn print_some(timeline: &Timeline<'_>, rows: Vec<Row>, names_all: bool, format: Format) -> anyhow::Result<()> {
     let times = timeline.times(&rows.iter().map(|row| row.first).collect::<Vec<_>>()).await?;
     let store = timeline.store;
     let mut page = String::new();
     for (Row { first, last, keys }, time) in rows.iter().zip(times) {
-        if store.session.printer.format == Format::Json {
+        if format == Format::Json {
             let mut json = json!({ "revision": first, "time": time.map(Second::utc) });
             last.iter().for_each(|last| json["last_revision"] = json!(last));
             store.part.iter().for_each(|part| json["part"] = json!(part.name));

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytes::Bytes;
 use clap::Args;
-use daymark_client::{Client, ClientError, Config};
+use daymark_admin::Access;
+use daymark_client::{Client, ClientError};
 use daymark_core::error::Error as ServerError;
 use futures_util::future::LocalBoxFuture;
 use prost::Message;
@@ -14,7 +15,7 @@ use prost::Message;
 use super::exit::Exit;
 use super::printer::{Format, Printer};
 use crate::blocking::Background;
-use crate::client_flags::{Caller, ClientFlags, new_client, server_error};
+use crate::client_flags::{ClientFlags, server_error};
 
 /// The longest pause of etcdctl's dialect between two attempts to reach a member.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -70,9 +71,9 @@ impl SessionArgs {
         let logs_in = config.credentials.is_some();
         let printer = Printer::new(self.write_out, self.flags.is_hex());
         let outcome = Background::start()?.wait(async {
-            let client = new_client(config.clone(), caller)?;
-            let (flags, token) = (self.flags.clone(), caller.token.map(str::to_owned));
-            command(Session { client, timeout, printer, dialect, flags, config, token }).await
+            let access = Access::of(config, caller);
+            command(Session { client: access.client()?, timeout, printer, dialect, flags: self.flags.clone(), access })
+                .await
         });
         outcome.or_else(|error| match error.downcast::<ClientError>() {
             Ok(error) if dialect == Dialect::Daymark => Err(explain(&self.flags, error, who_may)),
@@ -158,14 +159,13 @@ pub struct Session {
     pub printer: Printer,
     pub dialect: Dialect,
     flags: ClientFlags,
-    config: Config,
-    token: Option<String>,
+    access: Access,
 }
 
 impl Session {
     /// The addresses of the members that this session calls.
     pub fn endpoints(&self) -> &[String] {
-        &self.config.endpoints
+        &self.access.config.endpoints
     }
 
     /// The connection flags of the command.
@@ -173,20 +173,15 @@ impl Session {
         &self.flags
     }
 
-    /// A session with the same credentials for `tenant` in the cell at `endpoints`. That may be a home or a part, so the
-    /// caller has to know which keys it owns.
-    pub fn in_cell(&self, endpoints: Vec<String>, tenant: &str) -> Result<Self, ClientError> {
-        let flags = self.flags.with_endpoints(endpoints.clone()).with_tenant(Some(tenant));
-        let config = Config { endpoints, ..self.config.clone() };
-        let client = new_client(config.clone(), Caller { token: self.token.as_deref(), tenant: Some(tenant) })?;
-        Ok(Self { client: client.as_host().aware_of_parts(), config, flags, token: self.token.clone(), ..*self })
+    /// The endpoints and credentials.
+    pub fn access(&self) -> &Access {
+        &self.access
     }
 
     /// A session with the same flags that calls only the member at `endpoint`.
     pub fn at(&self, endpoint: &str) -> Result<Self, ClientError> {
-        let config = Config { endpoints: vec![endpoint.to_owned()], ..self.config.clone() };
-        let client = new_client(config.clone(), Caller { token: self.token.as_deref(), tenant: self.flags.tenant() })?;
-        Ok(Self { client, config, flags: self.flags.clone(), token: self.token.clone(), ..*self })
+        let access = self.access.at(&[endpoint.to_owned()]);
+        Ok(Self { client: access.client()?, access, flags: self.flags.clone(), ..*self })
     }
 
     /// The tenant that the flags name.

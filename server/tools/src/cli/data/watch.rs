@@ -9,11 +9,12 @@ use clap::{Args, CommandFactory, Parser};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{ClientError, KeyRange};
+use daymark_undo::changes::key_range;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 
-use super::arguments::{WATCH_VARIABLES, bytes, key_range, with_plain_switches};
+use super::arguments::{WATCH_VARIABLES, bytes, with_plain_switches};
 use super::exit::Exit;
 use super::go_strings::{quote, words};
 use super::printer::DecodeArgs;

@@ -26,7 +26,7 @@ pub struct ApplyArgs {
     /// Only show what would change.
     #[arg(long)]
     dry_run: bool,
-    /// Delete unlisted tenants and their data. Keeps protected and Kamaji tenants, parts, and those that a fleet moved here.
+    /// Delete unlisted tenants and their data. Keeps protected and Kamaji tenants, parts, and those that were moved here.
     #[arg(long)]
     prune: bool,
     /// Allow tenants although the cluster has no authentication, so that anybody may use and delete all of them.
@@ -97,6 +97,7 @@ fn reason(reason: Reason) -> &'static str {
         Reason::Filling => "it is being filled",
         Reason::Protected => "the file lacks it, but it is protected",
         Reason::MovedByFleet => "the file lacks it, but the fleet has moved it here",
+        Reason::MovedHere => "the file lacks it, but it was moved here; `daymark tenant delete` deletes it",
         Reason::NotDescribed => "the file lacks it; --prune would delete it",
     }
 }

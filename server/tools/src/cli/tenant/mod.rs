@@ -286,7 +286,8 @@ impl TenantArgs {
             Command::Save { name, file } => {
                 let tenant = cluster.find(name).await?.tenant.unwrap_or_default();
                 let text = format!("saved tenant {name} at {}", file.display());
-                if !save::save_tenant(&cluster.runtime, &cluster.root, &cluster.endpoints, name, file).await? {
+                let Cluster { runtime, root, endpoints } = cluster;
+                if !save::save_tenant(runtime, root, endpoints, name, file, self.reach.reads_moved_copy()).await? {
                     errln!("{text}");
                     return Ok(());
                 }

@@ -14,7 +14,7 @@ const LEVELS = { election: 'warning', alarm: 'bad', repair: 'warning', delete: '
 /** The happenings of all `members` of `api/samples`, each once, the newest first. */
 export function happeningsOf(members) {
   // In a new cluster, only the winner of an election may know its own name yet.
-  const noted = members.flatMap(({ happenings = [] }) => happenings);
+  const noted = members.flatMap(({ happenings }) => happenings);
   const isNamedElsewhere = (it) => it.isUnnamed && noted.some((other) => other.term === it.term && !other.isUnnamed);
   const all = noted.filter((it) => !isNamedElsewhere(it)).sort((a, b) => a.time - b.time);
   const isAlike = (a, b) => a.text === b.text && a.revision === b.revision && Math.abs(a.time - b.time) <= SAME_SECONDS;

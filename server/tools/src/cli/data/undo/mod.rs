@@ -1,33 +1,18 @@
-//! `daymark undo`: takes back the changes that some revisions have made to a range, by writing new revisions.
-//!
-//! ```text
-//! flags -> `choice` -> `plan`, with `log`: what each key was before -> `apply` -> `controllers` -> `report`
-//! ```
-//!
-//! The command is an ordinary client, and stores nothing. A key that is as it was before needs no write, so a command
-//! that was killed is simply repeated. Each write is guarded by the revision at which the plan has seen its key.
+//! `daymark undo`: the flags and the output of `daymark_undo`.
 
-mod apply;
-mod choice;
-mod controllers;
-mod log;
-mod objects;
-mod plan;
 mod report;
 
-use anyhow::{Context, ensure};
-use clap::{ArgGroup, Args};
+use anyhow::ensure;
+use clap::{ArgGroup, Args, value_parser};
+use daymark_undo::times::Second;
+use daymark_undo::{Choice, Container, Options, Revisions, Undo};
 
 use super::arguments::RangeArgs;
+use super::past;
 use super::printer::Format;
 use super::session::Session;
-use super::stores::Store;
-use super::timeline::Timeline;
 use crate::backup::PastFlags;
-use choice::ChoiceFlags;
-use controllers::Revived;
-use objects::Container;
-use plan::{Plan, Request};
+use crate::times::parse_second;
 use report::Report;
 
 #[derive(Args)]
@@ -56,6 +41,9 @@ pub struct UndoArgs {
     /// Restore owners and their dependents even while kube-controller-manager runs. It may delete them again.
     #[arg(long)]
     ignore_controllers: bool,
+    /// Restore Kubernetes objects even if their encryption key or API version is no longer in use.
+    #[arg(long)]
+    allow_unreadable: bool,
     /// Also revert keys that have been changed again since.
     #[arg(long)]
     force: bool,
@@ -69,53 +57,68 @@ pub struct UndoArgs {
     past: PastFlags,
 }
 
+#[derive(Args)]
+#[command(group(ArgGroup::new("what").args(["revision", "since", "since_revision"])))]
+struct ChoiceFlags {
+    /// Take back this revision. Several are written as in 7,10-20. For a split tenant, repeat the flag with the name of
+    /// each part, as in big.pods=7,10-20.
+    #[arg(long, value_name = "REVISIONS", value_parser = named_revisions)]
+    revision: Vec<(Option<String>, Revisions)>,
+    /// Take back all changes from this time on: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
+    #[arg(long, value_name = "TIME", value_parser = parse_second)]
+    since: Option<Second>,
+    /// Take back all changes from this revision on.
+    #[arg(long, value_name = "REVISION", value_parser = value_parser!(i64).range(2..))]
+    since_revision: Option<i64>,
+    /// Keep the changes after this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_second, conflicts_with = "revision", requires = "what")]
+    until: Option<Second>,
+}
+
+fn named_revisions(text: &str) -> Result<(Option<String>, Revisions), &'static str> {
+    match text.split_once('=') {
+        Some((name, revisions)) => Ok((Some(name.to_owned()), Revisions::parse(revisions)?)),
+        None => Ok((None, Revisions::parse(text)?)),
+    }
+}
+
 impl UndoArgs {
     pub async fn run(&self, session: Session) -> anyhow::Result<()> {
         session.printer.refuse(&[Format::Fields, Format::Protobuf])?;
         ensure!(self.namespace.is_none() || self.keys.is_prefix(), "--namespace needs a prefix: /registry/ --prefix");
-        let namespace =
-            self.namespace.as_ref().map(|name| Container::namespace(&self.keys.start.to_string_lossy(), name));
-        let stores = Store::all(&session, &self.keys.wire()).await?;
-        let mut affected: Vec<_> = stores.iter().filter(|store| store.meets_range()).collect();
-        affected.sort_by_key(|store| namespace.as_ref().is_some_and(|namespace| !store.owns(&namespace.key())));
-        self.choice.check(&affected, session.tenant().unwrap_or_default())?;
-        let mut timelines = Vec::new();
-        for store in affected {
-            timelines.push(Timeline::open(store, &self.past).await?);
-        }
-        let request = Request { choice: &self.choice, namespace: namespace.as_ref(), is_forced: self.force };
-        let mut plans = request.plan(&timelines).await?;
+        let options = self.options();
+        let stores = past::stores(&session, &self.keys).await?;
+        let backups = self.past.backups();
+        let timelines = options.timelines(&stores, backups.as_ref()).await?;
+        let mut undo = Undo::plan(&stores, &timelines, &options).await?;
         if self.check {
-            return Report { flags: self, session: &session, plans: &plans }.check();
+            return Report { flags: self, session: &session, undo: &undo }.check();
         }
-        Box::pin(self.prepare(&stores, &plans)).await?;
-        let result = if self.apply { Box::pin(self.write(&mut plans)).await } else { Ok(()) };
-        let report = Report { flags: self, session: &session, plans: &plans };
+        let mut result = Ok(());
+        if self.apply {
+            result = undo.prepare().await?.write().await;
+        } else {
+            undo.preview().await?;
+        }
+        let report = Report { flags: self, session: &session, undo: &undo };
         // What has been written is told first, also if the rest has failed.
         let printed = report.print().await;
         if let Err(error) = result {
             errln!("The undo is not complete. The same command goes on where it has stopped. Do not compact before.");
-            return Err(error);
+            return Err(error.into());
         }
         if self.apply { report.outcome().and(printed) } else { printed }
     }
 
-    /// Checks all stores before the first one is written.
-    async fn prepare(&self, stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
-        for plan in plans {
-            match apply::check_room(&plan.timeline.store.session, &plan.steps).await {
-                Err(error) if !self.apply => errln!("Warning: {error}."),
-                room => room?,
-            }
-        }
-        Revived::of(plans).warn_of_orphans(stores, plans).await?;
-        if self.apply && !self.ignore_controllers { controllers::wait_for_stop(stores, plans).await } else { Ok(()) }
-    }
-
-    async fn write(&self, plans: &mut [Plan<'_>]) -> anyhow::Result<()> {
-        for plan in &mut *plans {
-            apply::run(&plan.timeline.store.session, &mut plan.steps, self.force).await?;
-        }
-        controllers::observe(plans).await.context("it is unknown whether the objects have stayed")
+    fn options(&self) -> Options {
+        let ChoiceFlags { ref revision, since, since_revision, until } = self.choice;
+        let mut options = Options::default();
+        options.choice = Choice { revision: revision.clone(), since, since_revision, until };
+        options.namespace =
+            self.namespace.as_ref().map(|name| Container::namespace(&self.keys.start.to_string_lossy(), name));
+        options.is_forced = self.force;
+        options.ignores_controllers = self.ignore_controllers;
+        options.allows_unreadable = self.allow_unreadable;
+        options
     }
 }

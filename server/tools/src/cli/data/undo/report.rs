@@ -5,14 +5,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use daymark_core::text;
 use daymark_diagnostics::health::finding::count;
+use daymark_undo::{Beginning, Fate, Phase, Plan, Revisions, Step, Undo};
 use serde_json::json;
 
 use super::UndoArgs;
-use super::choice::Revisions;
-use super::controllers::STOP;
-use super::log::Beginning;
-use super::objects::Phase;
-use super::plan::{Fate, Plan, Step};
+use crate::cli::data::past::STOP;
 use crate::cli::data::printer::{self, Format};
 use crate::cli::data::session::Session;
 use crate::cli::data::values;
@@ -22,7 +19,7 @@ const KEYS_MAX: usize = 20;
 const LINES_MAX: usize = 12;
 
 /// The kinds of steps: the name in JSON, and the words before and after the write.
-const KINDS: [[&str; 3]; 13] = [
+const KINDS: [[&str; 3]; 14] = [
     ["restore", "would come back", "came back"],
     ["revert", "would get the earlier value", "got the earlier value"],
     ["delete", "would be deleted", "got deleted"],
@@ -44,56 +41,48 @@ const KINDS: [[&str; 3]; 13] = [
     ],
     ["terminating", "already being deleted before, would be left", "already being deleted before, left"],
     ["deleted_again", "", "restored, but DELETED AGAIN by Kubernetes"],
+    [
+        "unreadable",
+        "that the API server may be unable to read, would be left",
+        "that the API server may be unable to read, left",
+    ],
 ];
 
 pub struct Report<'a> {
     pub flags: &'a UndoArgs,
     pub session: &'a Session,
-    pub plans: &'a [Plan<'a>],
+    pub undo: &'a Undo<'a>,
 }
 
 impl Report<'_> {
     fn steps(&self) -> impl Iterator<Item = &Step> {
-        self.plans.iter().flat_map(|plan| &plan.steps)
+        self.undo.steps()
     }
 
     /// After `--apply`: fails unless the whole job is done.
     pub fn outcome(&self) -> anyhow::Result<()> {
         let lost = self.steps().filter(|step| step.fate == Fate::DeletedAgain).count();
         ensure!(lost == 0, "{lost} of the objects were deleted again. {}. {STOP}", self.force_advice());
-        let is_left = |step: &&Step| match step.fate {
-            // A kubelet that repeats an Event creates it again, under the same name.
-            Fate::ChangedLater(_) | Fate::LeaseEnded if step.is_of("events") => false,
-            Fate::ChangedLater(_) | Fate::TooLarge | Fate::Forbidden | Fate::Terminating | Fate::DeletedAgain => true,
-            Fate::LeaseEnded => step.now.is_some(),
-            Fate::Due | Fate::Written(_) | Fate::Same | Fate::Transient => false,
-        };
-        let left = self.steps().filter(is_left).count();
+        let left = self.undo.left().count();
         ensure!(left == 0, "not all keys are back: {left} are left as they are, see above");
-        ensure!(self.steps().any(|step| matches!(step.fate, Fate::Written(_) | Fate::Same)), "nothing was restored");
+        ensure!(self.undo.has_any_key_back(), "nothing was restored");
         Ok(())
     }
 
     /// For `--check`: prints the keys that are missing, replaced or not undone, and fails if there are any.
     pub fn check(&self) -> anyhow::Result<()> {
-        let is_expected = |step: &&Step| !matches!(step.fate, Fate::LeaseEnded | Fate::Terminating | Fate::Transient);
-        let expected = self.steps().filter(is_expected).count();
+        let expected = self.undo.expected().count();
         ensure!(expected > 0, "there is nothing to check. {}", self.nothing_found());
-        let is_lost = |step: &&Step| {
-            // A selection without an end also has what controllers have written since the undo.
-            let is_not_undone = step.fate == Fate::Due && (!step.is_object() || self.flags.choice.has_end());
-            step.is_missing() || is_not_undone || (step.is_replaced() == Some(true) && !step.is_of("events"))
-        };
-        let missing: Vec<_> = self.steps().filter(is_expected).filter(is_lost).collect();
-        for step in self.steps().filter(is_expected).filter(|step| step.is_replaced().is_none()) {
+        let missing: Vec<_> = self.undo.missing().collect();
+        for step in self.undo.expected().filter(|step| step.is_replaced().is_none()) {
             errln!("Warning: {} is encrypted and has changed, so it may be a new object.", text::name(&step.key));
         }
         let printed = if self.session.printer.format == Format::Json {
-            self.session.printer.print_json(json!({ "checked": expected, "missing": encoded(missing.iter().copied()) }))
+            self.print_json(json!({ "checked": expected, "missing": encoded(missing.iter().copied()) }))
         } else {
             let mut page = format!("{} checked, {} missing.\n", count(expected as u64, "key"), missing.len());
             page.extend(missing.iter().map(|step| format!("  {}\n", text::name(&step.key))));
-            printer::write(page.as_bytes())
+            printer::write((page + &self.earlier_advice()).as_bytes())
         };
         ensure!(missing.is_empty(), "not all keys are back. {}", self.force_advice());
         printed
@@ -122,6 +111,7 @@ impl Report<'_> {
             Fate::Transient => 10,
             Fate::Terminating => 11,
             Fate::DeletedAgain => 12,
+            Fate::Unreadable => 13,
         }
     }
 
@@ -132,12 +122,16 @@ impl Report<'_> {
             let name = self.part_name(plan).map(|name| format!("{name}="));
             Some(format!("{}{revisions}", name.unwrap_or_default()))
         };
-        self.plans.iter().filter_map(value).collect()
+        self.undo.plans().iter().filter_map(value).collect()
     }
 
     /// The name of the plan's store, unless that is simply the one that the user has named.
     fn part_name<'a>(&self, plan: &Plan<'a>) -> Option<&'a str> {
-        plan.timeline.store.session.tenant().filter(|name| self.plans.len() > 1 || Some(*name) != self.session.tenant())
+        plan.timeline
+            .store
+            .session
+            .tenant()
+            .filter(|name| self.undo.plans().len() > 1 || Some(*name) != self.session.tenant())
     }
 
     fn chosen(&self) -> Vec<String> {
@@ -163,10 +157,10 @@ impl Report<'_> {
             if self.steps().any(|step| step.fate == Fate::Due && step.revives()) {
                 errln!("{STOP}.");
             }
-            return self.session.printer.print_json(json);
+            return self.print_json(json);
         }
         let mut page = String::new();
-        for plan in self.plans {
+        for plan in self.undo.plans() {
             page += &self.heading(plan).await;
         }
         if self.steps().next().is_none() {
@@ -187,7 +181,7 @@ impl Report<'_> {
                 page += &format!("  and {} more; --full shows them\n", steps.len() - shown);
             }
         }
-        printer::write((page + &self.advice()).as_bytes())
+        printer::write((page + &self.advice() + &self.earlier_advice()).as_bytes())
     }
 
     fn nothing_found(&self) -> &'static str {
@@ -243,16 +237,65 @@ impl Report<'_> {
         line + "\n" + &values::styled(lines).lines().map(|line| format!("  {line}\n")).collect::<String>()
     }
 
-    /// The next commands. They name their cluster and revisions, so they mean the same wherever and whenever they run.
-    fn advice(&self) -> String {
-        let UndoArgs { keys, namespace, force, apply, past, ignore_controllers, .. } = self.flags;
-        let command = |revisions: Vec<String>, more: &str, action: &str| {
-            let connection = self.session.flags().words();
-            let flags = format!("--revision {}{more}{connection} {action}", revisions.join(" --revision "));
-            format!("  daymark undo {}\n", keys.words(&flags))
-        };
+    fn deleted_before(&self) -> impl Iterator<Item = &(bytes::Bytes, i64)> {
+        self.undo.plans().iter().flat_map(|plan| &plan.deleted_before)
+    }
+
+    fn print_json(&self, mut json: serde_json::Value) -> anyhow::Result<()> {
+        json["deleted_before"] = self.deleted_before().map(|(key, _)| BASE64_STANDARD.encode(key)).collect();
+        if self.deleted_before().next().is_some() {
+            errln!("{}", self.earlier_advice().trim());
+        }
+        self.session.printer.print_json(json)
+    }
+
+    /// Names the objects that were deleted just before their container, and the command that includes them.
+    fn earlier_advice(&self) -> String {
+        let number = self.deleted_before().count();
+        if number == 0 {
+            return String::new();
+        }
+        let shown = if self.flags.full { number } else { number.min(KEYS_MAX) };
+        let objects = count(number as u64, "object");
+        let mut advice = format!("\nNOT INCLUDED: {objects} deleted just before the Namespace or definition:\n");
+        advice.extend(
+            self.deleted_before().take(shown).map(|(key, at)| format!("  {}, in revision {at}\n", text::name(key))),
+        );
+        if shown < number {
+            advice += &format!("  and {} more; --full shows them\n", number - shown);
+        }
+        // Once the rest is back, controllers change it, and another undo of it would fail.
+        let is_pending = self.steps().any(|step| step.fate == Fate::Due && step.is_missing());
+        let revisions = self.revisions(|plan| {
+            let earlier = Revisions::of(plan.deleted_before.iter().map(|(_, at)| *at..=*at).collect());
+            if is_pending { earlier.with(&plan.chosen) } else { earlier }
+        });
+        advice + "`kubectl delete -f` deletes in that order. To include them, run:\n" + &self.applying(&revisions)
+    }
+
+    /// A command that names its cluster and revisions, so it means the same wherever and whenever it runs.
+    fn command(&self, revisions: &[String], selection: &str, switches: &str) -> String {
+        let connection = self.session.flags().words();
+        let flags = format!("--revision {}{selection}{connection}{switches} --apply", revisions.join(" --revision "));
+        format!("  daymark undo {}\n", self.flags.keys.words(&flags))
+    }
+
+    /// The command that undoes `revisions` with the other flags of this one.
+    fn applying(&self, revisions: &[String]) -> String {
+        let UndoArgs { namespace, force, past, ignore_controllers, allow_unreadable, .. } = self.flags;
         let namespace = namespace.as_ref().map(|name| format!(" --namespace {}", text::shell_word(name)));
+        let switches = [
+            force.then_some(" --force"),
+            ignore_controllers.then_some(" --ignore-controllers"),
+            allow_unreadable.then_some(" --allow-unreadable"),
+        ];
         let selection = namespace.unwrap_or_default() + &past.words();
+        self.command(revisions, &selection, &String::from_iter(switches.into_iter().flatten()))
+    }
+
+    /// What to do next.
+    fn advice(&self) -> String {
+        let UndoArgs { force, apply, past, .. } = self.flags;
         let mut advice = String::new();
         if !force && self.steps().any(|step| matches!(step.fate, Fate::ChangedLater(_))) {
             advice += "\nWith --force, the keys that were changed afterwards lose those changes, too.\n";
@@ -267,18 +310,16 @@ impl Report<'_> {
         }
         if !apply && self.steps().any(|step| step.fate == Fate::Due) {
             advice.extend(revived().next().map(|_| format!("\n{STOP}.\n")));
-            let switches = [force.then_some("--force "), ignore_controllers.then_some("--ignore-controllers ")];
-            let action: String = switches.into_iter().flatten().chain(["--apply"]).collect();
             let access = if past.is_given() { " with the same flags for access to the backup" } else { "" };
             advice += &format!("\nNothing was written. To do this, run{access}:\n");
-            advice += &command(self.chosen(), &selection, &action);
+            advice += &self.applying(&self.chosen());
         }
         if *apply && revived().next().is_some() {
             advice += "\nStart kube-controller-manager, or restart it if it was running. A minute later, repeat this \
                        command with --check in place of --apply.\n";
         }
         if !self.written().is_empty() {
-            advice += &format!("\nTo take this back:\n{}", command(self.written(), "", "--apply"));
+            advice += &format!("\nTo take this back:\n{}", self.command(&self.written(), "", ""));
         }
         if self.steps().any(|step| step.fate == Fate::Written(0)) {
             advice +=

@@ -1,4 +1,4 @@
-//! Decides which changes of each key `daymark undo` takes back. Nothing here does input or output.
+//! Decides which changes of each key an undo takes back. Nothing here does input or output.
 //!
 //! For plain keys, those are the chosen revisions. But Kubernetes deletes in several steps, and a state from between
 //! them would be deleted again. So a *deletion* is taken back as a whole, from the change that set `deletionTimestamp`.
@@ -19,9 +19,9 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use daymark_api::mvccpb::event::EventType;
 
-use super::choice::Revisions;
-use super::objects::{Container, Phase};
-use crate::cli::data::timeline::Batch;
+use crate::choice::Revisions;
+use crate::objects::{Container, Phase};
+use crate::timeline::Batch;
 
 /// One change of a key, without its value.
 #[derive(Copy, Clone)]
@@ -92,6 +92,14 @@ impl Log {
     /// The revision of the first change of `key`, if that is a step of a deletion.
     pub fn first_deleting_revision(&self, key: &[u8]) -> Option<i64> {
         self.changes(key).first().filter(|change| is_deleting(change)).map(|change| change.revision)
+    }
+
+    /// The keys whose last change up to `last` is a step of their deletion, each with its revision if that is known.
+    pub fn deleted_until(&self, last: i64) -> impl Iterator<Item = (&Bytes, i64)> {
+        self.keys.iter().filter_map(move |(key, changes)| {
+            let revision = changes.iter().rfind(|it| it.revision <= last).filter(|it| is_deleting(it))?.revision;
+            self.gaps.iter().all(|gap| !gap.contains(&revision)).then_some((key, revision))
+        })
     }
 
     /// The deletions of `container`, oldest first. It had the phase `before` when the log began. A deletion that is

@@ -1,19 +1,18 @@
-//! Reads the past changes of a key range, for `daymark history` and `daymark undo`. Reads at earlier revisions cannot look
+//! Reads the past changes of a key range, for a history or an undo. Reads at earlier revisions cannot look
 //! behind a delete, so the changes come from a watch that starts in the past. This uses only etcd's API.
 
 use std::time::Duration;
 
-use anyhow::bail;
 use bytes::Bytes;
+use daymark_admin::source::is_compacted;
+use daymark_admin::{Result, fail};
 use daymark_api::etcdserverpb as pb;
 use daymark_api::mvccpb::{Event, KeyValue};
-use daymark_client::ClientError;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
+use daymark_client::{ClientError, KeyRange};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::arguments::key_range;
-use super::session::Session;
-use crate::source::is_compacted;
+use crate::session::Session;
 
 /// How long a watch may be silent until it is asked whether it is complete.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,6 +23,15 @@ const READS_MAX: usize = 2;
 
 /// The fields `key` and `range_end` of a request.
 pub type WireRange = (Bytes, Bytes);
+
+/// The range that the fields `key` and `range_end` of a request name.
+pub fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
+    match range_end[..] {
+        [] => KeyRange::Key(key),
+        [0] => KeyRange::From(key),
+        _ => KeyRange::Between(key, range_end),
+    }
+}
 
 /// Reads one key at `revision`; 0 is the current one.
 pub async fn read(session: &Session, key: &Bytes, revision: i64) -> Result<pb::RangeResponse, ClientError> {
@@ -104,7 +112,7 @@ impl<'a> Changes<'a> {
     }
 
     /// The changes of the next few revisions. Each has its `kv`.
-    pub async fn next(&mut self) -> anyhow::Result<Option<Vec<Event>>> {
+    pub async fn next(&mut self) -> Result<Option<Vec<Event>>> {
         let mut found = Vec::new();
         while found.is_empty() && self.received < self.last {
             let Ok(update) = tokio::time::timeout(PROGRESS_INTERVAL, self.watcher.next()).await else {
@@ -121,7 +129,7 @@ impl<'a> Changes<'a> {
                     found.extend(events.into_iter().filter(is_wanted));
                 }
                 Some(Update::Progress(_)) => {}
-                None => bail!("the server has canceled the watch of the history"),
+                None => fail!(Unavailable, "the server has canceled the watch of the history"),
             }
             self.received = self.received.max(self.watcher.next_revision() - 1);
         }

@@ -1,94 +1,103 @@
-//! The flags of `daymark undo` that say what to take back, and the revisions that they stand for in each store.
+//! [`Choice`] says what to take back, and finds the revisions that this stands for in each store.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use anyhow::{bail, ensure};
-use clap::{ArgGroup, Args, value_parser};
+use daymark_admin::{Error, ErrorKind, Remedy, Result, require};
 
-use crate::cli::data::stores::Store;
-use crate::cli::data::timeline::Timeline;
+use crate::event::Event;
+use crate::stores::Store;
+use crate::timeline::Timeline;
 use crate::times::{Moment, Second};
 
-#[derive(Args)]
-#[command(group(ArgGroup::new("what").args(["revision", "since", "since_revision"])))]
-pub struct ChoiceFlags {
-    /// Take back this revision. Several are written as in 7,10-20. For a split tenant, repeat the flag with the name of
-    /// each part, as in big.pods=7,10-20.
-    #[arg(long, value_name = "REVISIONS", value_parser = named_revisions)]
-    revision: Vec<(Option<String>, Revisions)>,
-    /// Take back all changes from this time on: 10m (ago), 14:05, "2026-03-01 14:05" or 2026-03-01T14:05:00Z.
-    #[arg(long, value_name = "TIME", value_parser = Second::parse)]
-    since: Option<Second>,
-    /// Take back all changes from this revision on.
-    #[arg(long, value_name = "REVISION", value_parser = value_parser!(i64).range(2..))]
-    since_revision: Option<i64>,
-    /// Keep the changes after this time.
-    #[arg(long, value_name = "TIME", value_parser = Second::parse, conflicts_with = "revision", requires = "what")]
-    until: Option<Second>,
+/// The changes to take back. The first of `revision`, `since` and `since_revision` that is set decides.
+#[derive(Clone, Default)]
+pub struct Choice {
+    /// These revisions. In a split tenant, each entry names its part.
+    pub revision: Vec<(Option<String>, Revisions)>,
+    /// All changes from this time on.
+    pub since: Option<Second>,
+    /// All changes from this revision on.
+    pub since_revision: Option<i64>,
+    /// The changes after this time are kept.
+    pub until: Option<Second>,
 }
 
-fn named_revisions(text: &str) -> Result<(Option<String>, Revisions), &'static str> {
-    match text.split_once('=') {
-        Some((name, revisions)) => Ok((Some(name.to_owned()), Revisions::parse(revisions)?)),
-        None => Ok((None, Revisions::parse(text)?)),
-    }
-}
-
-impl ChoiceFlags {
-    /// Whether the flags select the same changes whenever the command is repeated.
+impl Choice {
+    /// Whether this selects the same changes whenever the undo is repeated.
     pub fn has_end(&self) -> bool {
         !self.revision.is_empty() || self.until.is_some()
     }
 
     /// Fails if it is unclear to which of `stores` a revision belongs. `tenant` is the one that the user has named.
-    pub fn check(&self, stores: &[&Store], tenant: &str) -> anyhow::Result<()> {
+    pub(crate) fn check(&self, stores: &[&Store], tenant: &str) -> Result<()> {
         for name in self.revision.iter().filter_map(|(name, _)| name.as_deref()) {
-            ensure!(stores.iter().any(|store| store.name() == name), "--revision: {name:?} has no keys of this range");
+            require!(
+                stores.iter().any(|store| store.name() == name),
+                InvalidArgument,
+                "{name:?} has no keys of this range"
+            );
         }
         let has_bare_revision = self.since_revision.is_some() || self.revision.iter().any(|(name, _)| name.is_none());
         match stores.iter().map(|store| store.name()).find(|name| *name != tenant) {
-            Some(part) if has_bare_revision => bail!(
-                "each part of {tenant} has its own revisions: give --since, or --revision PART=REVISIONS for each part, \
-                 or use --tenant {part} for that part alone"
-            ),
+            Some(part) if has_bare_revision => {
+                let message = format!("each part of {tenant} has its own revisions");
+                Err(Error::new(ErrorKind::TenantSplit, message)
+                    .with_remedy(Remedy::NamePartRevisions)
+                    .with_tenant(Some(part)))
+            }
             _ => Ok(()),
         }
     }
 
-    /// The revisions that the flags name in one store. They end no later than the present one. `None` leaves it to the
-    /// deletion of the Namespace, if the command `has_namespace`.
-    pub async fn revisions(
+    /// The revisions that this names in one store. They end no later than the present one. `None` leaves it to the
+    /// deletion of the Namespace, if the undo `has_namespace`.
+    pub(crate) async fn revisions(
         &self,
         timeline: &Timeline<'_>,
         home: Option<&Timeline<'_>>,
         has_namespace: bool,
-    ) -> anyhow::Result<Option<Revisions>> {
+    ) -> Result<Option<Revisions>> {
         let now = timeline.now;
         if !self.revision.is_empty() {
             let own =
                 self.revision.iter().filter(|(name, _)| name.as_ref().is_none_or(|it| it == timeline.store.name()));
             let given = Revisions::of(own.flat_map(|(_, revisions)| revisions.0.clone()).collect());
-            ensure!(given.last() <= now, "revision {} is in the future; the current one is {now}", given.last());
+            require!(
+                given.last() <= now,
+                InvalidArgument,
+                "revision {} is in the future; the current one is {now}",
+                given.last()
+            );
             return Ok(Some(given));
         }
-        ensure!(self.until.is_none() || self.since <= self.until, "--until is before --since");
+        require!(
+            self.until.is_none() || self.since <= self.until,
+            InvalidArgument,
+            "the end of the chosen time is before its beginning"
+        );
         let first = match (self.since, self.since_revision) {
             (Some(since), _) => match revision_at(timeline, home, Second(since.0 - 1)).await? {
                 Ok(revision) => revision + 1,
                 Err(why) if has_namespace && self.until.is_none() && timeline.known_from(1)? == timeline.oldest() => {
-                    errln!("Warning: {why}. Only a deletion of the whole Namespace can be undone.");
+                    timeline.report(Event::OnlyDeletion(why));
                     return Ok(None);
                 }
-                Err(why) if has_namespace => bail!("{why}. To restore a deleted Namespace, leave out the time"),
-                Err(why) => bail!(why),
+                Err(why) if has_namespace => {
+                    return Err(why.context("to restore a deleted Namespace, leave out the time"));
+                }
+                Err(why) => return Err(why),
             },
             (None, Some(first)) => first,
             (None, None) => return Ok(None),
         };
-        ensure!(first <= now || self.since.is_some(), "revision {first} is in the future; the current one is {now}");
+        require!(
+            first <= now || self.since.is_some(),
+            InvalidArgument,
+            "revision {first} is in the future; the current one is {now}"
+        );
         let last = match self.until {
-            Some(until) => revision_at(timeline, home, until).await?.map_err(anyhow::Error::msg)?.min(now),
+            Some(until) => revision_at(timeline, home, until).await??.min(now),
             None => now,
         };
         Ok(Some(Revisions::of(vec![first..=last])))
@@ -96,7 +105,7 @@ impl ChoiceFlags {
 }
 
 /// What a store knows about the end of `second`. Before its split, a part had the revisions of its `home`.
-pub async fn moment(timeline: &Timeline<'_>, home: Option<&Timeline<'_>>, second: Second) -> anyhow::Result<Moment> {
+pub async fn moment(timeline: &Timeline<'_>, home: Option<&Timeline<'_>>, second: Second) -> Result<Moment> {
     let own = timeline.moment(second).await?;
     if let (Moment::Untimed(first), Some(home)) = (&own, before_split(timeline, home, second))
         && let Moment::At(revision) = home.moment(second).await?
@@ -123,7 +132,7 @@ pub fn recorded_at(
     home: Option<&Timeline<'_>>,
     second: Second,
     moment: &Moment,
-) -> anyhow::Result<Option<RangeInclusive<i64>>> {
+) -> Result<Option<RangeInclusive<i64>>> {
     let (Moment::Untimed(first), Some(home)) = (moment, before_split(timeline, home, second)) else {
         return timeline.recorded_at(second);
     };
@@ -132,11 +141,7 @@ pub fn recorded_at(
 }
 
 /// The revision at the end of `second`, or why that is unknown.
-async fn revision_at(
-    timeline: &Timeline<'_>,
-    home: Option<&Timeline<'_>>,
-    second: Second,
-) -> anyhow::Result<Result<i64, String>> {
+async fn revision_at(timeline: &Timeline<'_>, home: Option<&Timeline<'_>>, second: Second) -> Result<Result<i64>> {
     let moment = moment(timeline, home, second).await?;
     if let Moment::At(revision) = moment {
         return Ok(Ok(revision));
@@ -144,31 +149,28 @@ async fn revision_at(
     let time = Second(second.0 + 1);
     Ok(match (recorded_at(timeline, home, second, &moment)?.map(RangeInclusive::into_inner), moment) {
         (Some((first, last)), _) if first == last => {
-            errln!("Warning: a backup knows times only to a few seconds. Check the keys, or give --revision.");
+            timeline.report(Event::InexactTime);
             Ok(first)
         }
-        (Some((first, _)), _) => Err(format!("no backup was running at {time}; {}", offer(first))),
+        (Some((first, _)), _) => Err(only_state(first, format!("no backup was running at {time}"))),
         (None, Moment::Compacted(_)) => Err(match timeline.snapshot_revision()? {
-            Some(revision) => format!("{time} is compacted, and a snapshot has no times; {}", offer(revision)),
-            None => format!("{time} is too early: {}", timeline.beginning().await?),
+            Some(revision) => only_state(revision, format!("{time} is compacted, and a snapshot has no times")),
+            None => timeline.beginning().await?.context(format!("{time} is too early")),
         }),
-        (None, moment) => moment
-            .revision(time, "name revisions, or give --from with a backup that covers that time")
-            .map_err(|why| why.to_string()),
+        (None, moment) => moment.revision(time).map_err(|why| why.with_remedy(Remedy::NameRevisions)),
     })
 }
 
 /// Why only all of a gap can be undone, and how.
-pub fn gap_advice(gap: &RangeInclusive<i64>) -> String {
+pub fn partial_gap(gap: &RangeInclusive<i64>) -> Error {
     let (first, last) = gap.clone().into_inner();
-    format!(
-        "the revisions {first} to {last} are compacted and in no backup, so they can only be undone together; {}",
-        offer(first - 1)
-    )
+    let why = "are compacted and in no backup, so they can only be undone together";
+    only_state(first - 1, format!("the revisions {first} to {last} {why}"))
 }
 
-fn offer(saved_revision: i64) -> String {
-    format!("--since-revision {} returns the range to the last state that was saved before", saved_revision + 1)
+/// An error that offers the state of `saved_revision` instead.
+fn only_state(saved_revision: i64, why: String) -> Error {
+    Error::new(ErrorKind::NotBackedUp, why).with_remedy(Remedy::UndoSince(saved_revision + 1))
 }
 
 /// A set of revisions: ascending spans that neither overlap nor touch.
@@ -176,7 +178,8 @@ fn offer(saved_revision: i64) -> String {
 pub struct Revisions(Vec<RangeInclusive<i64>>);
 
 impl Revisions {
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    /// Reads a list such as `7,10-20`.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
         let span = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (first, last) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
@@ -210,6 +213,13 @@ impl Revisions {
         self.0.last().map_or(0, |span| *span.end())
     }
 
+    /// These and `others`.
+    #[must_use]
+    pub fn with(&self, others: &Self) -> Self {
+        Self::of([&self.0[..], &others.0].concat())
+    }
+
+    /// Whether `revision` is among them.
     pub fn has(&self, revision: i64) -> bool {
         self.meets(revision..=revision)
     }
@@ -227,7 +237,7 @@ impl Revisions {
 }
 
 impl fmt::Display for Revisions {
-    /// As the flag takes them.
+    /// As [`Revisions::parse`] reads them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |span: &RangeInclusive<i64>| match span.start() == span.end() {
             true => span.start().to_string(),

@@ -1,21 +1,22 @@
-//! Finds what `daymark undo` has to write. It reads the changes of the range from the first chosen revision until now,
+//! Finds what an undo has to write. It reads the changes of the range from the first chosen revision until now,
 //! and from further back if a deletion of Kubernetes began earlier. `log` says which of them to take back. For each such
 //! key, it then reads the state before the first one, and the present state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
+use daymark_admin::source::granted_ttls;
+use daymark_admin::{Context, Remedy, Result};
 use daymark_api::mvccpb::KeyValue;
 use daymark_core::text;
-use daymark_diagnostics::health::finding::count;
 
-use super::choice::{self, ChoiceFlags, Revisions};
-use super::log::{Beginning, Deletion, Log, Trace};
-use super::objects::{self, Container, Phase, Relations};
-use crate::cli::data::changes;
-use crate::cli::data::timeline::Timeline;
-use crate::source::granted_ttls;
+use crate::changes;
+use crate::choice::{self, Choice, Revisions};
+use crate::event::Event;
+use crate::log::{Beginning, Deletion, Log, Trace};
+use crate::objects::{self, Container, Phase, Relations};
+use crate::stores::Store;
+use crate::timeline::{Backups, Timeline};
 use crate::times::{Moment, Second};
 
 /// The undo in one store.
@@ -26,6 +27,8 @@ pub struct Plan<'a> {
     pub deletions: Vec<Deletion>,
     /// In the order of the keys.
     pub steps: Vec<Step>,
+    /// The objects that stay deleted because they went just before their container, each with that revision.
+    pub deleted_before: Vec<(Bytes, i64)>,
 }
 
 /// What is to become of one key.
@@ -37,7 +40,8 @@ pub struct Step {
     pub fate: Fate,
 }
 
-#[derive(Copy, Clone, PartialEq, Eq)]
+/// Whether a key is written, or why not.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// It is to be written.
     Due,
@@ -59,6 +63,8 @@ pub enum Fate {
     Terminating,
     /// It was written, and Kubernetes has deleted it again.
     DeletedAgain,
+    /// The API server may be unable to read its earlier value.
+    Unreadable,
 }
 
 impl Step {
@@ -111,10 +117,18 @@ fn is_terminating(pair: &KeyValue) -> bool {
 }
 
 /// What the user has asked for.
-pub struct Request<'a> {
-    pub choice: &'a ChoiceFlags,
-    pub namespace: Option<&'a Container>,
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    pub choice: Choice,
+    /// Only this Namespace and its objects. With an empty choice, its last deletion is undone.
+    pub namespace: Option<Container>,
+    /// Also revert keys that have been changed again.
     pub is_forced: bool,
+    /// Write even while kube-controller-manager runs.
+    pub ignores_controllers: bool,
+    /// Write objects even if their encoding is no longer in use.
+    pub allows_unreadable: bool,
 }
 
 /// What a search of one store's history has found.
@@ -126,9 +140,21 @@ struct Findings {
     before: BTreeMap<Bytes, KeyValue>,
 }
 
-impl Request<'_> {
+impl Options {
+    /// Opens the history of those `stores` that have keys of the range.
+    pub async fn timelines<'a>(&self, stores: &'a [Store], backups: Option<&'a Backups>) -> Result<Vec<Timeline<'a>>> {
+        let mut affected: Vec<_> = stores.iter().filter(|store| store.meets_range()).collect();
+        affected.sort_by_key(|store| self.namespace.as_ref().is_some_and(|namespace| !store.owns(&namespace.key())));
+        self.choice.check(&affected, stores.first().map_or("", Store::name))?;
+        let mut timelines = Vec::new();
+        for store in affected {
+            timelines.push(Timeline::open(store, backups).await?);
+        }
+        Ok(timelines)
+    }
+
     /// Plans the undo in each store. The first one has the Namespaces, whose deletions extend to the others.
-    pub async fn plan<'a>(&self, timelines: &'a [Timeline<'a>]) -> anyhow::Result<Vec<Plan<'a>>> {
+    pub(crate) async fn plan<'a>(&self, timelines: &'a [Timeline<'a>]) -> Result<Vec<Plan<'a>>> {
         let mut plans = Vec::new();
         for timeline in timelines {
             let plan = Box::pin(self.plan_store(timeline, plans.first())).await;
@@ -140,66 +166,52 @@ impl Request<'_> {
         Ok(plans)
     }
 
-    async fn plan_store<'a>(&self, timeline: &'a Timeline<'a>, home: Option<&Plan<'a>>) -> anyhow::Result<Plan<'a>> {
+    async fn plan_store<'a>(&self, timeline: &'a Timeline<'a>, home: Option<&Plan<'a>>) -> Result<Plan<'a>> {
         let chosen = self.choice.revisions(timeline, home.map(|home| home.timeline), self.namespace.is_some()).await?;
         let mut inherited = Vec::new();
         for (home, deletion) in home.iter().flat_map(|home| home.deletions.iter().map(|it| (home.timeline, it))) {
             let found = translate(deletion, home, timeline).await?;
-            ensure!(
-                found.is_some() || chosen.as_ref().is_some_and(|chosen| chosen.first().is_some()),
-                "the revisions of the deletion are unknown here: {}. `daymark history` shows the revisions for \
-                 --revision PART=REVISIONS",
-                timeline.beginning().await?
-            );
+            if found.is_none() && chosen.as_ref().and_then(Revisions::first).is_none() {
+                let error = timeline.beginning().await?.context("the revisions of the deletion are unknown here");
+                let remedy = error.remedy().filter(|it| *it == Remedy::ReadBackup).unwrap_or(Remedy::NamePartRevisions);
+                return Err(error.with_remedy(remedy));
+            }
             inherited.extend(found);
         }
         let findings = self.search(timeline, chosen.as_ref(), &inherited).await?;
         let Findings { log, deletions, .. } = &findings;
         if chosen.is_none() && deletions.is_empty() {
-            let key = self.namespace.map(Container::key).unwrap_or_default();
-            bail!(
-                "no deletion of {} was found: {}. To undo other changes in a Namespace, give --since or --revision",
-                text::name(key),
-                timeline.beginning().await?
-            );
+            let key = self.namespace.as_ref().map(Container::key).unwrap_or_default();
+            let error = timeline.beginning().await?.context(format!("no deletion of {} was found", text::name(key)));
+            return Err(error.context("neither a time nor a revision is given"));
         }
         for Deletion { container, beginning, .. } in deletions {
             let name = text::name(container.key());
             if findings.before.get(&container.key()).is_some_and(is_terminating)
                 || (*beginning == Beginning::Unknown && chosen.is_none())
             {
-                bail!(
-                    "{name} was already being deleted when the known history begins: {}",
-                    timeline.beginning().await?
-                );
+                let context = format!("{name} was already being deleted when the known history begins");
+                return Err(timeline.beginning().await?.context(context));
             }
             if matches!(beginning, Beginning::Guessed | Beginning::Unknown) {
-                errln!("Warning: {name} is encrypted, so it is uncertain where its deletion began.");
+                timeline.report(Event::UncertainBeginning(container.key()));
             }
         }
         let of_deletions = Revisions::of(deletions.iter().map(|it| it.revisions.clone()).collect());
         let chosen = chosen.unwrap_or_else(|| of_deletions.clone());
         for gap in &log.gaps {
-            let (first, last) = gap.clone().into_inner();
-            let is_undone = of_deletions.has(first) || chosen.covers(gap);
-            ensure!(is_undone || !chosen.meets(gap.clone()), choice::gap_advice(gap));
-            let effect = if is_undone { "Keys return to their state before that gap, and a" } else { "A" };
-            errln!(
-                "Warning: the revisions {first} to {last} are compacted, and in no backup. {effect} key that was both \
-                 created and deleted in them goes unnoticed."
-            );
+            let is_undone = of_deletions.has(*gap.start()) || chosen.covers(gap);
+            if !is_undone && chosen.meets(gap.clone()) {
+                return Err(choice::partial_gap(gap));
+            }
+            timeline.report(Event::Gap { revisions: gap.clone(), is_undone });
         }
         let kept = Vec::from_iter(findings.traces.iter().filter(|trace| log.keeps_update(trace, &chosen)));
         if let Some(example) = kept.first() {
-            errln!(
-                "Warning: selected changes from before the deletion are kept in {}, such as {}. To take them back too, \
-                 undo their revisions afterwards, with --force.",
-                count(kept.len() as u64, "object"),
-                text::name(&example.key)
-            );
+            timeline.report(Event::UpdatesKept { objects: kept.len(), example: example.key.clone() });
         }
         let steps = self.steps(timeline, findings.traces, findings.before).await?;
-        Ok(Plan { timeline, chosen, deletions: findings.deletions, steps })
+        Ok(Plan { timeline, chosen, deletions: findings.deletions, steps, deleted_before: Vec::new() })
     }
 
     /// Reads more and more history, until it has the beginning of each deletion that is taken back. Without `chosen`,
@@ -209,16 +221,17 @@ impl Request<'_> {
         timeline: &Timeline<'_>,
         chosen: Option<&Revisions>,
         inherited: &[Deletion],
-    ) -> anyhow::Result<Findings> {
+    ) -> Result<Findings> {
         let first = inherited.iter().map(|it| *it.revisions.start()).chain(chosen.and_then(Revisions::first)).min();
         let base = match first {
             Some(first) => timeline.known_until(first - 1)?,
             None if chosen.is_some() => Some(timeline.now),
             None => Some(timeline.oldest()),
         };
-        let Some(mut base) = base else { bail!(timeline.beginning().await?) };
+        let Some(mut base) = base else { return Err(timeline.beginning().await?) };
         let store = timeline.store;
-        let is_wanted = |key: &[u8]| store.has(key) && self.namespace.is_none_or(|namespace| namespace.has(key));
+        let is_wanted =
+            |key: &[u8]| store.has(key) && self.namespace.as_ref().is_none_or(|namespace| namespace.has(key));
         loop {
             let mut log = Log::default();
             let mut reader = timeline.reader(base + 1..=timeline.now, &is_wanted);
@@ -241,13 +254,8 @@ impl Request<'_> {
     }
 
     /// The deletions in `log` that are taken back.
-    async fn deletions(
-        &self,
-        timeline: &Timeline<'_>,
-        log: &Log,
-        chosen: Option<&Revisions>,
-    ) -> anyhow::Result<Vec<Deletion>> {
-        let Some(namespace) = self.namespace else {
+    async fn deletions(&self, timeline: &Timeline<'_>, log: &Log, chosen: Option<&Revisions>) -> Result<Vec<Deletion>> {
+        let Some(namespace) = &self.namespace else {
             return Ok(chosen.map(|chosen| log.deletions_in(chosen, timeline.now)).unwrap_or_default());
         };
         // The log shows whether the Namespace is encrypted or terminating, except before its first change.
@@ -261,10 +269,7 @@ impl Request<'_> {
             }),
             None => {
                 if let [.., earlier, _] = &all[..] {
-                    let revision = earlier.revisions.end();
-                    errln!(
-                        "Note: the Namespace was also deleted earlier. --revision {revision} selects that deletion."
-                    );
+                    timeline.report(Event::AlsoDeleted(*earlier.revisions.end()));
                 }
                 all = Vec::from_iter(all.pop());
             }
@@ -277,7 +282,7 @@ impl Request<'_> {
         timeline: &Timeline<'_>,
         traces: Vec<Trace>,
         mut before: BTreeMap<Bytes, KeyValue>,
-    ) -> anyhow::Result<Vec<Step>> {
+    ) -> Result<Vec<Step>> {
         let session = &timeline.store.session;
         let present =
             changes::read_all(session, &traces.iter().map(|it| (it.key.clone(), 0)).collect::<Vec<_>>()).await?;
@@ -307,7 +312,7 @@ impl Request<'_> {
 }
 
 /// The revisions of `part` during a deletion that was found in `home`. Only times relate the two.
-async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>) -> anyhow::Result<Option<Deletion>> {
+async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>) -> Result<Option<Deletion>> {
     let (first, last) = deletion.revisions.clone().into_inner();
     let bounds = home.time_bounds(first).await?;
     let begun = bounds.map(|(earliest, _)| Second(earliest.0 - 1));
@@ -322,8 +327,7 @@ async fn translate(deletion: &Deletion, home: &Timeline<'_>, part: &Timeline<'_>
                 (Some(revisions), _) => Some(*revisions.start()),
                 // The deletion began between two runs of the home's backup, and so did the backup of the part.
                 (None, Some((earliest, Some(latest)))) if earliest < latest && part.recorded_at(latest)?.is_some() => {
-                    let name = part.store.name();
-                    errln!("Warning: the backup of {name} may have begun after the deletion, so check its objects.");
+                    part.report(Event::LateBackup(part.store.name().to_owned()));
                     Some(part.known_from(1)?)
                 }
                 (None, _) => None,

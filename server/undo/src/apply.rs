@@ -1,4 +1,4 @@
-//! Carries out the plan of `daymark undo`. One transaction writes up to a hundred keys, each in a nested transaction with
+//! Carries out the plan of an undo. One transaction writes up to a hundred keys, each in a nested transaction with
 //! a guard of its own. So a key that somebody changes meanwhile holds up no other. One transaction is under way at a
 //! time, which leaves the cluster to its clients.
 //!
@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use daymark_admin::{Error, ErrorKind, Remedy, Result};
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use daymark_api::etcdserverpb::request_op::Request as Op;
@@ -18,10 +18,10 @@ use daymark_diagnostics::health::finding::size;
 use daymark_storage::mvcc::ENTRY_BYTES;
 use prost::Message;
 
-use super::objects::Container;
-use super::plan::{Fate, Step};
-use crate::cli::data::changes;
-use crate::cli::data::session::Session;
+use crate::changes;
+use crate::objects::Container;
+use crate::plan::{Fate, Step};
+use crate::session::Session;
 
 /// These fit the default limits of a request. A transaction is halved if a member has lower ones.
 const KEYS_MAX: usize = 100;
@@ -29,12 +29,12 @@ const BYTES_MAX: usize = 512 << 10;
 /// A call is repeated for so long, which covers an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// With `--force`, a key that keeps changing is tried this often.
+/// In a forced undo, a key that keeps changing is tried this often.
 const ROUNDS_MAX: usize = 20;
 
 /// Fails if the steps that are due would fill the quota. The alarm would stop the writes of all clients, and the usual
 /// remedy, a compaction, would drop the keys that are not back yet.
-pub async fn check_room(session: &Session, steps: &[Step]) -> anyhow::Result<()> {
+pub async fn check_room(session: &Session, steps: &[Step]) -> Result<()> {
     let due = steps.iter().filter(|step| step.fate == Fate::Due);
     let value_bytes = |step: &Step| step.before.as_ref().map_or(0, |pair| pair.value.len());
     let needed: u64 = due.map(|step| (step.key.len() + value_bytes(step)) as u64 + ENTRY_BYTES).sum();
@@ -42,22 +42,18 @@ pub async fn check_room(session: &Session, steps: &[Step]) -> anyhow::Result<()>
     let status = session.read::<pb::StatusResponse>("Maintenance/Status", pb::StatusRequest::default()).await;
     let Some(status) = status.ok().filter(|status| status.db_size_quota > 0) else { return Ok(()) };
     let free = u64::try_from(status.db_size_quota - status.db_size).unwrap_or(0);
-    let setting = match session.tenant() {
-        Some(name) => format!("`daymark tenant update {name} --quota-bytes BYTES`"),
-        None => "--quota-backend-bytes, or the quota of the tenant".to_owned(),
-    };
-    ensure!(
-        needed <= free,
-        "the undo needs {}, and the quota has {} left, so nothing was written. Raise it with {setting}. Do not compact \
-         without a backup: that drops the earlier values",
-        size(needed),
-        size(free)
-    );
+    if needed > free {
+        let [needed, free] = [needed, free].map(size);
+        let message = format!("the undo needs {needed}, and the quota has {free} left, so nothing was written");
+        return Err(Error::new(ErrorKind::FailedPrecondition, message)
+            .with_remedy(Remedy::RaiseQuota)
+            .with_tenant(session.tenant()));
+    }
     Ok(())
 }
 
 /// Writes the steps that are due, and notes what has become of each.
-pub async fn run(session: &Session, steps: &mut [Step], is_forced: bool) -> anyhow::Result<()> {
+pub async fn run(session: &Session, steps: &mut [Step], is_forced: bool) -> Result<()> {
     for round in 1..=ROUNDS_MAX {
         let mut due: Vec<_> = steps.iter_mut().filter(|step| step.fate == Fate::Due).collect();
         // Keys come back in the order in which they were created, so controllers see an owner before what it owns.
@@ -94,7 +90,7 @@ pub async fn run(session: &Session, steps: &mut [Step], is_forced: bool) -> anyh
 
 /// Writes `steps` in one transaction. If one of them makes the member refuse all, returns the fate of that one. A step
 /// whose key has changed stays due if `tries_again`.
-async fn write(session: &Session, steps: &mut [&mut Step], tries_again: bool) -> anyhow::Result<Option<Fate>> {
+async fn write(session: &Session, steps: &mut [&mut Step], tries_again: bool) -> Result<Option<Fate>> {
     let request = pb::TxnRequest { success: steps.iter().map(|step| guarded(step)).collect(), ..Default::default() };
     let (request, begun, mut may_have_run) = (bytes::Bytes::from(request.encode_to_vec()), Instant::now(), false);
     let response = loop {

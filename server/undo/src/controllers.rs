@@ -1,4 +1,4 @@
-//! Keeps `daymark undo` from reporting success for objects that Kubernetes then deletes again.
+//! Keeps an undo from reporting success for objects that Kubernetes then deletes again.
 //!
 //! The garbage collector remembers the UIDs of deleted owners, and watches each resource separately. If it sees a
 //! restored object before its restored owner, it may trust that memory, whatever the order of the writes. Only a restart
@@ -7,19 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
 use bytes::Bytes;
+use daymark_admin::{Error, ErrorKind, Progress, Remedy, Result};
 use daymark_api::mvccpb::KeyValue;
-use daymark_core::text;
 
-use super::objects::{self, Phase, Relations};
-use super::plan::{Fate, Plan, Step};
-use crate::cli::data::changes;
-use crate::cli::data::stores::Store;
-
-pub const STOP: &str = "Stop kube-controller-manager on all control plane nodes first, and start it again afterwards. \
-                        Its garbage collector remembers deleted owners, and may otherwise delete restored objects, \
-                        including PersistentVolumeClaims";
+use crate::changes;
+use crate::event::Event;
+use crate::objects::{self, Phase, Relations};
+use crate::plan::{Fate, Plan, Step};
+use crate::stores::{Store, read};
 
 /// By default, the controller manager renews its Lease every two seconds.
 const LEASE_SILENCE: Duration = Duration::from_secs(6);
@@ -40,7 +36,12 @@ impl Revived {
     }
 
     /// Warns of each Namespace, definition and owner that the objects need, and that will be missing.
-    pub async fn warn_of_orphans(&self, stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
+    pub async fn warn_of_orphans(
+        &self,
+        stores: &[Store],
+        plans: &[Plan<'_>],
+        progress: &Progress<Event>,
+    ) -> Result<()> {
         let due = plans.iter().flat_map(|plan| &plan.steps).filter(|step| step.fate == Fate::Due);
         let planned: BTreeMap<_, _> = due.map(|step| (&step.key, &step.before)).collect();
         let afterwards = async |key: &Bytes| match planned.get(key) {
@@ -51,11 +52,9 @@ impl Revived {
         let mut seen_containers = BTreeSet::new();
         let mut seen_owners: BTreeSet<_> = self.0.iter().map(|(_, relations)| &relations.uid).collect();
         for (key, Relations { containers, owners, .. }) in &self.0 {
-            let key = text::name(key);
             for container in containers.iter().map(|it| it.key()).filter(|it| seen_containers.insert(it.clone())) {
                 if afterwards(&container).await?.is_some_and(|found| !found.as_ref().is_some_and(is_active)) {
-                    let container = text::name(container);
-                    errln!("Warning: {key} needs {container}, which is missing or being deleted. Undo that first.");
+                    progress.report(Event::ContainerMissing { key: key.clone(), container });
                 }
             }
             for owner in owners.iter().filter(|owner| seen_owners.insert(&owner.uid)) {
@@ -67,11 +66,7 @@ impl Revived {
                     may_exist = may_exist || afterwards(key).await?.is_none_or(|found| found.is_some_and(is_owner));
                 }
                 if !may_exist {
-                    errln!(
-                        "Warning: the owner of {key}, {}, was not found. Restore it before kube-controller-manager \
-                         runs, or the garbage collector deletes what it owns again.",
-                        owner.title
-                    );
+                    progress.report(Event::OwnerMissing { key: key.clone(), owner: owner.title.clone() });
                 }
             }
         }
@@ -80,7 +75,7 @@ impl Revived {
 }
 
 /// Fails if the garbage collector may delete what the undo writes, and the controller manager keeps renewing its Lease.
-pub async fn wait_for_stop(stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Result<()> {
+pub async fn wait_for_stop(stores: &[Store], plans: &[Plan<'_>], progress: &Progress<Event>) -> Result<()> {
     let steps = || plans.iter().flat_map(|plan| &plan.steps);
     // A key that is already back may be an owner that an earlier run has restored.
     let may_restore_owners = steps().any(|step| step.revives() || step.fate == Fate::Same);
@@ -90,18 +85,17 @@ pub async fn wait_for_stop(stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Resu
     for root in roots {
         let key = Bytes::from([root, b"/leases/kube-system/kube-controller-manager"].concat());
         let Some(mut lease @ Some(_)) = read(stores, &key).await? else { continue };
-        errln!("Checking that kube-controller-manager has stopped.");
+        progress.report(Event::AwaitingControllers);
         let begun = Instant::now();
         let mut renewed = begun;
         while renewed.elapsed() < LEASE_SILENCE {
             tokio::time::sleep(POLL_INTERVAL).await;
             let now = read(stores, &key).await?.flatten();
             if now != lease {
-                ensure!(
-                    begun.elapsed() < STOP_TIMEOUT,
-                    "kube-controller-manager is running, so nothing was written. {STOP}. To take that risk, give \
-                         --ignore-controllers"
-                );
+                if begun.elapsed() >= STOP_TIMEOUT {
+                    let message = "kube-controller-manager is running, so nothing was written";
+                    return Err(Error::new(ErrorKind::FailedPrecondition, message).with_remedy(Remedy::StopControllers));
+                }
                 lease = now;
                 renewed = Instant::now();
             }
@@ -109,7 +103,7 @@ pub async fn wait_for_stop(stores: &[Store], plans: &[Plan<'_>]) -> anyhow::Resu
         is_checked = true;
     }
     if !is_checked {
-        errln!("Warning: the Lease of kube-controller-manager is missing or unreadable, so it may still be running.");
+        progress.report(Event::ControllersUnknown);
     }
     Ok(())
 }
@@ -130,12 +124,12 @@ fn may_regain_owner(step: &Step, may_restore_owners: bool) -> bool {
 }
 
 /// Gives the controllers time to act, and then marks the restored objects that are gone or terminating again.
-pub async fn observe(plans: &mut [Plan<'_>]) -> anyhow::Result<()> {
+pub async fn observe(plans: &mut [Plan<'_>], progress: &Progress<Event>) -> Result<()> {
     let is_observed = |step: &Step| matches!(step.fate, Fate::Written(_)) && !step.has_lease() && step.revives();
     if !plans.iter().flat_map(|plan| &plan.steps).any(is_observed) {
         return Ok(());
     }
-    errln!("Checking for {} seconds that the objects stay.", OBSERVATION.as_secs());
+    progress.report(Event::Observing(OBSERVATION));
     tokio::time::sleep(OBSERVATION).await;
     for plan in plans {
         let steps: Vec<_> = plan.steps.iter_mut().filter(|step| is_observed(step)).collect();
@@ -147,15 +141,4 @@ pub async fn observe(plans: &mut [Plan<'_>]) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The present state of a key outside the undo. The outer `None` means that this command cannot see it.
-async fn read(stores: &[Store], key: &Bytes) -> anyhow::Result<Option<Option<KeyValue>>> {
-    let Some(store) = stores.iter().find(|store| store.owns(key)) else { return Ok(None) };
-    match changes::read(&store.session, key, 0).await {
-        Ok(mut found) => Ok(Some(found.kvs.pop())),
-        // The user has no right to it, or a split has taken it.
-        Err(error) if !error.is_retryable() => Ok(None),
-        Err(error) => Err(error.into()),
-    }
 }

@@ -1,4 +1,4 @@
-//! What `daymark undo` has to know about the keys and values of Kubernetes.
+//! What an undo has to know about the keys and values of Kubernetes.
 //!
 //! A key is `ROOT/[GROUP/]RESOURCE/[NAMESPACE/]NAME`, where `ROOT` is the API server's `--etcd-prefix`. Names have no
 //! slash, and a group is in a key only if it has a dot.
@@ -41,6 +41,7 @@ struct Metadata {
 }
 
 impl Phase {
+    /// The phase of a key with this value.
     pub fn of(value: &[u8]) -> Self {
         const FIELD: &str = "deletionTimestamp";
         let is_terminating = match value.strip_prefix(b"k8s\0") {
@@ -50,6 +51,66 @@ impl Phase {
             None => decode(value).is_some_and(|it| !it.fields(View::default())["metadata"][FIELD].is_null()),
         };
         if is_terminating { Self::Terminating } else { Self::Active }
+    }
+}
+
+/// What an API server has to know in order to read a value.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Encoding {
+    /// Encryption hides the API version.
+    Encrypted {
+        provider: String,
+        key_name: String,
+    },
+    Plain {
+        api_version: String,
+    },
+}
+
+impl Encoding {
+    pub(crate) fn of(value: &[u8]) -> Option<Self> {
+        Some(match kubernetes::decode(value)? {
+            Stored::Encrypted(it) => Self::Encrypted { provider: it.provider, key_name: it.key_name },
+            Stored::Object(it) => Self::Plain { api_version: it.api_version().to_owned() },
+        })
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Encrypted { .. })
+    }
+}
+
+/// Whether a CustomResourceDefinition has `api_version`, served or not. `None` if its versions cannot be read.
+pub fn defines(definition: &[u8], api_version: &str) -> Option<bool> {
+    let (_, version) = api_version.split_once('/')?;
+    let fields = decode(definition)?.fields(View::default());
+    Some(fields["spec"]["versions"].as_array()?.iter().any(|it| it["name"] == version))
+}
+
+/// The objects of one kind.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Resource {
+    pub root: Bytes,
+    /// The prefix of their keys.
+    pub prefix: Bytes,
+    /// The key of their definition, if they may be custom resources.
+    pub definition: Option<Bytes>,
+}
+
+impl Resource {
+    /// The resource of the object at `key`, whose API server has the prefix `root`.
+    pub fn at(root: &[u8], key: &[u8]) -> Option<Self> {
+        let root = str::from_utf8(root).ok()?;
+        let (folder, definition) = match Vec::from_iter(str::from_utf8(key).ok()?.strip_prefix(root)?.split('/'))[..] {
+            ["", group, resource, _, ..] if is_group(group) => {
+                let definition =
+                    Container::Definition { root: root.into(), group: group.into(), resource: resource.into() };
+                (format!("{group}/{resource}"), Some(definition.key()))
+            }
+            ["", resource, _, ..] => (resource.to_owned(), None),
+            _ => return None,
+        };
+        Some(Self { root: root.to_owned().into(), prefix: format!("{root}/{folder}/").into(), definition })
     }
 }
 
@@ -111,6 +172,7 @@ impl Container {
         })
     }
 
+    /// Where it is stored.
     pub fn key(&self) -> Bytes {
         Bytes::from(match self {
             Self::Namespace { root, name } => format!("{root}/namespaces/{name}"),
