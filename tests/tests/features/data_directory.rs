@@ -169,3 +169,14 @@ async fn a_salvage_recovers_everything_before_the_first_gap() {
     assert_eq!(texts(&connect(&cluster, 0).await.all(0).await), ["a=intact"]);
     assert_eq!(ok(&cluster, "get --tenant blue its"), "its\nkey\n");
 }
+
+#[test]
+fn the_take_over_flag_counts_beside_a_configuration_file() {
+    let cluster = on_data_of_etcd("killed");
+    let file = cluster.home().join("etcd.yml");
+    let urls =
+        "listen-peer-urls: http://127.0.0.1:0\nlisten-client-urls: unix://c:0\nadvertise-client-urls: unix://c:0";
+    fs::write(&file, format!("data-dir: {}\n{urls}\n", cluster.data_dir(0).display())).expect("written");
+    let mut check = daymark(&["check", "-w", "json", "--daymark-take-over", "--config-file"]);
+    check.arg(file).current_dir(cluster.home()).run().expect(0, &["which the member will take over"]);
+}

@@ -52,7 +52,7 @@ impl Flag {
 
     /// Whether the flag and the variable count even with a configuration file, and override its key.
     pub fn counts_beside_file(&self) -> bool {
-        matches!(self.name, "root-password" | "root-password-file")
+        matches!(self.name, "root-password" | "root-password-file" | "daymark-take-over")
     }
 
     /// Sets the key in a configuration file, for a setting whose key in etcd is not the name of its flag.
