@@ -131,6 +131,8 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Whether etcd's data in the data directory is converted, instead of refused.
     pub takes_over: bool,
+    /// Whether a take-over may leave the keys of etcd's v2 API behind.
+    pub discards_v2_keys: bool,
     /// The state of etcd's feature gates (`--feature-gates`).
     pub gates: FeatureGates,
 
@@ -302,6 +304,7 @@ impl Config {
             learners_max: usize::try_from(signed(given, "max-learners")?).unwrap_or(0),
             strict_changes: truth(given, "strict-reconfig-check"),
             takes_over: truth(given, "daymark-take-over"),
+            discards_v2_keys: truth(given, "daymark-discard-v2-keys"),
             force_new_cluster: truth(given, "force-new-cluster"),
             gates,
             auth_token: auth_token(given)?,

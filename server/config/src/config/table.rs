@@ -52,7 +52,7 @@ impl Flag {
 
     /// Whether the flag and the variable count even with a configuration file, and override its key.
     pub fn counts_beside_file(&self) -> bool {
-        matches!(self.name, "root-password" | "root-password-file" | "daymark-take-over")
+        matches!(self.name, "root-password" | "root-password-file" | "daymark-take-over" | "daymark-discard-v2-keys")
     }
 
     /// Sets the key in a configuration file, for a setting whose key in etcd is not the name of its flag.
@@ -285,6 +285,7 @@ const OURS: &[Flag] = &[
     used   ("daymark-key-index", Bool, "true", "keep an index of the keys in memory, if it fits into the memory budget"),
     used   ("daymark-scrub-interval", Duration, "24h0m0s", "interval between background scans of the database for corruption; 0: off"),
     used   ("daymark-take-over", Bool, "false", "convert etcd's data directory in place; the default if the program runs under the name etcd"),
+    used   ("daymark-discard-v2-keys", Bool, "false", "take over etcd's data even if it has keys of the v2 API, which are lost"),
     used   ("daymark-share-core", Bool, "true", "run Raft on the first network thread below 8 cores, and adjust the scheduling policy and priority of threads"),
     used   ("daymark-tenant-domain", Text, "", "the host name NAME.DOMAIN selects the tenant NAME; comma-separated"),
     used   ("daymark-kamaji", Bool, "false", "give each control plane of an unchanged Kamaji a tenant"),

@@ -121,6 +121,7 @@ fn log_service(config: &Config) {
         "daymark-net-threads" = net_threads(config),
         "daymark-key-index" = config.has_key_index,
         "daymark-take-over" = config.takes_over,
+        "daymark-discard-v2-keys" = config.discards_v2_keys,
         "daymark-scrub-interval" = duration_text(config.scrub_interval),
         "daymark-share-core" = config.shares_core,
         "daymark-tenant-domain" = ?config.tenants.domains,

@@ -13,7 +13,8 @@ use daymark_storage::{LogId, StorageError};
 use prost::Message;
 
 use super::etcd_log::EtcdLog;
-use super::etcd_members::EtcdMembers;
+use super::etcd_members::{EtcdMembers, decode_store};
+use super::etcd_v2::V2Keys;
 use crate::bootstrap::etcd_files::log_files;
 use crate::bootstrap::ids::restored_identity;
 use crate::bootstrap::start_error::StartError;
@@ -33,6 +34,7 @@ pub(super) struct EtcdData {
     pub database: Database,
     /// The membership after all entries that are known to be committed.
     pub members: EtcdMembers,
+    v2_keys: V2Keys,
 }
 
 /// A summary of etcd's bbolt file.
@@ -83,16 +85,25 @@ impl EtcdData {
         if applied < snapshot.index || applied > log.last().index && log.ends_abruptly {
             return Err(lost(format!("the database has entry {applied}, the log {snapshot} to {}", log.last())));
         }
+        let mut v2_keys = V2Keys::default();
         let (members, members_index) = if database.minor_version >= 6 && !is_restored(&log) {
             (database.members.take(), applied)
         } else if snapshot.index == 0 {
             (Some(EtcdMembers::default()), 0)
         } else {
             let path = snap.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
-            (EtcdMembers::of_snapshot(&read_file(disk, &path)?), snapshot.index)
+            let store = decode_store(&read_file(disk, &path)?).unwrap_or_default();
+            v2_keys = V2Keys::of_store(&store);
+            (EtcdMembers::of_store(&store), snapshot.index)
         };
+        // etcd 3.6 has no v2 API.
+        if database.minor_version < 6 {
+            for entry in log.entries.iter().filter(|entry| !entry.is_membership_change) {
+                v2_keys.apply(log.data(entry)?);
+            }
+        }
         let members = members.ok_or_else(|| lost("the list of members cannot be decoded".into()))?;
-        let mut data = Self { log, database, members };
+        let mut data = Self { log, database, members, v2_keys };
         let committed = data.committed();
         for entry in data.log.after(members_index) {
             if entry.is_membership_change && entry.id.index <= committed {
@@ -137,6 +148,16 @@ impl EtcdData {
     /// restarts the log. With that id, a returning member of the old cluster would win elections and undo the restore.
     pub fn restored_cluster_id(&self) -> u64 {
         restored_identity(self.log.identity, crc32c(&self.database.revision.to_le_bytes())).cluster_id
+    }
+
+    /// Fails if a take-over would lose keys of the v2 API without the operator's consent.
+    pub fn check_v2_keys(&self, config: &Config) -> Result<(), StartError> {
+        let Some(key) = self.v2_keys.0.first().filter(|_| !config.discards_v2_keys) else { return Ok(()) };
+        Err(StartError::new(
+            format!("etcd's data has keys of the v2 API, such as {key:?}, which Daymark does not serve"),
+            "etcd's files are unchanged: start etcd again, and move these clients to the v3 API; if the keys have \
+             expired or are no longer needed, add --daymark-discard-v2-keys",
+        ))
     }
 
     /// Fails if the voters are not known for certain, so that no majority of them can be counted. Also fails if etcd has
@@ -250,7 +271,7 @@ mod tests {
                 members: None,
                 alarms: vec![pb::AlarmMember { member_id, alarm: alarm as i32 }],
             };
-            let mut data = EtcdData { log: EtcdLog::default(), database, members };
+            let mut data = EtcdData { log: EtcdLog::default(), database, members, v2_keys: V2Keys::default() };
             data.log.identity.member_id = 1;
             assert_eq!(data.check_may_vote().is_ok(), may_vote);
         }

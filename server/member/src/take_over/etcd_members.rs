@@ -51,10 +51,8 @@ pub(super) struct EtcdMembers {
 }
 
 impl EtcdMembers {
-    /// Decodes the content of a `.snap` file.
-    pub fn of_snapshot(file: &[u8]) -> Option<Self> {
-        let file = SnapshotFile::decode(file).ok().filter(|file| crc32c(&file.snapshot) == file.checksum)?;
-        let store: Value = serde_json::from_slice(&RaftSnapshot::decode(file.snapshot).ok()?.store).ok()?;
+    /// Reads the members from the tree of a Raft snapshot.
+    pub fn of_store(store: &Value) -> Option<Self> {
         let folder = |name: &str| store["Root"]["Children"]["0"]["Children"][name]["Children"].as_object();
         let mut members = Self::default();
         for (id, node) in folder("members")? {
@@ -113,6 +111,12 @@ impl EtcdMembers {
         self.current.retain(|other, _| *other == id);
         self.current.entry(id).and_modify(|member| (member.is_learner, member.has_vote) = (false, true));
     }
+}
+
+/// Decodes the content of a `.snap` file, which is the tree of etcd's v2 store.
+pub(super) fn decode_store(file: &[u8]) -> Option<Value> {
+    let file = SnapshotFile::decode(file).ok().filter(|file| crc32c(&file.snapshot) == file.checksum)?;
+    serde_json::from_slice(&RaftSnapshot::decode(file.snapshot).ok()?.store).ok()
 }
 
 fn parse_id(hex: &[u8]) -> Option<u64> {

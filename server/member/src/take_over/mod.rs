@@ -7,7 +7,7 @@
 //!   -> the others fetch that state, install it and start
 //! ```
 //!
-//! `etcd_data`, `etcd_log` and `etcd_members` read etcd's files, and `convert` makes a state of them. `agreement`
+//! `etcd_data` and the other `etcd_` modules read etcd's files, and `convert` makes a state of them. `agreement`
 //! chooses the member from what `survey` learns at the `ports` of the others. `directory` changes the files.
 
 mod agreement;
@@ -16,6 +16,7 @@ mod directory;
 mod etcd_data;
 mod etcd_log;
 mod etcd_members;
+mod etcd_v2;
 mod ports;
 mod survey;
 
@@ -97,7 +98,7 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
     match lock(&database) {
         Err(StorageError::InUse { .. }) if !config.takes_over => EtcdFiles::Data.refuse(&config.data_dir)?,
         Err(StorageError::InUse { .. }) if may_run => {
-            check_room(&directory, database.metadata().map_or(0, |file| file.len()))?;
+            check_volumes(&directory, database.metadata().map_or(0, |file| file.len()))?;
         }
         Err(error @ StorageError::InUse { .. }) => {
             return Err(StartError::new(error, "stop etcd; with --for-restart, this check allows it"));
@@ -105,7 +106,8 @@ pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartErro
         _ => {
             let data = read_if_wanted(config, &directory)?;
             data.check_may_vote()?;
-            check_room(&directory, data.database.bytes)?;
+            data.check_v2_keys(config)?;
+            check_volumes(&directory, data.database.bytes)?;
         }
     }
     Ok(Some(format!("{dir} holds etcd's data, which the member will take over")))
@@ -169,9 +171,18 @@ fn read_if_wanted(config: &Config, directory: &Directory) -> Result<EtcdData, St
     data
 }
 
-/// Fails unless the state and the log fit beside etcd's files, with the reserve below which a member refuses writes.
-fn check_room(directory: &Directory, database_bytes: u64) -> Result<(), StartError> {
+/// Fails unless etcd's files can be set aside, and the state and the log fit beside them, with the reserve below which
+/// a member refuses writes.
+fn check_volumes(directory: &Directory, database_bytes: u64) -> Result<(), StartError> {
     let disk = &*directory.disk;
+    let snap = directory.member().join("snap");
+    if is_mount_point(&snap) {
+        return Err(StartError::new(
+            format!("{} is a mount point, which a take-over cannot rename", snap.display()),
+            "etcd's files are unchanged: stop etcd, and move the files of that volume into an ordinary directory of \
+             this name; or use `daymark migrate`",
+        ));
+    }
     for kept in directory.originals() {
         if disk.exists(&kept)? {
             return Err(StartError::new(
@@ -193,6 +204,14 @@ fn check_room(directory: &Directory, database_bytes: u64) -> Result<(), StartErr
         }
     }
     Ok(())
+}
+
+/// Linux compares the mounts of a rename before it looks for the file, so this probe changes nothing. Device numbers
+/// would not show a bind mount.
+fn is_mount_point(dir: &Path) -> bool {
+    let missing = format!("missing-{:x}", rand::random::<u128>());
+    !dir.is_symlink()
+        && rustix::fs::rename(dir.join(&missing), dir.with_file_name(&missing)) == Err(rustix::io::Errno::XDEV)
 }
 
 /// One member's part in a take-over, until it has the state of the cluster.
@@ -244,7 +263,7 @@ impl<'a> TakeOver<'a> {
         // etcd may have run since an earlier conversion, unless this member had pledged.
         directory.discard(&if is_converted { directory.fetched() } else { directory.scratch() })?;
         if status.pledge.is_none() {
-            check_room(directory, data.database.bytes)?;
+            check_volumes(directory, data.database.bytes)?;
         }
         tracing::info!(
             "local-member-id" = format!("{id:x}"),
@@ -269,6 +288,9 @@ impl<'a> TakeOver<'a> {
             let survey = self.survey();
             if let Some(outcome) = self.fetch(&survey)? {
                 return Ok(outcome);
+            }
+            if self.status.pledge.is_none() {
+                self.data.check_v2_keys(self.config)?;
             }
             if !self.config.force_new_cluster {
                 self.data.check_may_vote()?;
