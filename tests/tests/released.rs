@@ -211,6 +211,21 @@ fn backups_of_0_2_0_are_restored() {
     assert!(backup(&["list", "--from"]).contains("555728b9"), "the old series stays");
 }
 
+/// Otherwise members that different versions have restored would refuse each other. The id depends on stored rows, so
+/// a change of their layout has to leave `digest` of `daymark-backup` as it is.
+#[test]
+fn a_restore_derives_the_same_cluster_id_as_0_5_0() {
+    for (release, name, id) in
+        [(&V0_1_0, "cluster.db", "cdf8181947498983"), (&V0_4_0, "backups/snapshot.db", "cdf81819ef3881d9")]
+    {
+        let (directory, file) = release.unpack(name);
+        daymark(&["snapshot", "restore", text(&file), "--data-dir"])
+            .arg(directory.path().join("data"))
+            .run()
+            .expect(0, &[id]);
+    }
+}
+
 fn snapshot_is_restored_with_tenants(release: &Release) {
     let (directory, file) = release.unpack("backups/snapshot.db");
     let expected = after_restore(&release.fixture("cluster.txt"));
