@@ -31,6 +31,7 @@ import tempfile
 import threading
 import time
 import traceback
+import urllib.request
 from collections.abc import Callable, Sequence
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
@@ -124,6 +125,8 @@ class Round:
     def __init__(self, program: str, root: str, seed: int, mishap: str) -> None:
         self.random, self.root = random.Random(seed), root
         size, version = 3 if mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
+        if mishap == "v2_keys":
+            version = VERSIONS[seed // len(MISHAPS) % 2]
         self.etcd, self.daymark = f"{TOOLS}/etcd-{version}/etcd", f"{root}/etcd"
         os.symlink(program, self.daymark)
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
@@ -135,6 +138,7 @@ class Round:
         flags += ["--snapshot-count=40"] * ("snapshots" in self.variants)
         flags += ["--snapshot-catchup-entries=5"] * (version >= "3.6")
         flags += ["--backend-batch-interval=1h"] * ("long tail" in self.variants)
+        flags += ["--enable-v2=true", "--snapshot-count=40"] * (mishap == "v2_keys")
         # A leader without followers has to stay in office until it has got a call.
         flags += ["--election-timeout=5000"] * ("uncommitted_change" in self.variants)
         self.members = [Member(root, name, flags, self.variants) for name in "abcde"[:size]]
@@ -480,7 +484,37 @@ def old_member_after_restore(it: Round) -> None:
     assert eventually(lambda: it.client(restored[1]).call("kv/range", key=encoded("new"))).get("kvs")
 
 
-MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories, old_member_after_restore)
+def v2_keys(it: Round) -> None:
+    """A key of the v2 API stops a take-over, first from the log and then from a Raft snapshot, until it is given up."""
+    member = it.members[0]
+    url = f"{member.client_url()}/v2/keys/service/config"
+    urllib.request.urlopen(urllib.request.Request(url, b"value=precious", method="PUT"), timeout=DEADLINE_SECS).close()
+    for later_writes in (1, 50):
+        for _ in range(later_writes):
+            eventually(lambda: it.client(member).call("kv/put", key=encoded("later")))
+        it.assert_refuses(member, "/service/config")
+        it.start(member, it.etcd)
+        member.wait()
+        with urllib.request.urlopen(url, timeout=DEADLINE_SECS) as response:
+            assert b"precious" in response.read()
+    for each in it.members:
+        each.flags.append("--daymark-discard-v2-keys")
+    it.finish(it.members)
+
+
+def mounted_database(it: Round) -> None:
+    """`member/snap` cannot be renamed while it is a mount point, so etcd must not be locked out."""
+    member = it.members[0]
+    it.kill_all()
+    mounted = ["unshare", "--map-root-user", "--mount", "sh", "-ec", 'mount --bind "$0" "$0"; exec "$@"', f"{member.dir}/member/snap"]
+    done = subprocess.run([*mounted, it.daymark, *member.command()[1:], "--force-new-cluster"],
+                          capture_output=True, text=True, check=False, timeout=DEADLINE_SECS)
+    assert "is a mount point" in done.stderr and not member.locks_etcd_out(), done.stderr
+    it.finish(it.members)
+
+
+MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories, old_member_after_restore,
+           v2_keys, mounted_database)
 
 
 def play(program: str, has_mishaps: bool, seed: int, foundings: int = 3) -> set[str] | None:
@@ -526,7 +560,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="twelve pair each size with each version. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
     parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
-    parser.add_argument("--mishaps", action="store_true", help="play six fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play eight fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
         del os.environ[name]
