@@ -68,6 +68,8 @@ pub enum Event {
     TenantFromFull { name: String, revision: i64 },
     /// No backup has the data of a tenant.
     TenantMissing { name: String },
+    /// A tenant is not restored as open, because the users that protected it are missing.
+    TenantClosed { name: String },
     /// The recorder has excluded the changes of tenants.
     TenantsNotFollowed,
     /// The recorder could not list the tenants after this time.
@@ -151,6 +153,9 @@ impl fmt::Display for Event {
             ),
             Self::TenantMissing { name } => {
                 write!(f, "warning: tenant {name}: it is NOT RESTORED, because no backup has its data")
+            }
+            Self::TenantClosed { name } => {
+                write!(f, "warning: tenant {name}: its restored state has no authentication, so it is not opened")
             }
             Self::TenantsNotFollowed => write!(
                 f,

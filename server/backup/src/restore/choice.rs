@@ -19,7 +19,7 @@ use crate::time::Time;
 /// same revision and users.
 pub const MARK_AGE_MAX: Duration = Duration::from_secs(5);
 
-pub const ALLOW_INCOMPLETE: &str = "--allow-incomplete restores what is left";
+pub const ALLOW_INCOMPLETE: &str = "backup restore --allow-incomplete restores what is left";
 const SEE_LIST: &str = "daymark backup list shows what they have";
 
 /// Selects a state of the backups. The default is the newest one.
@@ -120,7 +120,8 @@ impl Wanted {
     /// Takes the users of a state between two marks with these auth versions.
     fn take_users_between(&mut self, place: &Place, before: u64, after: u64) -> Result<()> {
         self.auth_version = before;
-        if before == after {
+        // Backups of 0.5.0 record no version, so their users come from a full backup.
+        if before == after || before == UNRECORDED {
             return Ok(());
         }
         let state = self.time.map_or_else(|| format!("revision {}", self.revision), |time| time.to_string());

@@ -254,7 +254,7 @@ impl Restore {
         let mut import = TenantImport::new(&scratch.path().join("db"), progress);
         let Some(input) = self.from.snapshot() else {
             let place = self.from.place()?;
-            let state = match self.tenant.as_deref() {
+            let mut state = match self.tenant.as_deref() {
                 Some(name) => State::find(&place, name, &self.choice)?,
                 None => {
                     let Moment { catalog, wanted, tenants } = Moment::find(&place, &self.choice)?;
@@ -265,6 +265,9 @@ impl Restore {
             self.check_current(&state)?;
             state.import(&mut import, 1, Numbering::Keep, self.checks())?;
             progress.report(Event::StateFound { series: state.wanted.series, revision: import.revision(1)? });
+            if let Some(tenant) = &mut state.tenant {
+                users::close_if_unprotected(&mut import, 1, tenant, state.auth_version_of_settings, progress)?;
+            }
             import.export(1, write)?;
             let mut newest = state.catalog.newest_revision();
             if self.numbering.is_none() && self.target != Target::Snapshot {

@@ -15,6 +15,7 @@ use daymark_state::apply::state::directory::Listed;
 
 use super::choice::{ALLOW_INCOMPLETE, Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
+use super::users::close_if_unprotected;
 use crate::error::OrFail;
 use crate::event::{Compared, Event};
 use crate::files::catalog::{Catalog, Entry};
@@ -66,6 +67,8 @@ pub struct Options<'a> {
 
 /// A state in the backups of one tenant.
 pub struct State {
+    /// The auth version that the tenant had together with its settings.
+    pub auth_version_of_settings: u64,
     pub place: Place,
     pub catalog: Catalog,
     pub wanted: Wanted,
@@ -242,6 +245,7 @@ impl<'a> Tenants<'a> {
             progress.report(Event::TenantLeftOut { name: name.clone() });
         }
         let stored: BTreeMap<_, _> = stored.iter().map(|tenant| (TenantKey::of(tenant), tenant.version)).collect();
+        let mut auth_versions = Vec::new();
         let (mut restored, mut copied, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         let mut stored_revisions = None;
         let used = if options.numbering.is_none() { revisions_of_names(self.cluster, None)? } else { BTreeMap::new() };
@@ -294,6 +298,7 @@ impl<'a> Tenants<'a> {
                 }
             }
             restored.push(record.tenant.clone());
+            auth_versions.push(record.auth_version);
         }
         import.copy(full, &copied.iter().map(|(record, _)| record.tenant.id).collect())?;
         for (record, newest) in copied {
@@ -309,6 +314,9 @@ impl<'a> Tenants<'a> {
             let revision = import.revision(*id)?;
             import.renumber(*id, options.numbering.unwrap_or(raised(newest.max(revision))))?;
             warnings.push(Event::TenantFromFull { name: name.clone(), revision });
+        }
+        for (tenant, version) in restored.iter_mut().zip(auth_versions) {
+            close_if_unprotected(import, tenant.id, tenant, version, progress)?;
         }
         let bump = options.numbering.map_or(REVISION_GAP, |numbering| numbering.bump(0));
         let used = used.into_iter().map(|(name, newest)| (name, raised(newest).bump(0))).collect();
@@ -441,7 +449,8 @@ impl State {
     pub fn new(place: Place, catalog: Catalog, wanted: Wanted, record: Option<&TenantRecord>) -> Self {
         let tenant = record.map(|record| record.tenant.clone());
         let is_switched = record.is_some_and(|record| record.is_switched);
-        Self { place, catalog, wanted, tenant, lack: None, mismatch: None, is_switched }
+        let auth_version_of_settings = record.map_or(wanted.auth_version, |record| record.auth_version);
+        Self { auth_version_of_settings, place, catalog, wanted, tenant, lack: None, mismatch: None, is_switched }
     }
 
     /// Like [`State::find`], but returns `None` if the backups do not have the tenant, or begin after the chosen time.
@@ -499,11 +508,14 @@ impl State {
         let mut state = Self::find_with_last_settings(cluster, &of_cluster, name, choice)?;
         // Together with earlier users, the last settings could give access that no state gave.
         let is_earlier = choice.revision.is_some() || choice.series.is_some();
-        let time =
-            choice.time.or(state.wanted.marked_at).filter(|_| is_earlier && state.wanted.auth_version != UNRECORDED);
+        let time = choice.time.or(state.wanted.marked_at).filter(|_| is_earlier);
         if let Some((tenant, time)) = state.tenant.as_mut().zip(time) {
             match record_near(cluster, &of_cluster, TenantKey::of(tenant), time, state.wanted.auth_version)? {
-                Some(record) => tenant.settings = record.tenant.settings,
+                Some(record) => {
+                    tenant.settings = record.tenant.settings;
+                    state.auth_version_of_settings = record.auth_version;
+                }
+                None if state.wanted.auth_version == UNRECORDED => {}
                 None => {
                     let lack = format!("tenant {name}: the backups do not show its settings at {time}");
                     state.wanted.accept(cluster, Error::new(ErrorKind::NotBackedUp, lack))?;

@@ -2,7 +2,8 @@
 //! file of users has that version.
 
 use daymark_admin::snapshot::EtcdFile;
-use daymark_admin::{Error, ErrorKind, Result};
+use daymark_admin::{Error, ErrorKind, Progress, Result};
+use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::auth::StoredAuth;
 
 use super::choice::Wanted;
@@ -10,6 +11,7 @@ use crate::event::Event;
 use crate::files::catalog::{Catalog, Entry};
 use crate::files::place::Place;
 use crate::files::users::{INITIAL, UNRECORDED, UsersFile, version_of};
+use crate::snapshot::tenants::TenantImport;
 
 /// The file with the users of `wanted`, or `None` if there is nothing to save. Fails if it is missing.
 pub fn file_of<'a>(catalog: &'a Catalog, wanted: &Wanted) -> Result<Option<&'a UsersFile>> {
@@ -44,4 +46,23 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     let time = earlier.map_or(full.time, |file| file.time);
     wanted.accept(place, Error::new(error.kind(), format!("{error}; the last known ones are of {time}")))?;
     earlier.map_or(Ok(of_full), |file| file.read(place))
+}
+
+/// An incomplete restore may combine earlier users with later settings. If `tenant`, which was imported as `id`, was
+/// open only behind passwords, it must not become open to anonymous clients. Its settings belong to `auth_version`.
+pub fn close_if_unprotected(
+    import: &mut TenantImport,
+    id: u64,
+    tenant: &mut Tenant,
+    auth_version: u64,
+    progress: &Progress<Event>,
+) -> Result<()> {
+    let was_auth_enabled = auth_version % 2 == 1;
+    if let Some(settings) = tenant.settings.as_mut().filter(|settings| settings.open && was_auth_enabled)
+        && !import.tables(id)?.0.is_enabled
+    {
+        settings.open = false;
+        progress.report(Event::TenantClosed { name: tenant.name.clone() });
+    }
+    Ok(())
 }
