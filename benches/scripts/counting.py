@@ -280,8 +280,12 @@ class SimulatedMember(Member):
         self.total["instructions"] += sum(map(int, re.findall(rb"\ntotals: (\d+)", dump)))
         # Each caller of memcpy has three lines: the name, the number of calls, and a position with their instructions.
         # From 8 KiB on, memcpy is one instruction that repeats for each byte, and callgrind counts each repetition.
-        copies = re.findall(rb"\ncfn=__mem(?:cpy|move)_.*\ncalls=.*\n\S+ (\d+)", dump)
-        self.total["copying"] += sum(map(int, copies))
+        for caller in dump.split(b"\nfn=")[1:]:
+            copied = sum(map(int, re.findall(rb"\ncfn=__mem(?:cpy|move)_.*\ncalls=.*\n\S+ (\d+)", caller)))
+            self.total["copying"] += copied
+            # Whether jemalloc can grow a large buffer in place depends on its neighbours, which differ from run to run.
+            if re.match(rb"\w*large_ralloc\b", caller):
+                self.total["instructions"] -= copied
         return self.total.copy()
 
 
