@@ -13,6 +13,7 @@ use daymark_backup::snapshot::{receive, save_to};
 use daymark_backup::units::plural;
 use daymark_client::Client;
 use daymark_client::tenant::Tenant;
+use daymark_core::error::Error as ServerError;
 
 use super::cli::Form;
 use super::reader::{Checksum, EtcdFile};
@@ -149,7 +150,14 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
         async { tokio::time::timeout(args.reach.answer_timeout(), source::check_not_handed_over(client)).await };
     match runtime.wait(check) {
         Ok(Ok(())) => {}
-        Ok(Err(error)) if error.kind() == ErrorKind::TenantMoved => return Err(error.into()),
+        Ok(Err(error)) if error.kind() == ErrorKind::TenantMoved => {
+            // A fenced cluster refuses every client, so it cannot be mistaken for the current one. Scripts archive it.
+            let refusal = runtime.wait(source::header(client)).err().map(daymark_admin::Error::from);
+            if refusal.and_then(|refusal| refusal.server_error()) != Some(ServerError::Moved) {
+                return Err(error.into());
+            }
+            errln!("warning: {error}");
+        }
         _ => errln!("warning: the member did not say whether it has been handed over to another cluster"),
     }
     Ok(())
