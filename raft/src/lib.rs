@@ -79,7 +79,7 @@ pub use shared::AppliedProgress;
 pub use stamps::Clock;
 pub use state_machine::{Applied, Apply, Committed, EntryBody, Installed};
 pub use status::RaftStatus;
-pub use transport::call::ask;
+pub use transport::call::{answer_ask, ask};
 pub use transport::interface::{CallError, CallReply, Calls, Dialer, PeerIo, PeerOptions, PeerStream, Unreachable};
 pub use transport::snapshot::fetch::{FetchError, Offered, ask_for_state, fit_log};
 pub use transport::stats::{

@@ -2,14 +2,15 @@
 //! request from this member's server to another member's server, for example to renew a lease on the leader. Request
 //! and answer are opaque bytes here. The other server answers through its implementation of the trait `Calls`.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
-use super::frame;
-use super::hello::{self, Hello, Kind, PROTOCOL};
+use super::frame::{self, FrameReader};
+use super::hello::{self, Answer, HELLO_BYTES_MAX, Hello, Kind, PROTOCOL};
 use super::interface::{CallError, CallReply, PeerStream};
 use super::message::{Wire, call_outcome, tag};
 use super::peers::Peers;
@@ -68,6 +69,30 @@ pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Resul
     runtime::timeout(timeout, asking).await.unwrap_or(Err(CallError::TimedOut))
 }
 
+/// The other end of [`ask`], for a process whose Raft node does not run yet. Answers one short request with the result of
+/// `respond`. Closes the connection without an answer if that is `None`, or if the connection has another purpose.
+pub async fn answer_ask(stream: PeerStream, respond: impl FnOnce(Bytes) -> Option<Bytes>) -> io::Result<()> {
+    let (read, mut writer) = tokio::io::split(stream);
+    let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
+    let Some(frame) = reader.next().await.map_err(io::Error::other)? else { return Ok(()) };
+    let hello = Hello::decode(&frame).map_err(io::Error::other)?;
+    if (hello.protocol, hello.kind) != (PROTOCOL, Ok(Kind::Ask)) {
+        return Ok(());
+    }
+    let accepted = Answer { refusal: None, protocol: PROTOCOL, cluster_id: 0, member_id: 0, version: String::new() };
+    writer.write_all(&accepted.encode()).await?;
+    writer.flush().await?;
+    let request = reader.next().await.map_err(io::Error::other)?;
+    if let Some(mut request) = request.filter(|frame| frame.tag == tag::CALL && frame.payload.len() >= 8) {
+        let number = request.payload.split_to(8);
+        if let Some(answer) = respond(request.payload) {
+            let payload = [&number[..], &[call_outcome::ANSWERED], &answer[..]].concat();
+            writer.write_all(&frame::encode(tag::CALLED, &payload)).await?;
+        }
+    }
+    writer.shutdown().await
+}
+
 /// Decodes the answer to a call. The request number in front of it must have been removed.
 fn decode_answer(mut answer: Bytes) -> Result<Bytes, CallError> {
     match u8::take(&mut answer) {
@@ -80,6 +105,18 @@ fn decode_answer(mut answer: Bytes) -> Result<Bytes, CallError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_process_without_raft_can_be_asked() {
+        for (request, expected) in [("known", Some("answer")), ("other", None)] {
+            let (near, far) = tokio::io::duplex(1024);
+            let answering = answer_ask(Box::new(far), |request| (request == "known").then(|| "answer".into()));
+            let (asked, answered) =
+                tokio::join!(ask(Box::new(near), request.into(), Duration::from_secs(60)), answering);
+            answered.expect("served");
+            assert_eq!(asked.ok(), expected.map(Bytes::from));
+        }
+    }
 
     #[tokio::test]
     async fn a_closed_connection_is_not_taken_for_a_refusal() {

@@ -40,6 +40,7 @@ pub struct BboltReader {
     pages: u64,
     /// The page number of the root bucket, which lists all other buckets.
     root: u64,
+    transaction: u64,
 }
 
 /// A handle of a top-level bucket, as [`BboltReader::buckets`] returns it.
@@ -69,9 +70,9 @@ impl BboltReader {
         let what = match read_meta(&file, path, 0, length)? {
             // The second meta page directly follows the first. Searching elsewhere could find a
             // value of a client that looks like one.
-            Ok((transaction, first)) => {
+            Ok(first) => {
                 return Ok(match read_meta(&file, path, first.page_bytes, length)? {
-                    Ok((newer, second)) if newer > transaction => second,
+                    Ok(second) if second.transaction > first.transaction => second,
                     _ => first,
                 });
             }
@@ -79,7 +80,7 @@ impl BboltReader {
         };
         // Without the first meta page the page size is unknown.
         for at in (9..=16).map(|shift| 1_u64 << shift) {
-            if let Ok((_, second)) = read_meta(&file, path, at, length)?
+            if let Ok(second) = read_meta(&file, path, at, length)?
                 && second.page_bytes == at
             {
                 return Ok(second);
@@ -93,10 +94,16 @@ impl BboltReader {
         self.pages * self.page_bytes
     }
 
+    /// Returns the id of the transaction whose state this reader shows. If a program writes to the file meanwhile, what
+    /// was read is valid only if a reader that is opened afterwards has the same id.
+    pub fn transaction(&self) -> u64 {
+        self.transaction
+    }
+
     /// Returns all top-level buckets, ordered by name.
     pub fn buckets(&self) -> Result<Vec<Bucket>> {
         let mut buckets = Vec::new();
-        self.walk(&BucketRoot::Page(self.root), &mut |flags, name, value| {
+        self.walk(&BucketRoot::Page(self.root), None, &mut |flags, name, value| {
             if flags & IS_BUCKET == 0 {
                 return Err(self.broken(self.root, "its root holds something that is no bucket"));
             }
@@ -117,7 +124,12 @@ impl BboltReader {
 
     /// Calls `visit` for all pairs of a bucket, in key order. Fails at a nested bucket, because etcd's files have none.
     pub fn for_each(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
-        self.walk(&bucket.place, &mut |flags, key, value| match flags & IS_BUCKET {
+        self.for_each_after(bucket, None, visit)
+    }
+
+    /// Like [`Self::for_each`], but skips the keys up to and including `after` without reading their pages.
+    pub fn for_each_after(&self, bucket: &Bucket, after: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<()> {
+        self.walk(&bucket.place, after, &mut |flags, key, value| match flags & IS_BUCKET {
             0 => visit(key, value),
             _ => Err(self.broken(0, "a bucket inside a bucket, which etcd does not have")),
         })
@@ -138,7 +150,7 @@ impl BboltReader {
         // If the last leaf is empty, the key is in an earlier one.
         for place in [&place, &bucket.place] {
             if last.is_none() {
-                self.walk(place, &mut |_, key, _| {
+                self.walk(place, None, &mut |_, key, _| {
                     last = Some(key.to_vec());
                     Ok(())
                 })?;
@@ -147,8 +159,8 @@ impl BboltReader {
         Ok(last)
     }
 
-    fn walk(&self, place: &BucketRoot, visit: &mut VisitElement<'_>) -> Result<()> {
-        let mut walk = Walk { reader: self, seen: Vec::new(), last_key: None };
+    fn walk(&self, place: &BucketRoot, after: Option<&[u8]>, visit: &mut VisitElement<'_>) -> Result<()> {
+        let mut walk = Walk { reader: self, after, seen: Vec::new(), last_key: None };
         match place {
             BucketRoot::Page(page) => walk.tree(*page, visit),
             BucketRoot::Inline(bytes) => {
@@ -202,14 +214,14 @@ fn refused(path: &Path, what: &str) -> StorageError {
     StorageError::Format { path: path.into(), what }
 }
 
-/// The meta page at `at`: its transaction and a reader for it, or why it is not valid. A page that names more pages
+/// A reader for the meta page at `at`, or why it is not valid. A page that names more pages
 /// than the file has is an error: the file was truncated, and the other meta page would lead to an older state.
 fn read_meta(
     file: &Arc<dyn DiskFile>,
     path: &Path,
     at: u64,
     length: u64,
-) -> Result<std::result::Result<(u64, BboltReader), String>> {
+) -> Result<std::result::Result<BboltReader, String>> {
     let mut bytes = [0; HEADER_BYTES + META_BYTES];
     let count = file.read_at(&mut bytes, at)?;
     if count < bytes.len() || at + bytes.len() as u64 > length {
@@ -231,8 +243,8 @@ fn read_meta(
         let what = format!("it is cut short: {length} bytes of {pages} pages of {page_bytes}");
         return Err(refused(path, &what));
     }
-    let reader = BboltReader { file: file.clone(), path: path.into(), page_bytes, pages, root };
-    Ok(Ok((u64_at(meta, 48), reader)))
+    let transaction = u64_at(meta, 48);
+    Ok(Ok(BboltReader { file: file.clone(), path: path.into(), page_bytes, pages, root, transaction }))
 }
 
 /// A page in memory.
@@ -277,6 +289,8 @@ fn u16_at(bytes: &[u8], at: usize) -> u16 {
 /// A scan of one tree, from left to right.
 struct Walk<'a> {
     reader: &'a BboltReader,
+    /// Only greater keys are visited.
+    after: Option<&'a [u8]>,
     /// A bit for each page, set if it was visited.
     seen: Vec<u64>,
     last_key: Option<Vec<u8>>,
@@ -290,10 +304,17 @@ impl Walk<'_> {
         loop {
             if let Some(id) = next.take() {
                 let page = self.visit_page(id)?;
-                let (flags, _) = page.head().ok_or_else(|| self.reader.broken(id, "it holds less than it counts"))?;
+                let (flags, count) =
+                    page.head().ok_or_else(|| self.reader.broken(id, "it holds less than it counts"))?;
                 match flags {
                     LEAF => self.leaf(&page, visit)?,
-                    BRANCH if path.len() < LEVELS_MAX => path.push((page, 0)),
+                    BRANCH if path.len() < LEVELS_MAX => {
+                        // A child is skipped if the next one begins with a skipped key.
+                        let is_skipped =
+                            |next: &usize| page.branch(*next).is_some_and(|(_, key)| Some(key) <= self.after);
+                        let skipped = (1..count).take_while(is_skipped).count();
+                        path.push((page, skipped));
+                    }
                     _ => return Err(self.reader.broken(id, "it is neither leaf nor branch, or too deep")),
                 }
             }
@@ -337,7 +358,9 @@ impl Walk<'_> {
             if self.last_key.as_ref().is_some_and(|last| &last[..] >= key) {
                 return Err(broken("its keys are not in order"));
             }
-            visit(flags, key, value)?;
+            if Some(key) > self.after {
+                visit(flags, key, value)?;
+            }
             let last = self.last_key.get_or_insert_default();
             last.clear();
             last.extend_from_slice(key);

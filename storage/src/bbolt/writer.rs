@@ -35,6 +35,17 @@ impl Extent {
     pub fn byte_len(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
+
+    /// Returns the first two pages of the file.
+    pub fn meta_pages(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(FIRST_PAGE as usize * PAGE_BYTES);
+        for page in 0..2 {
+            put_header(&mut bytes, page, META, 0, 0);
+            put_meta(&mut bytes, self.root, self.pages, page);
+            bytes.resize((page as usize + 1) * PAGE_BYTES, 0);
+        }
+        bytes
+    }
 }
 
 /// Writes one bbolt file, bucket by bucket. As a draft it only counts the pages.
@@ -56,15 +67,15 @@ impl BboltWriter {
     /// Begins the real file, with the `extent` that its draft has returned. The caller must add the same buckets and
     /// pairs as to the draft.
     pub fn new(extent: Extent) -> Self {
-        let mut finished = Vec::with_capacity(FIRST_PAGE as usize * PAGE_BYTES);
-        for page in 0..2 {
-            put_header(&mut finished, page, META, 0, 0);
-            put_meta(&mut finished, extent.root, extent.pages, page);
-            finished.resize((page as usize + 1) * PAGE_BYTES, 0);
-        }
+        let mut finished = extent.meta_pages();
         put_header(&mut finished, FREE_LIST_PAGE, FREE_LIST, 0, 0);
         finished.resize(FIRST_PAGE as usize * PAGE_BYTES, 0);
         Self { is_draft: false, finished, ..Self::draft() }
+    }
+
+    /// Begins a file without a draft. In the end, the caller overwrites its beginning with [`Extent::meta_pages`].
+    pub fn without_draft() -> Self {
+        Self::new(Extent { root: 0, pages: 0 })
     }
 
     /// Begins a top-level bucket. Panics if a bucket with this name was written before.
