@@ -29,7 +29,6 @@ use daymark_member::member::repair::Repair;
 use daymark_member::member::{Member, assume_cores};
 use daymark_member::take_over;
 use daymark_tools::cli::{self, Invocation};
-use daymark_tools::etcd_snapshot::import_database;
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -113,7 +112,7 @@ fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
         let started = Member::start(&config, discovery::find_founders, repair.on_fatal(), Arc::new(leave));
         started.inspect_err(|error| repair.after_failed_start(error))
     };
-    let prepared = take_over::run(&config, import_database).and_then(|()| repair.before_start());
+    let prepared = take_over::run(&config).and_then(|()| repair.before_start());
     let member = match prepared.and_then(|()| start()) {
         Ok(member) => member,
         Err(error) => {

@@ -233,6 +233,18 @@ impl From<daymark_storage::StorageError> for Error {
     }
 }
 
+impl From<daymark_etcd_files::Error> for Error {
+    fn from(error: daymark_etcd_files::Error) -> Self {
+        use daymark_etcd_files::Error::{Changing, Damaged, NotSeekable, Storage};
+        match error {
+            Storage(error) => error.into(),
+            Damaged(_) => Self::new(ErrorKind::Corrupt, error),
+            NotSeekable(_) => Self::new(ErrorKind::InvalidArgument, error),
+            Changing(_) => Self::new(ErrorKind::Conflict, error),
+        }
+    }
+}
+
 impl From<DirectoryError> for Error {
     fn from(error: DirectoryError) -> Self {
         match error {

@@ -29,10 +29,6 @@ pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 /// The maximum number of concurrent lease calls to one cluster.
 pub const LEASE_CALLS_MAX: usize = 64;
 
-/// The TTL for the copy of a lease whose real TTL is unknown, because the lease has already ended in the source. The
-/// exact value matters little: the source has deleted the keys of that lease, and these deletions are copied later.
-pub const ENDED_LEASE_TTL_SECS: i64 = 60;
-
 /// Stops a source at the cutover. etcd and Daymark 0.3.0 have no fence, and only this alarm also stops deletes and the
 /// expiry of leases. Its member id distinguishes it from real corruption.
 pub const SWITCH_ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };

@@ -164,6 +164,38 @@ fn a_fill_is_reported_after_an_hour() {
 }
 
 #[test]
+fn resting_members_of_etcd_must_have_one_revision() {
+    // Each member has an applied index, a revision in its metrics, and a later one in its status.
+    for (positions, is_reported) in [
+        ([(9, 5, 5), (9, 5, 5)], false),
+        ([(9, 5, 5), (9, 2, 2)], true),
+        ([(9, 5, 5), (8, 4, 4)], false),
+        ([(9, 5, 5), (9, 3, 4)], false),
+    ] {
+        let member = |(id, (index, earlier, revision)): (u64, (u64, i64, i64))| {
+            let metrics = Metrics::parse(&format!(
+                "go_info 1\netcd_server_proposals_applied_total {index}\netcd_debugging_mvcc_current_revision {earlier}"
+            ));
+            let header = Some(pb::ResponseHeader { member_id: id, revision, ..Default::default() });
+            let status = pb::StatusResponse {
+                header,
+                leader: 1,
+                raft_index: index,
+                raft_applied_index: index,
+                ..Default::default()
+            };
+            let report = Some(Report { metrics, status: Some(status), ..Report::default() });
+            let listed = pb::Member { id, name: id.to_string(), ..Default::default() };
+            Member { listed, has_served: true, report, peer_certificate_expiry: None }
+        };
+        let survey =
+            Survey { cluster_id: None, members: (1..).zip(positions).map(member).collect(), strays: Vec::new() };
+        let findings = peers::findings(&survey, false, 0);
+        assert_eq!(findings.iter().any(|finding| finding.kind == "diverged"), is_reported, "{positions:?}");
+    }
+}
+
+#[test]
 fn a_take_over_is_not_mistaken_for_a_network_fault() {
     let waits = Some("daymark_taking_over{activity=\"waiting\"} 1");
     let serves = Some("daymark_taking_over 0\netcd_server_has_leader 1");

@@ -2,7 +2,6 @@
 //! through `daymark_core::text` first. Clippy refuses `println!` and `eprintln!` in this crate.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use daymark_core::text;
 
@@ -13,21 +12,7 @@ macro_rules! outln {
 
 /// Like `outln!`, for stderr.
 macro_rules! errln {
-    ($($message:tt)+) => { $crate::terminal::write_message(format_args!($($message)+)) };
-}
-
-static USES_LOG: AtomicBool = AtomicBool::new(false);
-
-/// Sends the messages of `errln!` to the log from now on, because this process is a member.
-pub fn use_log() {
-    USES_LOG.store(true, Ordering::Relaxed);
-}
-
-pub fn write_message(message: std::fmt::Arguments<'_>) {
-    match USES_LOG.load(Ordering::Relaxed) {
-        true => tracing::info!("{message}"),
-        false => write_line(&mut std::io::stderr(), message),
-    }
+    ($($message:tt)+) => { $crate::terminal::write_line(&mut std::io::stderr(), format_args!($($message)+)) };
 }
 
 pub fn write_line(output: &mut dyn Write, message: std::fmt::Arguments<'_>) {

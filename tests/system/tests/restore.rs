@@ -12,6 +12,7 @@ mod pairing;
 pub mod running;
 pub mod store_servers;
 mod stores;
+mod take_over;
 
 use std::fs;
 use std::path::Path;
@@ -305,7 +306,7 @@ fn a_save_follows_links_and_writes_into_pipes() {
     let (writer_pipe, bytes) = (pipe.clone(), fs::read(at("from-pipe")).expect("read"));
     std::thread::spawn(move || fs::write(writer_pipe, bytes));
     is_snapshot(&pipe);
-    assert!(fails(&["status", path(dir.path())]).contains("is no regular file"));
+    assert!(fails(&["status", path(dir.path())]).contains("is not a regular file"));
     assert!(fails(&["save", path(dir.path()), "--endpoints", &server.endpoint()]).contains("is a directory"));
 }
 

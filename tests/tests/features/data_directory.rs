@@ -180,3 +180,46 @@ fn the_take_over_flag_counts_beside_a_configuration_file() {
     let mut check = daymark(&["check", "-w", "json", "--daymark-take-over", "--config-file"]);
     check.arg(file).current_dir(cluster.home()).run().expect(0, &["which the member will take over"]);
 }
+
+/// `daymark check` with ports that no other test uses.
+fn check(cluster: &Cluster, flags: &[&str]) -> Command {
+    let mut check = daymark(&["check", "-w", "json", "--listen-peer-urls=http://127.0.0.1:0"]);
+    check.args(["--listen-client-urls=unix://c:0", "--advertise-client-urls=unix://c:0"]).args(flags);
+    check.current_dir(cluster.home());
+    check
+}
+
+#[test]
+fn a_preflight_converts_a_copy_and_leaves_nothing_behind() {
+    let cluster = on_data_of_etcd("killed");
+    let scratch = cluster.home().join("scratch");
+    fs::create_dir(&scratch).expect("created");
+    let run = |data_dir: &Path| {
+        let mut check = check(&cluster, &["--for-restart", "--daymark-take-over", "--data-dir"]);
+        check.arg(data_dir).env("TMPDIR", &scratch).run()
+    };
+    run(&cluster.data_dir(0)).expect(0, &["up to revision 6 was converted", "Writes will pause"]);
+    let database = fs::File::open(cluster.data_dir(0).join("member/snap/db")).expect("opened");
+    database.lock().expect("locked, as by etcd");
+    run(&cluster.data_dir(0)).expect(0, &["up to revision 6 was converted"]);
+    run(&cluster.home().join("mistyped")).expect(1, &["no data of etcd"]);
+    assert_eq!(fs::read_dir(&scratch).expect("listed").count(), 0);
+    Command::new("diff").arg("-r").args([cluster.home().join("killed"), cluster.data_dir(0)]).run().expect(0, &[]);
+}
+
+#[test]
+fn a_preflight_finds_the_data_of_a_static_pod() {
+    let cluster = on_data_of_etcd("killed");
+    let manifest = cluster.home().join("etcd.yaml");
+    for (mount_path, code, words) in [("/var/lib/etcd", 0, "was converted"), ("/elsewhere", 1, "not on a hostPath")] {
+        let pod = format!(
+            "kind: Pod\nspec:\n  containers:\n  - command: [etcd, --data-dir=/var/lib/etcd]\n    volumeMounts:\n    \
+             - {{name: data, mountPath: {mount_path}}}\n  volumes:\n  - {{name: data, hostPath: {{path: {}}}}}\n",
+            cluster.data_dir(0).display()
+        );
+        fs::write(&manifest, pod).expect("written");
+        let sockets =
+            ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}/c:0", cluster.home().display()));
+        check(&cluster, &["--from-etcd=etcd.yaml"]).args(sockets).run().expect(code, &[words]);
+    }
+}

@@ -321,7 +321,7 @@ async fn stage(restore: &Restore, image: Image, options: &RestoreOptions<'_>) ->
 /// Fails if `image` has no key of one of the `wanted` pieces. It may be the snapshot of a single piece, which is what
 /// Daymark 0.4.0 saved of a split tenant.
 async fn check_complete(image: &Image, whole: &str, record: &Tenant, wanted: &[String]) -> Result<()> {
-    if image.file.is_joined() {
+    if snapshot::is_joined(&image.file) {
         return Ok(());
     }
     let (name, file) = (whole.to_owned(), image.file.clone());
@@ -329,7 +329,7 @@ async fn check_complete(image: &Image, whole: &str, record: &Tenant, wanted: &[S
     let all = record.parts.clone();
     let mut missing = BTreeSet::from_iter(wanted.iter().cloned());
     let check = move || {
-        file.current_keys(|change| {
+        snapshot::current_keys(&file, |change| {
             if change.kv.key != tenants::sieve::PADDING_KEY {
                 let part = all.iter().find(|part| parts::has_key(part.prefix.as_bytes(), &change.kv.key));
                 missing.remove(part.map_or(&name, |part| &part.name));

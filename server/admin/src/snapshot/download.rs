@@ -9,7 +9,7 @@ use std::path::Path;
 use aws_lc_rs::digest;
 use daymark_client::Client;
 
-use super::reader::{Checksum, EtcdFile, Integrity};
+use super::{Checksum, EtcdFile, Integrity};
 use crate::{Context, Result};
 
 const CHECKSUM_BYTES: usize = 32;
@@ -63,7 +63,7 @@ impl TemporaryFile {
 
     /// Opens the written bytes as a snapshot, like [`EtcdFile::open`].
     pub fn open(self, checksum: Checksum) -> Result<(EtcdFile, Integrity)> {
-        EtcdFile::open(Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())), checksum)
+        Ok(EtcdFile::open(Path::new(&format!("/proc/self/fd/{}", self.0.as_raw_fd())), checksum)?)
     }
 }
 

@@ -13,7 +13,7 @@ use daymark_storage::disk::RealDisk;
 use prost::Message;
 
 use super::download::{PieceWriter, TemporaryFile};
-use super::reader::{Checksum, EtcdFile};
+use super::{Checksum, EtcdFile};
 use crate::Result;
 
 /// How far the revision lies above that of every piece. The tenant keeps serving, so its clients see later ones.
@@ -64,7 +64,7 @@ impl Joined {
         let of_parts = parts.iter().map(|(prefix, file)| (Some(prefix), file.borrow()));
         for (own, file) in [(None, home)].into_iter().chain(of_parts) {
             newest = file.revision()?.max(newest);
-            file.current_keys(|change| {
+            super::current_keys(file, |change| {
                 // A home may still have old copies of a part's keys, and a part has its padding.
                 if parts.iter().map(|(prefix, _)| prefix).find(|prefix| parts::has_key(prefix, &change.kv.key)) == own {
                     let record = change.kv.encode_to_vec();
@@ -132,11 +132,9 @@ impl Joined {
     }
 }
 
-impl EtcdFile {
-    /// Whether the file is known to have all parts of a split tenant.
-    pub fn is_joined(&self) -> bool {
-        self.bucket(JOINED_BUCKET).is_some()
-    }
+/// Whether `file` is known to have all parts of a split tenant.
+pub fn is_joined(file: &EtcdFile) -> bool {
+    file.buckets.iter().any(|bucket| bucket.name == JOINED_BUCKET.as_bytes())
 }
 
 /// The [`daymark_proxy::JoinSnapshots`] of a proxy. Its temporary files are in `$TMPDIR`.

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use daymark_storage::mvcc::Revision;
 
-use super::reader::{Change, EtcdFile};
+use super::{Change, EtcdFile};
 use crate::Result;
 
 /// The position of each key's last change before the compact revision. A file has earlier ones, too, if its compaction
@@ -17,16 +17,14 @@ pub struct NewestChanges {
     positions: BTreeMap<[u64; 2], Revision>,
 }
 
-impl EtcdFile {
-    /// Calls `visit` with the last put of each key that exists at the revision of the file.
-    pub(crate) fn current_keys(&self, mut visit: impl FnMut(Change) -> Result<()>) -> Result<()> {
-        let newest = NewestChanges::before(self, i64::MAX)?;
-        self.changes(|change| {
-            // A raised revision is a record with an empty key.
-            let exists = !change.is_delete && !change.kv.key.is_empty() && newest.contains(&change);
-            if exists { visit(change) } else { Ok(()) }
-        })
-    }
+/// Calls `visit` with the last put of each key that exists at the revision of `file`.
+pub(crate) fn current_keys(file: &EtcdFile, mut visit: impl FnMut(Change) -> Result<()>) -> Result<()> {
+    let newest = NewestChanges::before(file, i64::MAX)?;
+    file.changes(|change| {
+        // A raised revision is a record with an empty key.
+        let exists = !change.is_delete && !change.kv.key.is_empty() && newest.contains(&change);
+        if exists { visit(change) } else { Ok(()) }
+    })
 }
 
 impl NewestChanges {

@@ -256,7 +256,7 @@ impl Batcher {
             self.add(authpb::User::decode(&record[..])?, |batch| &mut batch.users)?;
         }
         self.flush()?;
-        file.check()
+        Ok(file.check()?)
     }
 
     /// Adds the next change of the history.

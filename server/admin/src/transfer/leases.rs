@@ -74,7 +74,7 @@ impl Leases {
             if self.renewals.lock().contains_key(&id) {
                 return Ok((ttl_secs > 0 && !self.has_ttl(id, ttl_secs).await?).then_some(id));
             }
-            let ttl_secs = if ttl_secs > 0 { ttl_secs } else { source::ENDED_LEASE_TTL_SECS };
+            let ttl_secs = if ttl_secs > 0 { ttl_secs } else { daymark_etcd_files::import::ENDED_LEASE_TTL_SECS };
             let granted = match self.new.lease().grant(ttl_secs, id).await {
                 Ok(lease) => Some(lease.ttl),
                 // The answer to an earlier attempt was lost.

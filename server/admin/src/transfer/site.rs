@@ -263,6 +263,6 @@ impl Site {
         if is_empty {
             return Ok(crate::tenants::no_users());
         }
-        self.download(progress).await?.auth()
+        Ok(self.download(progress).await?.auth()?)
     }
 }

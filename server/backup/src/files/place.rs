@@ -249,9 +249,11 @@ impl Place {
             Storage::Directory(dir) if self.beginning(name).is_ok_and(|bytes| is_encrypted(&bytes)) => {
                 let path = dir.join(name);
                 let open = || Decrypted::open(&path, &self.identities);
-                open().and_then(|file| Ok(EtcdFile::of([file, open()?], &path, Checksum::InBackground)))
+                open().and_then(|file| {
+                    Ok(EtcdFile::of([file, open()?], &path, Checksum::InBackground).map_err(Into::into))
+                })
             }
-            Storage::Directory(dir) => Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground)),
+            Storage::Directory(dir) => Ok(EtcdFile::open(&dir.join(name), Checksum::InBackground).map_err(Into::into)),
         };
         match opened {
             Ok(opened) => Ok(opened.map(|(file, _)| file)),

@@ -75,7 +75,7 @@ impl Sieve {
     /// The users and roles of the complete file.
     pub fn auth(self) -> Result<StoredAuth> {
         let file: Arc<dyn DiskFile> = Arc::new(self);
-        EtcdFile::of([file.clone(), file], Path::new(NAME), Checksum::Ignored)?.0.auth()
+        Ok(EtcdFile::of([file.clone(), file], Path::new(NAME), Checksum::Ignored)?.0.auth()?)
     }
 }
 

@@ -235,29 +235,6 @@ fn warn_of_low_disk_space(disk: &dyn Disk, dir: &Path, file_bytes: u64, progress
     }
 }
 
-/// Creates a state in `into` from the database in etcd's data directory, for a member that takes that directory over.
-pub fn import_database(
-    database: &Path,
-    into: &Path,
-    applied: LogId,
-    members: &[MemberInfo],
-    progress: &Progress<Event>,
-) -> Result<()> {
-    let (file, _) = Input::file(database).open(into, Checksum::Ignored, progress)?;
-    import(&file, None, into, applied, members, Numbering::Keep, progress)?;
-    // etcdutl keeps the tenants of a snapshot, but raises only the revision outside them, with an empty key.
-    let mut numbering = Numbering::Keep;
-    if !file.tenants()?.is_empty() {
-        let mut previous = 1;
-        file.changes(|change| {
-            let step = change.at.main - std::mem::replace(&mut previous, change.at.main);
-            numbering = if change.kv.key.is_empty() && step > 0 { Numbering::RaiseBy(step) } else { Numbering::Keep };
-            Ok::<_, Error>(())
-        })?;
-    }
-    TenantImport::new(into, progress).copy_all(&file, numbering)
-}
-
 #[cfg(test)]
 mod tests {
     use daymark_storage::sim_disk::SimDisk;

@@ -4,39 +4,27 @@
 //!
 //! The caller, `directory.rs`, creates the rest of the data directory, including the Raft log.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use daymark_admin::snapshot::{Change, EtcdFile, Numbering};
-use daymark_admin::source::ENDED_LEASE_TTL_SECS;
-use daymark_admin::{Progress, Result, require};
+use daymark_admin::{Progress, Result};
+pub use daymark_etcd_files::import::ROOM_BESIDE_STATE_BYTES;
+use daymark_etcd_files::import::{Importer, Tables};
 use daymark_member::bootstrap::ids;
-use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_raft::MemberInfo;
-use daymark_state::apply::state::{alarms, auth, lease, members};
-use daymark_state::published::leases::LeaseRecord;
+use daymark_state::apply::state::auth;
 use daymark_state::snapshot_writer::Lease;
 use daymark_storage::LogId;
 #[cfg(feature = "rocksdb")]
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{self, Backend, Family, Span};
-use daymark_storage::bbolt::Sorter;
-use daymark_storage::disk::{Disk, RealDisk};
-use daymark_storage::mvcc::import::{Import, Imported};
-use daymark_storage::mvcc::{Keyspace, SortedImport, layout};
+use daymark_storage::disk::RealDisk;
+use daymark_storage::mvcc::{Keyspace, layout};
 use sha1::{Digest, Sha1};
 
 use crate::event::{Event, Meter, Stage};
-
-/// The disk space that a restore needs in addition to the database: for the first file of the write-ahead log, and for
-/// the files that RocksDB writes while it merges others.
-pub const ROOM_BESIDE_STATE_BYTES: u64 = WAL_SEGMENT_BYTES + (128 << 20);
-
-/// The memory for sorting. Each time it is full, the sorter writes a temporary file and keeps it open. This size limits
-/// a snapshot of 8 GiB to about 128 open files.
-const SORT_MEMORY_BYTES: usize = 64 << 20;
 
 /// A source of changes to apply on top of a snapshot file. `daymark backup restore` implements it with the events that
 /// a continuous backup has recorded.
@@ -98,73 +86,25 @@ pub fn import_keyspace(
     numbering: Numbering,
     progress: &Progress<Event>,
 ) -> Result<i64> {
-    let compact_of_file = file.compact_revision()?;
-    // History would be written only to be dropped if the revision is raised.
-    let compact = match numbering {
-        Numbering::Keep => compact_of_file,
-        _ => file.revision()?.max(later.map_or(0, LaterChanges::last_revision)),
-    };
     let disk = RealDisk::new();
-    let spare_bytes =
-        disk.free_bytes(dir).unwrap_or(0).saturating_sub(file.reader.byte_len() + ROOM_BESIDE_STATE_BYTES);
-    let sorter = Sorter::new(&disk, dir, SORT_MEMORY_BYTES, spare_bytes / 2);
-    let mut changes = SortedImport::new(Import::begin(backend.clone(), compact)?, sorter, file.reader.byte_len());
+    let last_later = later.map_or(0, LaterChanges::last_revision);
     let meter = Meter::begin(progress, Stage::Restoring, file.reader.byte_len());
-    file.changes(|change| {
-        meter.add((change.kv.key.len() + change.kv.value.len()) as u64 + 60);
-        // etcd's tools raise the revision by adding a record with an empty key.
-        let is_filler = change.kv.key.is_empty() && change.at.main <= compact_of_file;
-        if is_filler { Ok(()) } else { add(&mut changes, change) }
-    })?;
+    let count = |bytes| meter.add(bytes);
+    let mut importer = Importer::begin(file, last_later, numbering, backend.clone(), (&disk, dir), &count)?;
     drop(meter);
-    let (mut leases, mut later_leases) = (file.leases()?, Vec::new());
+    let mut tables = Tables::of(file)?;
     if let Some(later) = later {
-        later_leases = later.visit(file.revision()?, &mut |change| add(&mut changes, change))?;
-        // Renewals are not recorded, so the time that a lease had left in the snapshot says nothing.
-        leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
+        // Revocations are not recorded. Nor are renewals, so the time that a lease had left in the snapshot says nothing.
+        tables.later_leases = later.visit(file.revision()?, &mut |change| Ok(importer.add(change)?))?;
+        tables.leases.iter_mut().for_each(|lease| lease.remaining_ttl = 0);
+        (tables.users, tables.alarms) = later.tables(file)?;
     }
     let _meter = Meter::begin(progress, Stage::Indexing, 0);
-    let mut import = changes.finish()?;
-    // Nor are revocations. Of the later leases, only those with keys are known to exist.
-    let in_use: BTreeSet<_> = import.leased().into_iter().map(|(_, id)| id).collect();
-    leases.extend(later_leases.into_iter().filter(|lease| in_use.contains(&lease.id)));
-    // A key whose lease is missing is changed on purpose.
-    let is_faithful = in_use.is_subset(&leases.iter().map(|lease| lease.id).collect());
-    import_leases(leases, &mut import)?;
-    let (users, active) = match later {
-        Some(later) => later.tables(file)?,
-        None => (file.auth()?, file.alarms()?),
-    };
-    auth::import(&mut import, &users)?;
-    for alarm in active {
-        alarms::import(&mut import, &alarm)?;
+    let finished = importer.finish(&**backend, tables, member)?;
+    if let Some(later) = later.filter(|_| finished.is_faithful) {
+        later.check(&Keyspace::open(backend.clone())?.0, finished.revision)?;
     }
-    let revision = import.revision().max(compact);
-    let bump = numbering.bump(revision);
-    file.check()?;
-    if let Some((applied, members)) = member {
-        members::import(&mut import, applied, members)?;
-        import.finish(applied, bump)?;
-    } else {
-        import.row(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_OF_TENANT.to_le_bytes())?;
-        backend.write(&mut import.complete(bump)?)?;
-    }
-    if let Some(later) = later.filter(|_| is_faithful) {
-        later.check(&Keyspace::open(backend.clone())?.0, revision)?;
-    }
-    Ok(revision + bump)
-}
-
-fn add(import: &mut SortedImport<'_>, Change { at, kv, is_delete }: Change) -> Result<()> {
-    require!(
-        is_delete || kv.mod_revision == at.main,
-        Corrupt,
-        "the record of revision {at} says it is of {}",
-        kv.mod_revision
-    );
-    let (create_revision, version, lease) = (kv.create_revision, kv.version, kv.lease);
-    let put = Imported::Put { value: &kv.value, create_revision, version, lease };
-    Ok(import.change(at, &kv.key, if is_delete { Imported::Delete } else { put })?)
+    Ok(finished.continues_at)
 }
 
 /// Hashes the state that all members have in common. The metadata contains a hash of the keyspace, so the keys need not
@@ -185,37 +125,12 @@ pub fn digest(state: &dyn Backend) -> Result<u32> {
     Ok(ids::first_u64(&hash.finalize()) as u32)
 }
 
-/// Of several records of one lease, the last one with a TTL counts.
-fn import_leases(leases: Vec<Lease>, import: &mut Import) -> Result<()> {
-    let mut known = BTreeMap::new();
-    for lease in leases {
-        if lease.ttl > 0 {
-            known.insert(lease.id.cast_unsigned(), lease);
-        } else {
-            known.entry(lease.id.cast_unsigned()).or_insert(Lease { ttl: ENDED_LEASE_TTL_SECS, ..lease });
-        }
-    }
-    for (number, record) in known.values().enumerate() {
-        let (ttl_secs, remaining_secs) = (record.ttl, record.remaining_ttl);
-        lease::import(import, LeaseRecord { id: record.id, ttl_secs, grant: number as u64 + 1, remaining_secs })?;
-    }
-    for (key, id) in import.leased() {
-        match known.contains_key(&id.cast_unsigned()) {
-            true => lease::import_attachment(import, id, &key)?,
-            // As in etcd, the key of a missing lease stays. Its record must not name the lease, because a new lease
-            // with the same id would not have the key attached.
-            false => import.detach_lease(&key)?,
-        }
-    }
-    Ok(())
-}
-
 #[cfg(feature = "rocksdb")]
 #[cfg(test)]
 mod tests {
     use daymark_api::mvccpb;
     use daymark_storage::bbolt::BboltWriter;
-    use daymark_storage::disk::OpenMode;
+    use daymark_storage::disk::{Disk, OpenMode};
     use prost::Message;
 
     use super::*;

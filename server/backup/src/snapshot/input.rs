@@ -41,7 +41,7 @@ impl Input {
             self.copy(&mut pipe, dir, progress)?
         } else {
             let _meter = Meter::begin(progress, Stage::Checking, 0);
-            return EtcdFile::open(path, checksum);
+            return Ok(EtcdFile::open(path, checksum)?);
         };
         copy.open(checksum).with_context(|| format!("the snapshot from {}", path.display()))
     }

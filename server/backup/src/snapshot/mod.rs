@@ -6,7 +6,7 @@ pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod tenants;
 
-pub use directory::{NewDirectory, NewMember, import_database};
+pub use directory::{NewDirectory, NewMember};
 pub use import::open as open_database;
 pub use input::Input;
 pub use output::{Output, receive, save_to};

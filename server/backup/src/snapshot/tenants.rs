@@ -3,33 +3,28 @@
 //! It also writes one tenant of that database as a plain snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use daymark_admin::snapshot::{EtcdFile, Numbering, PieceWriter};
-use daymark_admin::{Error, ErrorKind, Progress, Result, require};
+use daymark_admin::{ErrorKind, Progress, Result};
 use daymark_api::daymark::v1::Tenant;
 use daymark_api::etcdserverpb::AlarmMember;
 use daymark_core::error::Error as ServerError;
 use daymark_core::limits::EXPORT_SORT_BYTES;
+use daymark_etcd_files::tenants::{self, BATCH_BYTES};
 use daymark_state::apply::state::{alarms, auth, directory};
 use daymark_state::published::members::MemberList;
 use daymark_state::snapshot_writer::{Export, Exported};
-use daymark_storage::backend::scope::{self, DIRECTORY, Scope};
+use daymark_storage::backend::scope::{DIRECTORY, Scope};
 use daymark_storage::backend::{Backend, Direction, Family, Span, WriteBatch};
 use daymark_storage::disk::{Disk, RealDisk};
-use daymark_storage::mvcc::{self, Keyspace, layout};
+use daymark_storage::mvcc::Keyspace;
 
 use super::import::{self, LaterChanges};
-use crate::error::{OfKind, OrFail};
+use crate::error::OfKind;
 use crate::event::{Event, Meter, Stage};
-
-/// Rows are written in batches of this size.
-const BATCH_BYTES: usize = 4 << 20;
-/// The prefix of all rows of bookmarks, see `docs/formats/tables.md`.
-const BOOKMARK_PREFIX: &[u8] = b"bookmark/";
 
 /// Adds tenants to the database of a restore. The database is opened only if there are any.
 pub struct TenantImport {
@@ -64,7 +59,12 @@ impl TenantImport {
 
     /// Writes the tenants `ids` as `file` has them.
     pub fn copy(&mut self, file: &EtcdFile, ids: &BTreeSet<u64>) -> Result<()> {
-        if ids.is_empty() { Ok(()) } else { copy_rows(file, &*self.backend()?, ids, &self.progress) }
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let backend = self.backend()?;
+        let meter = Meter::begin(&self.progress, Stage::RestoringTenants, 0);
+        Ok(tenants::copy_rows(file, &*backend, ids, &|bytes| meter.add(bytes))?)
     }
 
     /// Builds the tenant `id` from the plain snapshot `file` and the `later` changes. They replace an earlier attempt.
@@ -111,8 +111,7 @@ impl TenantImport {
 
     /// Raises the revision of a tenant that was copied.
     pub fn renumber(&mut self, id: u64, numbering: Numbering) -> Result<()> {
-        let bump = numbering.bump(self.revision(id)?);
-        Ok(mvcc::tenants::bump(self.backend()?, id, bump)?)
+        Ok(tenants::renumber(&self.backend()?, id, numbering)?)
     }
 
     /// Writes the directory, and makes everything durable. It has `tenants`, whose rows must have been written, and
@@ -129,27 +128,18 @@ impl TenantImport {
         used: &BTreeMap<String, i64>,
         listed: Option<directory::Listed<'_>>,
     ) -> Result<()> {
-        let mut has_directory = listed.is_some_and(|listed| listed.defaults.is_some());
-        file.tenant_rows(|_, _| {
-            has_directory = true;
-            Ok::<_, Error>(ControlFlow::Break(()))
-        })?;
+        let has_directory = listed.is_some_and(|listed| listed.defaults.is_some()) || tenants::has_directory(file)?;
         if !has_directory && tenants.is_empty() && absent.is_empty() && used.is_empty() {
             return Ok(());
         }
-        let backend = self.backend()?;
-        copy_rows(file, &*backend, &BTreeSet::from([DIRECTORY]), &self.progress)?;
-        let restored = directory::restore(&*backend, tenants, absent, bump, used, listed)?;
+        let restored = tenants::restore_directory(file, &*self.backend()?, tenants, absent, bump, used, listed)?;
         for (client, first) in restored.guessed {
             self.progress.report(Event::FirstTenantGuessed { client_name: client, tenant: first });
         }
-        let mut batch = WriteBatch::default();
-        batch.put(Family::Meta, layout::FORMAT_KEY, &restored.format.to_le_bytes());
-        backend.write(&mut batch)?;
         for id in tenants.iter().map(|tenant| tenant.id).chain([DIRECTORY]) {
             self.digest = self.digest.rotate_left(1) ^ import::digest(&*self.scope(id)?)?;
         }
-        Ok(backend.flush()?)
+        Ok(())
     }
 
     /// Closes the database. Returns a digest of the tenants, which is 0 if there are none.
@@ -198,29 +188,4 @@ pub fn write_exported(exported: &Exported, write: &mut PieceWriter<'_>, progress
         })
         .of_kind(ErrorKind::Io)?;
     Ok(write(hasher.finish().as_ref(), 0)?)
-}
-
-/// Writes the rows that `file` has for `ids`, which must not be empty. As outside the tenants, bookmarks are left out:
-/// their consumers may have seen later events.
-fn copy_rows(file: &EtcdFile, backend: &dyn Backend, ids: &BTreeSet<u64>, progress: &Progress<Event>) -> Result<()> {
-    let (mut batch, mut found) = (WriteBatch::default(), BTreeSet::from([DIRECTORY]));
-    let meter = (ids.last() != Some(&DIRECTORY)).then(|| Meter::begin(progress, Stage::RestoringTenants, 0));
-    file.tenant_rows(|row, value| {
-        let (id, family, key) =
-            scope::split(row).or_fail_with(ErrorKind::Corrupt, || format!("{row:02x?} is no row of a tenant"))?;
-        if ids.last().is_none_or(|last| id > *last) {
-            return Ok(ControlFlow::Break(()));
-        }
-        if ids.contains(&id) && !(family == Family::Meta && key.starts_with(BOOKMARK_PREFIX)) {
-            found.insert(id);
-            batch.put(Family::Tenants, row, value);
-            meter.iter().for_each(|meter| meter.add((row.len() + value.len()) as u64));
-        }
-        if batch.byte_len() >= BATCH_BYTES {
-            backend.write(&mut batch)?;
-        }
-        Ok::<_, Error>(ControlFlow::Continue(()))
-    })?;
-    require!(ids.is_subset(&found), Corrupt, "the snapshot names a tenant, but has no data for it");
-    if batch.is_empty() { Ok(()) } else { Ok(backend.write(&mut batch)?) }
 }

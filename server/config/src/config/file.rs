@@ -21,15 +21,24 @@ const KEYS_MAX: usize = 1000;
 
 /// Reads the configuration file at `path`. Returns the settings, and warnings about unknown or duplicate keys.
 pub fn read(path: &Path) -> Result<(RawSettings, Vec<String>), String> {
-    let of_file = |why: &dyn std::fmt::Display| format!("--config-file {}: {why}", path.display());
+    read_text(path).and_then(|text| parse(&text)).map_err(|why| format!("--config-file {}: {why}", path.display()))
+}
+
+/// Reads the first document of any YAML or JSON file. All scalars but null become strings.
+pub fn read_as_json(path: &Path) -> Result<serde_json::Value, String> {
+    let text = read_text(path)?;
+    let text = json_as_yaml(text.strip_prefix('\u{feff}').unwrap_or(&text));
+    Ok(document(&text, &mut Vec::new())?.into_json())
+}
+
+fn read_text(path: &Path) -> Result<String, String> {
     // The read itself is bounded, because a pipe or a device has no size.
     let (file, mut bytes) = (std::fs::File::open(path), Vec::new());
-    file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|error| of_file(&error))?;
+    file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|error| error.to_string())?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(of_file(&format!("its bytes are more than a configuration has, {FILE_BYTES_MAX}")));
+        return Err(format!("its bytes are more than a configuration has, {FILE_BYTES_MAX}"));
     }
-    let text = decode(bytes).map_err(|why| of_file(&why))?;
-    parse(&text).map_err(|why| of_file(&why))
+    decode(bytes)
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, which programs on Windows write.
@@ -197,6 +206,16 @@ impl Node {
             Self::Text(text) => format!("the text {text:?}"),
             Self::List(_) => "a list".into(),
             Self::Map(_) => "keys with values".into(),
+        }
+    }
+
+    fn into_json(self) -> serde_json::Value {
+        match self {
+            Self::Null => serde_json::Value::Null,
+            Self::Bool(value) => value.to_string().into(),
+            Self::Number(text) | Self::Text(text) => text.into(),
+            Self::List(items) => items.into_iter().map(Self::into_json).collect(),
+            Self::Map(entries) => entries.into_iter().map(|(key, value)| (key, value.into_json())).collect(),
         }
     }
 }

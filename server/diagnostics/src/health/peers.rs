@@ -65,6 +65,7 @@ pub fn findings(survey: &Survey, after_certificates: bool, now_secs: i64) -> Vec
             findings.extend(finding.map(|it| it.about(member.listed.id)));
         }
     }
+    findings.extend(take_over::diverged(survey));
     findings.extend(too_far(survey));
     findings.extend(survey.members.iter().filter_map(|member| one_way(survey, member, now_secs)));
     findings.extend(unserved_peer_url(survey));

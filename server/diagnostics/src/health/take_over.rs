@@ -1,8 +1,10 @@
 //! The health rules for a cluster whose members are changing from etcd to Daymark. The two programs cannot talk to each
-//! other, so the other rules would blame the network or the `--initial-cluster` flag.
+//! other, so the other rules would blame the network or the `--initial-cluster` flag. One more rule finds members of
+//! etcd whose data differs.
 
 use super::finding::Severity::Problem;
-use super::finding::{Finding, argument};
+use super::finding::{Finding, argument, listing};
+use super::report::Report;
 use super::survey::{Member, Pending, Survey, TAKING_OVER};
 
 /// The finding for a member that has not finished its take-over.
@@ -41,4 +43,30 @@ pub(super) fn finding(pending: Pending<'_>, member: &Member) -> Option<Finding> 
 /// Whether a member is taking over. That explains a missing leader.
 pub(super) fn is_under_way(survey: &Survey) -> bool {
     survey.answers().any(|(_, report)| report.metrics.value(TAKING_OVER) == Some(1.0))
+}
+
+/// Reports members of etcd that have different revisions after the same log entry.
+pub(super) fn diverged(survey: &Survey) -> Option<Finding> {
+    let resting: Vec<_> =
+        survey.answers().filter_map(|(member, report)| Some((member, resting_position(report)?))).collect();
+    let differs = |&(index, revision): &(u64, u64)| resting.iter().any(|(_, it)| it.0 == index && it.1 != revision);
+    let (index, _) = resting.iter().map(|(_, position)| *position).find(differs)?;
+    let level = resting.iter().filter(|(_, position)| position.0 == index);
+    let revisions = listing(level.map(|(member, (_, revision))| format!("{} has revision {revision}", member.label())));
+    Some(Problem.of(
+        "diverged",
+        "The members of etcd have different data.".into(),
+        format!("After log entry {index}, {revisions}. A member may have been restored from another snapshot."),
+        "Run `daymark check --from-etcd` beside each member, and replace those whose data differs from the majority's.",
+    ))
+}
+
+/// The applied index and the revision of an etcd. It does not read the two at once, so they count only if they have not
+/// changed between its metrics and its status.
+fn resting_position(report: &Report) -> Option<(u64, u64)> {
+    report.metrics.value("go_info").and(report.status.as_ref())?;
+    let earlier = |name| report.metrics.value(name).map(|value| value as u64);
+    let position = (report.applied_index()?, report.revision()?);
+    let before = (earlier("etcd_server_proposals_applied_total")?, earlier("etcd_debugging_mvcc_current_revision")?);
+    (before == position && report.committed_index() == Some(position.0)).then_some(position)
 }

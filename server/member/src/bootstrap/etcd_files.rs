@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use daymark_etcd_files::log_files;
 use daymark_storage::bbolt::BboltReader;
 use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, OpenMode};
@@ -101,16 +102,6 @@ pub fn record_line(disk: &dyn Disk, data_dir: &Path) -> Result<Option<String>> {
     let lines = str::from_utf8(&bytes[..length]).ok().and_then(|text| text.split_once('\n'));
     let intact = lines.filter(|(line, checksum)| checksum.trim().parse() == Ok(crc32c(line.as_bytes())));
     Ok(intact.map(|(line, _)| line.to_owned()))
-}
-
-/// The sequence numbers and names of etcd's log files in `wal_dir`, in order. Those of Daymark have no dash.
-pub fn log_files(disk: &dyn Disk, wal_dir: &Path) -> Result<Vec<(u64, String)>> {
-    let numbered = |name: String| {
-        let (sequence, _first_index) = name.strip_suffix(".wal")?.split_once('-')?;
-        Some((u64::from_str_radix(sequence, 16).ok()?, name))
-    };
-    let names = if disk.exists(wal_dir)? { disk.list(wal_dir)? } else { Vec::new() };
-    Ok(names.into_iter().filter_map(numbered).collect())
 }
 
 fn is_file(disk: &dyn Disk, path: &Path) -> Result<bool> {

@@ -18,13 +18,14 @@ use std::path::{Path, PathBuf};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::FounderName;
 use daymark_core::values::{Founders, Url};
+use daymark_etcd_files::log_files;
 use daymark_raft::{Bootstrap, MemberInfo};
 use daymark_storage::disk::Disk;
 use daymark_storage::snapshot;
 use daymark_storage::wal::{Identity, Recovered, Wal};
 
 use super::cluster_mismatch::{self, ClusterInfo, LocalMember, sorted};
-use super::etcd_files::{EtcdFiles, log_files};
+use super::etcd_files::EtcdFiles;
 use super::ids::{derive_identity, derive_member_id, restored_identity};
 use super::pairing::Pairing;
 use super::start_error::{REPLACE, StartError};

@@ -70,6 +70,8 @@ const NO_KEYS: u64 = 0;
 
 /// The tag of the request for the member list, and of its answer.
 const CLUSTER: u8 = 1;
+/// The question for the status of a member that takes over etcd's data. The answer is JSON.
+pub(crate) const TAKE_OVER_QUESTION: &[u8] = &[FORMAT, 2];
 
 /// In the member list, a voter has 0 and a learner 1. Versions without replicas take this for a learner, too.
 const LISTED_REPLICA: u64 = 2;

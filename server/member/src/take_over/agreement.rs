@@ -2,10 +2,11 @@
 //! and calls [`decide`], which is a pure function. Decision 31 in `docs/decisions` argues why this is safe.
 //!
 //! A *pledge* names the member whose data the pledging member accepts. It is durable, and locks etcd out, so the log of
-//! a pledged member never changes. A *candidate* has converted its data, and has pledged to itself.
+//! a pledged member never changes. A *candidate* has converted its data, has had it confirmed by the
+//! other voters, and has pledged to itself.
 //!
 //! ```text
-//! waiting --convert--> candidate --a majority has pledged to it--> source
+//! waiting --compare--> candidate --a majority has pledged to it--> source
 //!    |                     | a better candidate
 //!    +--a candidate--> follower <--+ its candidate has become a follower
 //!                          +-------+
@@ -14,9 +15,11 @@
 //! Invariant: a pledge is withdrawn only after its candidate has become a follower, and a follower never becomes a
 //! candidate. So the pledges that a candidate has seen still hold when it counts them, and there is at most one source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use daymark_etcd_files::Sample;
 use daymark_storage::LogId;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// What a member tells the others during a take-over.
@@ -31,6 +34,28 @@ pub(super) struct Status {
     /// The revision of a directory that was just restored. The logs of all restores look the same.
     pub restored_revision: Option<u64>,
     pub pledge: Option<u64>,
+    /// `None` in a record, and from a member of 0.5.0.
+    pub presence: Option<Presence>,
+}
+
+/// The part of a status that holds only while the process runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Presence {
+    /// The members that have answered its last survey.
+    pub sees: BTreeSet<u64>,
+    /// The state of its database, once that has been read.
+    pub sample: Option<Sample>,
+    /// Whether it cannot become a candidate, because other voters have other data.
+    pub is_disputed: bool,
+}
+
+/// How far a member is with its own data.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Readiness {
+    Unconverted,
+    Converted,
+    /// The comparison with the other voters allows it to become the state of the cluster.
+    Confirmed,
 }
 
 /// What a member does next.
@@ -39,6 +64,8 @@ pub(super) enum Step {
     Wait,
     /// Convert the own data, without changing etcd's files.
     Convert,
+    /// Compare the converted data with that of the other voters.
+    Compare,
     /// Pledge to the member with this id, which may be the own one.
     Pledge(u64),
     /// Start the cluster from the converted data.
@@ -46,7 +73,7 @@ pub(super) enum Step {
 }
 
 /// `others` are the members of the same cluster that have answered, each once. Their answers may be of any age.
-pub(super) fn decide(me: &Status, is_converted: bool, others: &[Status]) -> Step {
+pub(super) fn decide(me: &Status, readiness: Readiness, others: &[Status]) -> Step {
     let find = |id: u64| others.iter().find(|other| other.id == id);
     let has_majority = |supports: &dyn Fn(&Status) -> bool| {
         let supporters = others.iter().filter(|other| other.may_follow(me) && supports(other)).count();
@@ -61,11 +88,17 @@ pub(super) fn decide(me: &Status, is_converted: bool, others: &[Status]) -> Step
         Some(id) if find(id).is_some_and(Status::is_follower) => follow(best),
         Some(_) => Step::Wait,
         None if best.is_some() => follow(best),
-        // The follower of a member that does not answer may have made that member the source.
-        None if !has_majority(&|other| other.pledge.is_none_or(|id| find(id).is_some())) => Step::Wait,
-        None if is_converted => Step::Pledge(me.id),
-        None if others.iter().any(|it| it.pledge.is_none() && it.is_voter() && it.rank() > me.rank()) => Step::Wait,
-        None => Step::Convert,
+        // The follower of a member that does not answer may have made that member the source. And a member that cannot
+        // connect to this one would never pledge, which would leave etcd locked out here for nothing.
+        None if !has_majority(&|other| other.sees(me.id) && other.pledge.is_none_or(|id| find(id).is_some())) => {
+            Step::Wait
+        }
+        None => match readiness {
+            Readiness::Confirmed => Step::Pledge(me.id),
+            Readiness::Converted => Step::Compare,
+            Readiness::Unconverted if others.iter().any(|it| it.may_stand() && it.rank() > me.rank()) => Step::Wait,
+            Readiness::Unconverted => Step::Convert,
+        },
     }
 }
 
@@ -77,6 +110,16 @@ impl Status {
 
     fn is_voter(&self) -> bool {
         self.voters.contains_key(&self.id)
+    }
+
+    pub fn sees(&self, id: u64) -> bool {
+        self.presence.as_ref().is_none_or(|presence| presence.sees.contains(&id))
+    }
+
+    /// Whether it can still become a candidate.
+    fn may_stand(&self) -> bool {
+        let is_hindered = self.presence.as_ref().is_some_and(|it| it.is_disputed || it.sees.is_empty());
+        self.pledge.is_none() && self.is_voter() && !is_hindered
     }
 
     fn is_candidate(&self) -> bool {
@@ -92,7 +135,7 @@ impl Status {
     }
 
     pub fn to_json(&self) -> Value {
-        json!({
+        let mut json = json!({
             "version": 1,
             "cluster": self.cluster_id,
             "member": self.id,
@@ -100,7 +143,11 @@ impl Status {
             "voters": self.voters,
             "restored_revision": self.restored_revision,
             "pledge": self.pledge,
-        })
+        });
+        if let Some(presence) = &self.presence {
+            json["presence"] = json!(presence);
+        }
+        json
     }
 
     pub fn from_json(json: &Value) -> Option<Self> {
@@ -111,6 +158,7 @@ impl Status {
             voters: serde_json::from_value(json["voters"].clone()).ok()?,
             restored_revision: json.get("restored_revision")?.as_u64(),
             pledge: json.get("pledge")?.as_u64(),
+            presence: serde_json::from_value(json["presence"].clone()).ok()?,
         })
     }
 }
@@ -130,11 +178,23 @@ mod tests {
     /// Members with every status that they have ever published.
     struct Model {
         published: Vec<Vec<Status>>,
-        is_converted: Vec<bool>,
+        readiness: Vec<Readiness>,
+        /// The member whose data differs from that of all others.
+        diverged: Option<usize>,
         source: Option<usize>,
     }
 
     impl Model {
+        fn new(logs: &[u64], diverged: Option<usize>) -> Self {
+            let voters: BTreeMap<_, _> = (0..logs.len() as u64).map(|id| (id, Vec::new())).collect();
+            let first = |(id, &index)| {
+                let (last, presence) = (LogId { term: 1, index }, Some(Presence::default()));
+                vec![Status { id, last, voters: voters.clone(), presence, ..Status::default() }]
+            };
+            let published = (0..).zip(logs).map(first).collect();
+            Self { published, readiness: vec![Readiness::Unconverted; logs.len()], diverged, source: None }
+        }
+
         fn status(&self, member: usize) -> &Status {
             self.published[member].last().unwrap()
         }
@@ -143,16 +203,22 @@ mod tests {
         fn step(&mut self, member: usize, ages: &[usize]) {
             let seen = self.published.iter().zip(ages).filter_map(|(all, age)| all.iter().nth_back(*age));
             let others: Vec<_> = seen.filter(|other| other.id != member as u64).cloned().collect();
-            let me = self.status(member).clone();
-            match decide(&me, self.is_converted[member], &others) {
+            let mut me = self.status(member).clone();
+            me.presence.as_mut().unwrap().sees = others.iter().map(|other| other.id).collect();
+            match decide(&me, self.readiness[member], &others) {
                 _ if self.source == Some(member) => {}
                 Step::Wait => {}
-                Step::Convert => self.is_converted[member] = true,
-                Step::Pledge(id) => self.published[member].push(Status { pledge: Some(id), ..me }),
+                Step::Convert => self.readiness[member] = Readiness::Converted,
+                Step::Compare if self.diverged == Some(member) => me.presence.as_mut().unwrap().is_disputed = true,
+                Step::Compare => self.readiness[member] = Readiness::Confirmed,
+                Step::Pledge(id) => me.pledge = Some(id),
                 Step::Found => {
-                    assert!(self.is_converted[member]);
+                    assert_eq!(self.readiness[member], Readiness::Confirmed);
                     assert_eq!(self.source.replace(member), None, "a second source");
                 }
+            }
+            if me != *self.status(member) {
+                self.published[member].push(me);
             }
         }
 
@@ -161,10 +227,26 @@ mod tests {
             let mut status = self.status(member).clone();
             if status.pledge.is_none() {
                 status.last.index += 1;
+                status.presence = Some(Presence::default());
                 self.published[member].push(status);
-                self.is_converted[member] = false;
+                self.readiness[member] = Readiness::Unconverted;
             }
         }
+    }
+
+    #[test]
+    fn nobody_pledges_without_a_majority_that_sees_each_other() {
+        let mut model = Model::new(&[1, 1, 1], None);
+        // Only member 0 can be reached.
+        (0..30).for_each(|turn| model.step(turn % 3, &[0, 99, 99]));
+        assert!((0..3).all(|member| model.status(member).pledge.is_none()));
+    }
+
+    #[test]
+    fn a_record_of_0_5_0_is_a_status_without_presence() {
+        let json = json!({"version": 1, "cluster": 1, "member": 2, "last": [3, 4], "voters": {"2": ["http://b"]}, "restored_revision": null, "pledge": 2});
+        let status = Status::from_json(&json).unwrap();
+        assert_eq!((&status.presence, status.to_json()), (&None, json));
     }
 
     proptest! {
@@ -173,21 +255,20 @@ mod tests {
         #[test]
         fn there_is_one_source_and_it_has_every_committed_entry(
             logs in prop::collection::vec(0..3_u64, 1..=5),
+            diverged in 0..8_usize,
             steps in prop::collection::vec((0..60_usize, 0..10, prop::array::uniform5(0..5_usize)), 0..120),
         ) {
             let size = logs.len();
-            let voters: BTreeMap<_, _> = (0..size as u64).map(|id| (id, Vec::new())).collect();
-            let first = |(id, index)| vec![Status { id, last: LogId { term: 1, index }, voters: voters.clone(), ..Status::default() }];
-            let published = (0..).zip(logs).map(first).collect();
-            let mut model = Model { published, is_converted: vec![false; size], source: None };
+            let mut model = Model::new(&logs, Some(diverged).filter(|_| size > 2));
             for (member, action, ages) in steps {
                 match action {
                     0 => model.extend_log(member % size),
                     _ => model.step(member % size, &ages.map(|age| [0, 0, 1, 2, 99][age])),
                 }
             }
-            (0..8 * size).for_each(|turn| model.step(turn % size, &[0; 5]));
+            (0..16 * size).for_each(|turn| model.step(turn % size, &[0; 5]));
             let source = model.status(model.source.expect("members that all see each other finish"));
+            prop_assert_ne!(model.source, model.diverged);
             let is_covered = |member: &usize| model.status(*member).pledge.is_some() && model.status(*member).last <= source.last;
             prop_assert!(2 * (0..size).filter(is_covered).count() > size);
         }

@@ -1,8 +1,11 @@
 //! Builds Daymark's state from the data of one etcd member. etcd syncs its log before it acknowledges a write, but its
 //! database only every 100 ms. So the database is imported, and the later entries of the log are applied to the result.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
@@ -10,6 +13,8 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::{AuthCommand, Command, Identity, LeaseCheckpoint};
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
+use daymark_etcd_files::import::{Importer, Tables};
+use daymark_etcd_files::{EtcdData, EtcdFile, MINOR_VERSION_MAX, Numbering, tenants};
 use daymark_raft::MemberInfo;
 use daymark_state::apply::state::{ReplicatedState, lease};
 use daymark_state::auth::password::Passwords;
@@ -17,50 +22,60 @@ use daymark_state::auth::{authorize, table};
 use daymark_storage::LogId;
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{Backend, Family};
-use daymark_storage::mvcc::{Keyspace, Writer};
+use daymark_storage::disk::RealDisk;
+use daymark_storage::mvcc::{Event, Keyspace, Writer};
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::runtime::Runtime;
 
-use super::etcd_data::{EtcdData, LET_ETCD_SETTLE, MINOR_VERSION_MAX, unusable};
+use super::checks::{LET_ETCD_SETTLE, unusable};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::config::requests::Settings;
 
 /// The key of the row in [`Family::Meta`] that marks a state as converted. It holds the index of etcd's last entry.
 const LAST_OF_ETCD: &[u8] = b"take-over/last-index";
+/// How often a long import logs its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A function that creates a state in the directory `into` from etcd's `database`, as a restore does.
-pub type ImportDatabase =
-    fn(database: &Path, into: &Path, applied: LogId, members: &[MemberInfo]) -> Result<(), String>;
+/// The result of a conversion.
+pub(super) struct Converted {
+    pub revision: i64,
+    /// The index and the changes of each entry that was applied from the log.
+    pub changes: Vec<(u64, Vec<Event>)>,
+}
 
-/// Creates a durable state in `dir` that has the effects of all entries, committed or not. Returns its revision.
+/// Creates a durable state in `dir` that has the effects of all entries, committed or not.
 pub(super) fn convert(
     data: &EtcdData,
     dir: &Path,
     config: &Config,
-    import: ImportDatabase,
     runtime: &Runtime,
-) -> Result<i64, StartError> {
+) -> Result<Converted, StartError> {
     let id = data.first_own_entry();
     let members: Vec<_> = data.members.current.values().cloned().collect();
     // The state records a member as removed when it leaves the membership, so the import has the former members, too.
     let former = data.members.removed.iter().filter(|id| !data.members.current.contains_key(id));
     let former = former.map(|id| MemberInfo { id: *id, ..members[0].clone() });
     let all: Vec<_> = members.iter().cloned().chain(former).collect();
-    import(&data.database.path, dir, id, &all).map_err(|error| unusable(&error))?;
+    let options = RocksOptions { waits_for_space: false, compresses_flushes: true, ..RocksOptions::new(dir) };
+    let backend: Arc<dyn Backend> = RocksBackend::open(options)?;
+    import(&data.database.file, &backend, dir, (id, &all))?;
 
-    let backend = RocksBackend::open(RocksOptions { waits_for_space: false, ..RocksOptions::new(dir) })?;
     let (keyspace, writer) = Keyspace::open(backend)?;
     let mut state = ReplicatedState::open(&keyspace)?;
-    state.set_wants_events(false);
+    state.set_wants_events(true);
     state.begin_entry(id);
     let has_same_rules = data.database.minor_version == MINOR_VERSION_MAX;
     let mut replay = Replay { state, writer, config, runtime, has_same_rules, remaining_secs: BTreeMap::new() };
-    for entry in data.log.after(data.database.applied.index).iter().filter(|entry| !entry.is_membership_change) {
-        replay.apply(entry.id, data.log.data(entry)?)?;
-        replay.writer.commit(id)?;
-        replay.state.take_effects();
+    let mut changes = Vec::new();
+    for entry in data.log.after(data.database.applied.index) {
+        if !entry.is_membership_change {
+            replay.apply(entry.id, data.log.data(entry)?)?;
+            replay.writer.commit(id)?;
+        }
+        let events = replay.state.take_effects().events.into_iter().map(|event| Event { prev: None, ..event });
+        changes.push((entry.id.index, events.collect()));
     }
     let Replay { mut state, mut writer, remaining_secs, .. } = replay;
     let mut checkpoint = LeaseCheckpoint::default();
@@ -74,7 +89,32 @@ pub(super) fn convert(
     writer.table_put(Family::Meta, LAST_OF_ETCD, &data.last().index.to_be_bytes());
     writer.commit(id)?;
     keyspace.flush()?;
-    Ok(writer.latest_revision())
+    Ok(Converted { revision: writer.latest_revision(), changes })
+}
+
+/// Fills the empty `backend` in `dir` from etcd's database, as a restore does.
+fn import(
+    file: &EtcdFile,
+    backend: &Arc<dyn Backend>,
+    dir: &Path,
+    member: (LogId, &[MemberInfo]),
+) -> daymark_etcd_files::Result<()> {
+    let (done, logged_at) = (Cell::new(0), Cell::new(Instant::now()));
+    let count = |bytes: u64| {
+        done.set(done.get() + bytes);
+        if logged_at.get().elapsed() >= PROGRESS_INTERVAL {
+            logged_at.set(Instant::now());
+            tracing::info!(
+                "read {} of at most {} MiB of etcd's database",
+                done.get() >> 20,
+                file.reader.byte_len() >> 20
+            );
+        }
+    };
+    let disk = RealDisk::new();
+    let importer = Importer::begin(file, 0, Numbering::Keep, backend.clone(), (&disk, dir), &count)?;
+    importer.finish(&**backend, Tables::of(file)?, Some(member))?;
+    tenants::import_from_data_directory(file, backend)
 }
 
 /// Whether `state` goes back to a conversion that had etcd's entries up to `index`. The cluster id cannot tell, because

@@ -15,6 +15,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use daymark_etcd_files::log_files;
 use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, replace_file};
 use daymark_storage::wal::Identity;
@@ -22,7 +23,7 @@ use daymark_storage::{LogId, Result, snapshot};
 use serde_json::{Value, json};
 
 use super::agreement::{Status, log_id};
-use crate::bootstrap::etcd_files::{TAKE_OVER_DIR, TAKE_OVER_FILE, log_files, record_line, was_taken_over};
+use crate::bootstrap::etcd_files::{TAKE_OVER_DIR, TAKE_OVER_FILE, record_line, was_taken_over};
 use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::member::create_log;

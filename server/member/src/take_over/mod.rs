@@ -3,22 +3,24 @@
 //!
 //! ```text
 //! read etcd's files -> wait for a majority -> the member with the best log converts its data
-//!   -> a majority pledges to it, which locks etcd out -> it installs its state and starts
-//!   -> the others fetch that state, install it and start
+//!   -> it compares the data with the other voters -> a majority pledges to it, which locks etcd out
+//!   -> it installs its state and starts -> the others fetch that state, install it and start
 //! ```
 //!
-//! `etcd_data` and the other `etcd_` modules read etcd's files, and `convert` makes a state of them. `agreement`
-//! chooses the member from what `survey` learns at the `ports` of the others. `directory` changes the files.
+//! `checks` reads etcd's files, and `convert` makes a state of them. `agreement` chooses the member from what `survey`
+//! learns at the `ports` of the others, and `comparison` keeps it from being one with wrong data. `directory` changes
+//! the files. [`preflight`] predicts all of this.
 
 mod agreement;
+mod checks;
+mod comparison;
 mod convert;
 mod directory;
-mod etcd_data;
-mod etcd_log;
-mod etcd_members;
-mod etcd_v2;
+mod etcd_peer;
 mod ports;
+pub mod preflight;
 mod survey;
+mod tally;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -26,7 +28,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use daymark_core::limits;
+use daymark_etcd_files::EtcdData;
+use daymark_storage::codec::crc32c;
 use daymark_storage::disk::RealDisk;
 use daymark_storage::snapshot::{self, Replacement};
 use daymark_storage::wal::{Identity, Wal};
@@ -37,26 +40,29 @@ use tokio::runtime::Runtime;
 use crate::bootstrap::cluster_mismatch::is_serving;
 use crate::bootstrap::etcd_files::EtcdFiles;
 use crate::bootstrap::identity;
+use crate::bootstrap::ids::restored_identity;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::config::Config;
 use crate::member::repair::sources::{self, Asking, NoSnapshot};
 use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
 use crate::peers::tls::PeerTls;
-use agreement::{Status, Step};
-pub use convert::ImportDatabase;
+use agreement::{Presence, Readiness, Status, Step};
+use comparison::{Comparison, Finding};
 use directory::{Directory, Outcome, Record};
-use etcd_data::EtcdData;
 use ports::Ports;
-use survey::Survey;
+use survey::{Dialer, Survey};
 
-/// The pause between two surveys of a member that waits.
+/// The pause between two surveys of a member that may wait for long.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(200);
+/// The same just after its activity has changed. The others are then likely to act, too, and each pause delays the clients.
+const BRISK_SURVEY_INTERVAL: Duration = Duration::from_millis(25);
+const BRISK_TIME: Duration = Duration::from_secs(2);
 /// How often a member repeats in its log what it waits for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Turns etcd's data directory into one of Daymark, and does nothing to any other directory. Blocks until a majority of
 /// the voters does the same.
-pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
+pub fn run(config: &Config) -> Result<(), StartError> {
     let directory = directory(config);
     if !matches!(EtcdFiles::find(&*directory.disk, &config.data_dir)?, EtcdFiles::Data | EtcdFiles::TakeOver) {
         return refuse_wrong_directory(config, &directory);
@@ -68,7 +74,7 @@ pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
         Some(Record { status, outcome: Some(outcome) }) => (status, outcome),
         record => {
             let mut take_over = TakeOver::begin(config, &directory, record.map(|record| record.status))?;
-            let outcome = take_over.agree(import)?;
+            let outcome = take_over.agree()?;
             directory.write_record(&Record { status: take_over.status.clone(), outcome: Some(outcome) })?;
             (take_over.status, outcome)
         }
@@ -81,38 +87,6 @@ pub fn run(config: &Config, import: ImportDatabase) -> Result<(), StartError> {
     Ok(())
 }
 
-/// For `daymark check`: describes the take-over that a start would make, or returns `None` if it would make none. Fails
-/// if the start would. The files of an etcd that `may_run` are not read, because they change.
-pub fn check(config: &Config, may_run: bool) -> Result<Option<String>, StartError> {
-    let directory = directory(config);
-    let dir = config.data_dir.display();
-    match EtcdFiles::find(&*directory.disk, &config.data_dir)? {
-        EtcdFiles::TakeOver => {
-            directory.read_record()?;
-            return Ok(Some(format!("the member will continue its take-over of {dir}")));
-        }
-        EtcdFiles::Data => {}
-        _ => return refuse_wrong_directory(config, &directory).map(|()| None),
-    }
-    let database = directory.member().join("snap/db");
-    match lock(&database) {
-        Err(StorageError::InUse { .. }) if !config.takes_over => EtcdFiles::Data.refuse(&config.data_dir)?,
-        Err(StorageError::InUse { .. }) if may_run => {
-            check_volumes(&directory, database.metadata().map_or(0, |file| file.len()))?;
-        }
-        Err(error @ StorageError::InUse { .. }) => {
-            return Err(StartError::new(error, "stop etcd; with --for-restart, this check allows it"));
-        }
-        _ => {
-            let data = read_if_wanted(config, &directory)?;
-            data.check_may_vote()?;
-            data.check_v2_keys(config)?;
-            check_volumes(&directory, data.database.bytes)?;
-        }
-    }
-    Ok(Some(format!("{dir} holds etcd's data, which the member will take over")))
-}
-
 /// Fails if a member of a running etcd cluster is about to found a new cluster, because it was given an empty directory.
 /// With that mistake on a majority, clients would find an empty store. etcd makes the same check.
 fn refuse_wrong_directory(config: &Config, directory: &Directory) -> Result<(), StartError> {
@@ -123,8 +97,8 @@ fn refuse_wrong_directory(config: &Config, directory: &Directory) -> Result<(), 
     }
     let own: Vec<_> = config.advertise_peer.iter().map(ToString::to_string).collect();
     let tls = config.peer_tls.as_ref().map(PeerTls::open).transpose()?;
-    let asked =
-        urls.iter().map(|url| survey::knows_member_of_etcd(url, &own, tls.as_deref(), round_trip_timeout(config)));
+    let dialer = Dialer::once(config, tls.as_deref());
+    let asked = urls.iter().map(|url| dialer.knows_member_of_etcd(url, &own));
     let Some(witness) = runtime()?.block_on(join_all(asked)).iter().position(|knows| *knows) else { return Ok(()) };
     Err(StartError::new(
         format!(
@@ -139,10 +113,6 @@ fn refuse_wrong_directory(config: &Config, directory: &Directory) -> Result<(), 
 
 fn runtime() -> Result<Runtime, StartError> {
     current_thread_runtime().map_err(|error| StartError::new(error, "see the limits of this process"))
-}
-
-fn round_trip_timeout(config: &Config) -> Duration {
-    config.election.max(Duration::from_secs(1))
 }
 
 fn directory(config: &Config) -> Directory {
@@ -162,56 +132,10 @@ fn lock(path: &Path) -> daymark_storage::Result<File> {
     }
 }
 
-/// Reads etcd's data, if the operator has asked for a take-over or has just restored the directory.
-fn read_if_wanted(config: &Config, directory: &Directory) -> Result<EtcdData, StartError> {
-    let data = EtcdData::read(&*directory.disk, config);
-    if !config.takes_over && !data.as_ref().is_ok_and(EtcdData::is_restored) {
-        EtcdFiles::Data.refuse(&config.data_dir)?;
-    }
-    data
-}
-
-/// Fails unless etcd's files can be set aside, and the state and the log fit beside them, with the reserve below which
-/// a member refuses writes.
-fn check_volumes(directory: &Directory, database_bytes: u64) -> Result<(), StartError> {
-    let disk = &*directory.disk;
-    let snap = directory.member().join("snap");
-    if is_mount_point(&snap) {
-        return Err(StartError::new(
-            format!("{} is a mount point, which a take-over cannot rename", snap.display()),
-            "etcd's files are unchanged: stop etcd, and move the files of that volume into an ordinary directory of \
-             this name; or use `daymark migrate`",
-        ));
-    }
-    for kept in directory.originals() {
-        if disk.exists(&kept)? {
-            return Err(StartError::new(
-                format!("{} is left from an earlier take-over", kept.display()),
-                "move it away",
-            ));
-        }
-    }
-    for (dir, state_bytes) in [(directory.member(), database_bytes), (directory.wal_dir.clone(), 0)] {
-        let (reserve, _) = limits::disk_reserves(disk.volume_bytes(&dir)?);
-        let needed = state_bytes + 2 * directory.segment_bytes + reserve;
-        let free = disk.free_bytes(&dir)?;
-        if free < needed {
-            let (needed, free, dir) = (needed.div_ceil(1 << 20), free >> 20, dir.display());
-            return Err(StartError::new(
-                format!("too little space to take over etcd's data: {dir} needs {needed} MiB, and has {free} MiB free"),
-                "etcd's files are unchanged: free space, enlarge the volume, or compact and defragment etcd",
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Linux compares the mounts of a rename before it looks for the file, so this probe changes nothing. Device numbers
-/// would not show a bind mount.
-fn is_mount_point(dir: &Path) -> bool {
-    let missing = format!("missing-{:x}", rand::random::<u128>());
-    !dir.is_symlink()
-        && rustix::fs::rename(dir.join(&missing), dir.with_file_name(&missing)) == Err(rustix::io::Errno::XDEV)
+/// The id of a cluster that begins with a restore of this database. etcdutl derives the old cluster's id again, but
+/// restarts the log. With that id, a returning member of the old cluster would win elections and undo the restore.
+fn restored_cluster_id(data: &EtcdData) -> u64 {
+    restored_identity(data.log.identity, crc32c(&data.database.revision.to_le_bytes())).cluster_id
 }
 
 /// One member's part in a take-over, until it has the state of the cluster.
@@ -219,34 +143,45 @@ struct TakeOver<'a> {
     config: &'a Config,
     directory: &'a Directory,
     data: EtcdData,
+    /// The durable part. [`Self::publish`] adds the presence.
     status: Status,
-    is_converted: bool,
+    readiness: Readiness,
+    comparison: Comparison,
     /// All peer URLs that this member has heard of. Its own list of members may be outdated.
     urls: BTreeSet<String>,
     ports: Ports,
     runtime: Runtime,
     logged_at: Instant,
+    activity_since: Instant,
 }
 
 impl<'a> TakeOver<'a> {
     /// `pledged` is the status that an earlier process has recorded.
     fn begin(config: &'a Config, directory: &'a Directory, pledged: Option<Status>) -> Result<Self, StartError> {
         let disk = &*directory.disk;
-        let data = if pledged.is_some() { EtcdData::read(disk, config)? } else { read_if_wanted(config, directory)? };
+        let data = match pledged {
+            Some(_) => checks::read(config, directory, &checks::open_stopped)?,
+            None => checks::read_if_wanted(config, directory)?,
+        };
         let Identity { cluster_id, member_id: id } = data.log.identity;
-        if data.members.removed.contains(&id) {
-            return Err(identity::removed(id));
-        }
         let members = || data.members.current.values();
         let pledged = pledged.filter(|_| !config.force_new_cluster);
-        let status = Status {
+        let mut status = Status {
             cluster_id,
             id,
             last: data.last(),
-            voters: members().filter(|it| !it.is_learner).map(|voter| (voter.id, voter.peer_urls.clone())).collect(),
+            voters: data.members.voters(),
             restored_revision: data.is_restored().then_some(data.database.revision),
             pledge: pledged.as_ref().and_then(|status| status.pledge),
+            presence: None,
         };
+        // 0.5.0 has counted the members that etcd 3.6 only lists.
+        let is_listed = |id: &u64| status.voters.contains_key(id) || data.members.left_over.contains(id);
+        let counted =
+            pledged.as_ref().map(|pledged| &pledged.voters).filter(|voters| voters.len() > status.voters.len());
+        if let Some(voters) = counted.filter(|voters| voters.keys().all(is_listed)) {
+            status.voters = voters.clone();
+        }
         let is_converted = status.pledge == Some(id);
         if pledged.is_some_and(|pledged| pledged != status)
             || is_converted && !snapshot::exists(disk, &directory.converted())?
@@ -263,7 +198,7 @@ impl<'a> TakeOver<'a> {
         // etcd may have run since an earlier conversion, unless this member had pledged.
         directory.discard(&if is_converted { directory.fetched() } else { directory.scratch() })?;
         if status.pledge.is_none() {
-            check_volumes(directory, data.database.bytes)?;
+            checks::volumes(directory, data.database.file.reader.byte_len())?;
         }
         tracing::info!(
             "local-member-id" = format!("{id:x}"),
@@ -280,33 +215,47 @@ impl<'a> TakeOver<'a> {
         }
         let ports = Ports::open(config, members().cloned().collect())?;
         let runtime = runtime()?;
-        Ok(Self { config, directory, data, status, is_converted, urls, ports, runtime, logged_at: Instant::now() })
+        let readiness = if is_converted { Readiness::Confirmed } else { Readiness::Unconverted };
+        let comparison = Comparison::begin(&data);
+        let now = Instant::now();
+        Ok(Self {
+            config,
+            directory,
+            data,
+            status,
+            readiness,
+            comparison,
+            urls,
+            ports,
+            runtime,
+            logged_at: now,
+            activity_since: now,
+        })
     }
 
-    fn agree(&mut self, import: ImportDatabase) -> Result<Outcome, StartError> {
+    fn agree(&mut self) -> Result<Outcome, StartError> {
         loop {
             let survey = self.survey();
             if let Some(outcome) = self.fetch(&survey)? {
                 return Ok(outcome);
             }
             if self.status.pledge.is_none() {
-                self.data.check_v2_keys(self.config)?;
+                checks::v2_keys(&self.data, self.config)?;
             }
-            if !self.config.force_new_cluster {
-                self.data.check_may_vote()?;
-            }
-            let step = agreement::decide(&self.status, self.is_converted, &survey.others);
+            checks::may_vote(&self.data, self.config)?;
+            let step = agreement::decide(&self.status, self.readiness, &survey.others);
             if let Step::Pledge(id) = step {
                 self.pledge(id)?;
             }
-            self.ports.server.bulletin.lock().status = Some(self.status.clone());
+            self.publish(&survey);
             match step {
                 Step::Pledge(_) => {}
-                Step::Wait => self.wait(&survey),
-                Step::Convert => self.convert(import)?,
+                Step::Wait => self.wait(self.reason_to_wait(&survey), &survey),
+                Step::Convert => self.convert()?,
+                Step::Compare => self.compare(&survey),
                 Step::Found => {
                     let cluster_id =
-                        if self.data.is_restored() { self.data.restored_cluster_id() } else { self.status.cluster_id };
+                        if self.data.is_restored() { restored_cluster_id(&self.data) } else { self.status.cluster_id };
                     return Ok(Outcome { is_source: true, applied: self.data.first_own_entry(), cluster_id });
                 }
             }
@@ -316,30 +265,46 @@ impl<'a> TakeOver<'a> {
     fn survey(&mut self) -> Survey {
         let own = self.data.members.current.get(&self.status.id).map_or(&[][..], |me| &me.peer_urls);
         let urls: Vec<_> = self.urls.iter().filter(|url| !own.contains(url)).collect();
-        let tls = self.ports.server.peer_tls.as_deref();
-        let patience = round_trip_timeout(self.config);
-        let survey =
-            self.runtime.block_on(Survey::take(&self.status, self.data.restored_cluster_id(), &urls, tls, patience));
+        let dialer = self.ports.dialer(self.config);
+        let survey = self.runtime.block_on(Survey::take(&self.status, restored_cluster_id(&self.data), &urls, dialer));
         self.urls.extend(survey.others.iter().flat_map(|other| other.voters.values()).flatten().cloned());
         let listed = survey.finished.values().flat_map(|cluster| &cluster.members);
         self.urls.extend(listed.flat_map(|member| member.peer_ur_ls.clone()));
         survey
     }
 
-    fn wait(&mut self, survey: &Survey) {
-        let voters = &self.status.voters;
-        let present = survey.others.iter().chain([&self.status]).filter(|it| voters.contains_key(&it.id)).count();
-        let activity = match self.status.pledge {
-            Some(id) if id != self.status.id => format!("waiting for the state of member {id:x}"),
-            _ if 2 * present > voters.len() => "waiting for the member with the most recent log".into(),
-            _ => format!("waiting for a majority: {present} of {} voters run Daymark", voters.len()),
+    fn publish(&mut self, survey: &Survey) {
+        let presence = Presence {
+            sees: survey.others.iter().map(|other| other.id).collect(),
+            sample: self.comparison.own_sample(),
+            is_disputed: self.comparison.is_disputed(),
         };
+        self.ports.server.bulletin.lock().status = Some(Status { presence: Some(presence), ..self.status.clone() });
+    }
+
+    fn reason_to_wait(&self, survey: &Survey) -> String {
+        let voters = &self.status.voters;
+        let present = survey.others.iter().chain([&self.status]).filter(|it| voters.contains_key(&it.id));
+        let (all, connected) = (present.clone().count(), present.filter(|it| it.sees(self.status.id)).count());
+        match self.status.pledge {
+            Some(id) if id != self.status.id => format!("waiting for the state of member {id:x}"),
+            _ if 2 * connected > voters.len() => "waiting for the member with the most recent log".into(),
+            _ if 2 * all > voters.len() => "waiting for a majority that can connect to this member's peer URLs".into(),
+            _ => format!("waiting for a majority: {all} of {} voters run Daymark", voters.len()),
+        }
+    }
+
+    fn wait(&mut self, activity: String, survey: &Survey) {
         self.report(activity, &survey.missing, None);
-        std::thread::sleep(SURVEY_INTERVAL);
+        let is_brisk = self.activity_since.elapsed() < BRISK_TIME;
+        std::thread::sleep(if is_brisk { BRISK_SURVEY_INTERVAL } else { SURVEY_INTERVAL });
     }
 
     fn report(&mut self, activity: String, missing: &[String], working_since: Option<Instant>) {
         let mut bulletin = self.ports.server.bulletin.lock();
+        if bulletin.activity != activity {
+            self.activity_since = Instant::now();
+        }
         if bulletin.activity != activity || self.logged_at.elapsed() >= REMINDER_INTERVAL {
             let missing = (!missing.is_empty()).then(|| missing.join("; "));
             tracing::info!(
@@ -353,17 +318,29 @@ impl<'a> TakeOver<'a> {
         bulletin.working_since = working_since;
     }
 
-    fn convert(&mut self, import: ImportDatabase) -> Result<(), StartError> {
+    fn convert(&mut self) -> Result<(), StartError> {
         let begun = Instant::now();
         self.report("converting the database and the log".into(), &[], Some(begun));
         let state = snapshot::recover(&*self.directory.disk, &self.directory.converted())?.dir;
-        let converted = convert::convert(&self.data, &state, self.config, import, &self.runtime);
+        let converted = convert::convert(&self.data, &state, self.config, &self.runtime);
         // The first error is the one to report.
-        let revision = converted.inspect_err(|_| _ = self.directory.discard(&self.directory.scratch()))?;
-        let entries = self.data.log.after(self.data.database.applied.index).len();
+        let converted = converted.inspect_err(|_| _ = self.directory.discard(&self.directory.scratch()))?;
+        let (revision, entries) = (converted.revision, converted.changes.len());
         tracing::info!(revision, "entries-from-log" = entries, took = ?begun.elapsed(), "converted etcd's data");
-        self.is_converted = true;
+        self.comparison.add_log(&converted.changes)?;
+        self.readiness = Readiness::Converted;
         Ok(())
+    }
+
+    fn compare(&mut self, survey: &Survey) {
+        let comparing = self.comparison.compare(&self.data, survey, self.ports.dialer(self.config));
+        match self.runtime.block_on(comparing) {
+            Finding::Confirmed => self.readiness = Readiness::Confirmed,
+            Finding::Pending(activity) => {
+                self.publish(survey);
+                self.wait(activity, survey);
+            }
+        }
     }
 
     fn pledge(&mut self, id: u64) -> Result<(), StartError> {
@@ -404,6 +381,11 @@ impl<'a> TakeOver<'a> {
             return Ok(None);
         }
         self.report("fetching the state of the cluster".into(), &[], Some(Instant::now()));
+        if self.status.pledge.is_none() && self.readiness != Readiness::Unconverted {
+            // The volume has room for one state.
+            self.directory.discard(&self.directory.converted())?;
+            self.readiness = Readiness::Unconverted;
+        }
         let dir = self.directory.fetched();
         self.directory.disk.create_dir_all(&dir)?;
         let mut replacement = Replacement::new(self.directory.disk.clone(), &dir, 0);

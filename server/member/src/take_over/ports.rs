@@ -1,7 +1,6 @@
-//! What a member serves and asks during a take-over. It answers probes on its client and metrics ports, and gives its
-//! [`Status`] to whoever passes the TLS checks of its peer port. All of this is HTTP/1 with one request per connection,
-//! so an etcd that is asked answers 404, and a gRPC client fails to connect and tries another member. For gRPC
-//! clients on the same machine, see [`ask_to_reconnect`].
+//! What a member serves during a take-over. It answers probes on its client and metrics ports, in HTTP/1 with one request
+//! per connection, so a gRPC client fails to connect and tries another member. For gRPC clients on the same machine,
+//! see [`ask_to_reconnect`]. Whoever passes the TLS checks of the peer port gets the member's [`Status`].
 
 use std::io;
 use std::sync::Arc;
@@ -24,14 +23,16 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::agreement::Status;
+use super::survey::Dialer;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::member::current_thread_runtime;
 use crate::peers::tls::PeerTls;
+use crate::peers::wire::TAKE_OVER_QUESTION;
 
-const STATUS_PATH: &str = "/daymark/take-over";
-/// The limit for a request and for a response. A status takes about 70 bytes for each voter.
-const MESSAGE_BYTES_MAX: u64 = 64 << 10;
+/// Where members of 0.5.0 ask for the status, and give theirs.
+pub(super) const STATUS_PATH: &str = "/daymark/take-over";
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// kubeadm's startup probe kills a member that is not ready within four minutes, so a longer conversion would never
 /// finish. Once a conversion or a transfer has taken this long, the kubelet alone is told that the member is ready.
@@ -99,6 +100,11 @@ impl Ports {
         let thread = std::thread::Builder::new().name("take-over".into()).spawn(move || runtime.block_on(serving));
         Ok(Self { server, running: Some((stop, thread.map_err(failed)?)) })
     }
+
+    /// Connects to other members with the same certificates.
+    pub fn dialer(&self, config: &Config) -> Dialer<'_> {
+        Dialer::repeating(config, self.server.peer_tls.as_deref())
+    }
 }
 
 impl Drop for Ports {
@@ -151,12 +157,18 @@ impl Server {
             protocols.extend(is_local_client.then(|| b"h2".to_vec()));
             stream = Box::new(TlsAcceptor::from(settings).accept(stream).await?);
         }
+        let mut stream = BufReader::new(stream);
+        if role == Role::Peer && !stream.fill_buf().await?.starts_with(b"G") {
+            let status = || self.bulletin.lock().status.as_ref().map(|status| status.to_json().to_string().into());
+            let respond = |question| (question == TAKE_OVER_QUESTION).then(status).flatten();
+            return daymark_raft::answer_ask(Box::new(stream), respond).await;
+        }
         let mut request = String::new();
-        let mut reader = BufReader::new((&mut stream).take(MESSAGE_BYTES_MAX));
+        let mut reader = (&mut stream).take(REQUEST_BYTES_MAX);
         while !request.ends_with("\r\n\r\n") {
             let length = reader.read_line(&mut request).await?;
             if is_local_client && request == "PRI * HTTP/2.0\r\n" {
-                return ask_to_reconnect(stream, &self.closing).await;
+                return ask_to_reconnect(stream.into_inner(), &self.closing).await;
             }
             if length == 0 || !request.starts_with("GET ") {
                 return Ok(());
@@ -225,20 +237,6 @@ impl Bulletin {
         }
         out.finish()
     }
-}
-
-/// Asks the process at the other end of `stream` for its status. Returns `None` if it is not taking over.
-pub(super) async fn ask_status(stream: PeerStream) -> io::Result<Option<Status>> {
-    Ok(Status::from_json(&ask_json(stream, STATUS_PATH).await?))
-}
-
-/// Gets the page at `path`. Returns null if it is not JSON.
-pub(super) async fn ask_json(mut stream: PeerStream, path: &str) -> io::Result<serde_json::Value> {
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-    stream.flush().await?;
-    let mut response = String::new();
-    stream.take(MESSAGE_BYTES_MAX).read_to_string(&mut response).await?;
-    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -4,15 +4,30 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use daymark_raft::{CallError, PeerStream};
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use super::agreement::Status;
-use super::ports::{ask_json, ask_status};
+use super::etcd_peer::EtcdPeer;
+use super::ports::STATUS_PATH;
 use crate::bootstrap::cluster_mismatch::ClusterInfo;
+use crate::config::Config;
 use crate::peers::connect::dial_urls;
 use crate::peers::tls::PeerTls;
 use crate::peers::wire;
+
+/// Connects to the peer URLs of other members.
+#[derive(Copy, Clone)]
+pub(super) struct Dialer<'a> {
+    tls: Option<&'a PeerTls>,
+    /// The limit for each round trip of connecting.
+    round_trip: Duration,
+    /// The limit for an answer.
+    pub answer_timeout: Duration,
+}
+
+/// How long a process that has accepted a connection may take to answer, if it is asked only once.
+const ONLY_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The answers of one round.
 #[derive(Default)]
@@ -21,27 +36,25 @@ pub(super) struct Survey {
     pub others: Vec<Status>,
     /// The members of this cluster that run Daymark's Raft, by peer URL.
     pub finished: BTreeMap<String, ClusterInfo>,
-    /// The remaining URLs, each with what was found there.
+    /// The URLs at which something else answers, probably etcd.
+    pub other_programs: Vec<String>,
+    /// All URLs but those of `others` and `finished`, each with what was found there.
     pub missing: Vec<String>,
 }
 
-enum Answer {
+pub(super) enum Answer {
     TakingOver(Status),
     Finished(ClusterInfo),
+    /// A member takes over there, but only HTTP reaches it.
+    BehindProxy,
     OtherProgram,
 }
 
 impl Survey {
-    /// Asks all `urls` at once. `patience` limits each round trip. Members that have finished have the cluster id
-    /// of `me`, or `restored_id` if their source was just restored. All in `finished` have the same one.
-    pub async fn take(
-        me: &Status,
-        restored_id: u64,
-        urls: &[&String],
-        tls: Option<&PeerTls>,
-        patience: Duration,
-    ) -> Self {
-        let answers = join_all(urls.iter().map(|url| ask(url, tls, patience))).await;
+    /// Asks all `urls` at once. Members that have finished have the cluster id of `me`, or `restored_id` if their source
+    /// was just restored. All in `finished` have the same one.
+    pub async fn take(me: &Status, restored_id: u64, urls: &[&String], dialer: Dialer<'_>) -> Self {
+        let answers = join_all(urls.iter().map(|url| dialer.ask(url))).await;
         let mut survey = Self::default();
         for (&url, answer) in urls.iter().zip(answers) {
             match answer {
@@ -55,7 +68,15 @@ impl Survey {
                         survey.others.push(other);
                     }
                 }
-                Ok(Answer::OtherProgram) => survey.missing.push(format!("{url}: it does not run Daymark yet")),
+                Ok(Answer::BehindProxy) => {
+                    survey
+                        .missing
+                        .push(format!("{url}: an HTTP proxy is in the way, but members need a plain TCP path"));
+                }
+                Ok(Answer::OtherProgram) => {
+                    survey.other_programs.push(url.clone());
+                    survey.missing.push(format!("{url}: it does not run Daymark yet"));
+                }
                 Ok(_) => survey.missing.push(format!("{url}: it belongs to another cluster")),
                 Err(why) => survey.missing.push(why),
             }
@@ -67,36 +88,58 @@ impl Survey {
     }
 }
 
-/// Whether the process at `url` has etcd's data, and knows an established member with one of the peer URLs `own`.
-pub(super) async fn knows_member_of_etcd(
-    url: &String,
-    own: &[String],
-    tls: Option<&PeerTls>,
-    patience: Duration,
-) -> bool {
-    match ask(url, tls, patience).await {
-        Ok(Answer::TakingOver(status)) => status.voters.values().flatten().any(|url| own.contains(url)),
-        Ok(Answer::OtherProgram) => {
-            let Ok(stream) = dial_urls(std::slice::from_ref(url), tls, patience, 0, None).await else { return false };
-            let Ok(Ok(members)) = timeout(patience, ask_json(stream, "/members")).await else { return false };
-            let started = members.as_array().into_iter().flatten().filter(|member| member["clientURLs"][0].is_string());
-            let mut urls = started.filter_map(|member| member["peerURLs"].as_array()).flatten();
-            urls.any(|url| own.iter().any(|own| url == own))
-        }
-        Ok(Answer::Finished(_)) | Err(_) => false,
+impl<'a> Dialer<'a> {
+    /// For questions that are repeated, where one slow member must not delay the answers of the others.
+    pub fn repeating(config: &Config, tls: Option<&'a PeerTls>) -> Self {
+        let round_trip = config.election.max(Duration::from_secs(1));
+        Self { tls, round_trip, answer_timeout: 2 * round_trip }
     }
-}
 
-async fn ask(url: &String, tls: Option<&PeerTls>, patience: Duration) -> Result<Answer, String> {
-    let dial = async || dial_urls(std::slice::from_ref(url), tls, patience, 0, None).await.map_err(|it| it.to_string());
-    // This question comes first, because a running member would log the other one as a faulty connection.
-    if let Ok(answer) = daymark_raft::ask(dial().await?, wire::encode_cluster_question(), 2 * patience).await {
-        return wire::decode_cluster(answer).map(Answer::Finished).map_err(|why| format!("{url}: {why}"));
+    /// For questions that are asked once, where a busy member must not pass for an absent one.
+    pub fn once(config: &Config, tls: Option<&'a PeerTls>) -> Self {
+        let dialer = Self::repeating(config, tls);
+        Self { answer_timeout: dialer.answer_timeout.max(ONLY_ANSWER_TIMEOUT), ..dialer }
     }
-    match timeout(patience, ask_status(dial().await?)).await {
-        Ok(Ok(Some(status))) => Ok(Answer::TakingOver(status)),
-        Ok(Ok(None)) => Ok(Answer::OtherProgram),
-        Ok(Err(error)) => Err(format!("{url}: {error}")),
-        Err(_) => Err(format!("{url}: it does not answer")),
+
+    pub async fn dial(self, url: &str) -> Result<PeerStream, String> {
+        dial_urls(&[url.into()], self.tls, self.round_trip, 0, None).await.map_err(|error| error.to_string())
+    }
+
+    /// Asks in Daymark's peer protocol, so an answer proves that Raft can connect to `url`.
+    pub async fn ask(self, url: &str) -> Result<Answer, String> {
+        let ask = async |question| {
+            Ok::<_, String>(daymark_raft::ask(self.dial(url).await?, question, self.answer_timeout).await)
+        };
+        match ask(wire::TAKE_OVER_QUESTION.into()).await? {
+            Ok(answer) => {
+                let status = serde_json::from_slice(&answer).ok().as_ref().and_then(Status::from_json);
+                status.map(Answer::TakingOver).ok_or_else(|| format!("{url}: its status cannot be decoded"))
+            }
+            // Raft runs there.
+            Err(CallError::NotServed) => {
+                let answer = ask(wire::encode_cluster_question()).await?.map_err(|error| format!("{url}: {error}"))?;
+                wire::decode_cluster(answer).map(Answer::Finished).map_err(|why| format!("{url}: {why}"))
+            }
+            Err(_) => match Status::from_json(&EtcdPeer { dialer: self, url }.json(STATUS_PATH).await?) {
+                // 0.5.0 speaks only HTTP until it has finished.
+                Some(status) if status.presence.is_none() => Ok(Answer::TakingOver(status)),
+                // It may just have published its first status.
+                Some(_) if ask(wire::TAKE_OVER_QUESTION.into()).await?.is_ok() => Err(format!("{url}: it is starting")),
+                Some(_) => Ok(Answer::BehindProxy),
+                None => Ok(Answer::OtherProgram),
+            },
+        }
+    }
+
+    /// Whether the process at `url` has etcd's data, and knows an established member with one of the peer URLs `own`.
+    pub async fn knows_member_of_etcd(self, url: &str, own: &[String]) -> bool {
+        let known = match self.ask(url).await {
+            Ok(Answer::TakingOver(status)) => status.voters.into_values().flatten().collect(),
+            Ok(Answer::OtherProgram) => {
+                EtcdPeer { dialer: self, url }.listing().await.map(|listing| listing.started_urls).unwrap_or_default()
+            }
+            Ok(Answer::Finished(_) | Answer::BehindProxy) | Err(_) => Vec::new(),
+        };
+        known.iter().any(|url| own.contains(url))
     }
 }

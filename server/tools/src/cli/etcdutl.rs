@@ -9,12 +9,11 @@ use anyhow::{bail, ensure};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use daymark_backup::snapshot::open_database;
 use daymark_core::version::{ETCD_VERSION, VERSION};
+use daymark_etcd_files::History;
 use daymark_member::bootstrap::identity::refuse_unusable;
-use daymark_storage::codec::{crc32c, crc32c_append};
 use daymark_storage::disk::{Disk, RealDisk};
 use daymark_storage::mvcc::Keyspace;
 use daymark_storage::snapshot;
-use hashbrown::{HashMap, HashSet};
 
 use super::output;
 use crate::etcd_snapshot::cli::{Form, SnapshotCommand};
@@ -108,29 +107,7 @@ fn hash(path: &Path, revision: i64) -> anyhow::Result<[i64; 3]> {
     let revision = if revision == 0 { latest } else { revision };
     ensure!(revision >= compact, "mvcc: required revision has been compacted");
     ensure!(revision <= latest, "mvcc: required revision is a future revision");
-    let mut changes = Vec::new();
-    let mut current = HashMap::new();
-    file.changes(|change| {
-        if change.at.main <= revision {
-            current.insert(change.kv.key.to_vec(), (!change.is_delete).then_some(changes.len()));
-            changes.push((change.at.main, change.is_delete));
-        }
-        anyhow::Ok(())
-    })?;
-    let current: HashSet<usize> = current.into_values().flatten().collect();
-    let mut is_hashed = changes.into_iter().enumerate().map(|(row, (main, is_delete))| {
-        main > compact || current.contains(&row) || current.is_empty() && !(is_delete && main == compact)
-    });
-    let mut hash = crc32c(b"key");
-    for bucket in file.buckets.iter().filter(|bucket| bucket.name == b"key") {
-        file.reader.for_each(bucket, &mut |key, value| {
-            if is_hashed.next() == Some(true) {
-                hash = crc32c_append(crc32c_append(hash, key), value);
-            }
-            Ok(())
-        })?;
-    }
-    Ok([hash.into(), revision, compact])
+    Ok([History::read(&file, 0)?.hash(revision, compact).into(), revision, compact])
 }
 
 fn print_hash(figures: [i64; 3], form: Form) -> anyhow::Result<()> {

@@ -22,4 +22,3 @@ pub(crate) mod status;
 
 pub(crate) use daymark_admin::snapshot as reader;
 pub use daymark_state::snapshot_writer as writer;
-pub use restore::import_database;

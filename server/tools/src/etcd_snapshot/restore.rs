@@ -1,13 +1,11 @@
 //! `daymark snapshot restore`: creates the data directory of one member from an etcd snapshot file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::Args;
 use daymark_backup::Numbering;
-use daymark_backup::snapshot::{self, NewMember};
-use daymark_raft::MemberInfo;
-use daymark_storage::LogId;
+use daymark_backup::snapshot::NewMember;
 
 use super::cli::{Form, unsigned};
 use super::{input, progress};
@@ -104,10 +102,4 @@ impl MemberFlags {
         member.initial_advertise_peer_urls.clone_from(&self.initial_advertise_peer_urls);
         member
     }
-}
-
-/// Creates a state in `into` from the database in etcd's data directory, for a member that takes that directory over.
-pub fn import_database(database: &Path, into: &Path, applied: LogId, members: &[MemberInfo]) -> Result<(), String> {
-    crate::terminal::use_log();
-    snapshot::import_database(database, into, applied, members, &progress::display()).map_err(|error| error.to_string())
 }

@@ -1,8 +1,8 @@
 //! The part of `daymark check` that tests whether a member with a given configuration could start on this machine.
 //!
 //! [`Inspection::run`] checks the certificates, the data directory, free space, ports and log files. For a new member,
-//! the inspection also asks the peers about their cluster. The inspection writes no file, and binds the ports only for
-//! a moment.
+//! the inspection also asks the peers about their cluster. Before a take-over, it converts a copy of etcd's data.
+//! Apart from that copy it writes no file, and it binds the ports only for a moment.
 
 use std::fmt::{Debug, Write};
 use std::fs::File;
@@ -23,6 +23,7 @@ use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_member::member::wal_dir;
 use daymark_member::peers;
 use daymark_member::peers::tls::PeerTls;
+use daymark_member::take_over::preflight::{self, Outlook, Preflight};
 use daymark_net::listen::listener::{Role, bind};
 use daymark_net::listen::tls::Tls;
 use daymark_storage::disk::{Disk, LOCK_FILE, RealDisk};
@@ -62,6 +63,10 @@ pub struct Inspection<'a> {
     /// Whether `--for-restart` is given: the member may be running now, and hold its ports and its data directory.
     for_restart: bool,
     disk: RealDisk,
+    /// The directory for temporary files.
+    scratch: &'a Path,
+    /// Set if the data directory is one of etcd that can be taken over.
+    preflight: Option<Box<Preflight<'a>>>,
     /// The results, in the order of the checks.
     pub checks: Vec<Check>,
     /// Whether the data directory already holds a member. The `--initial-*` flags have no effect then.
@@ -71,8 +76,16 @@ pub struct Inspection<'a> {
 impl<'a> Inspection<'a> {
     /// Runs all checks. `for_restart` says that the member may still be running, so its ports and its data directory
     /// may be in use.
-    pub fn run(config: &'a Config, for_restart: bool) -> Self {
-        let mut this = Self { config, for_restart, disk: RealDisk::new(), checks: Vec::new(), is_initialized: false };
+    pub fn run(config: &'a Config, for_restart: bool, scratch: &'a Path) -> Self {
+        let mut this = Self {
+            config,
+            for_restart,
+            disk: RealDisk::new(),
+            scratch,
+            preflight: None,
+            checks: Vec::new(),
+            is_initialized: false,
+        };
         this.step("certificates", Self::client_certificate);
         this.step("certificates", Self::peer_certificate);
         this.step("data directory", Self::data_directory);
@@ -80,6 +93,7 @@ impl<'a> Inspection<'a> {
         this.step("ports", Self::ports);
         this.step("log", Self::log_files);
         this.step("cluster", Self::cluster);
+        this.step("take-over", Self::take_over);
         this
     }
 
@@ -139,9 +153,17 @@ impl<'a> Inspection<'a> {
             // A restore by root leaves files that the member's user cannot write.
             check_writable(nearest, if nearest == dir { 3 } else { 0 })?;
         }
-        if let Some(take_over) = daymark_member::take_over::check(self.config, self.for_restart)? {
-            self.is_initialized = true;
-            return Ok(Some(take_over));
+        match preflight::outlook(self.config, self.for_restart, self.scratch)? {
+            Outlook::NoTakeOver => {}
+            Outlook::Continues => {
+                self.is_initialized = true;
+                return Ok(Some(format!("the member will continue its take-over of {}", dir.display())));
+            }
+            Outlook::Begins(preflight) => {
+                self.is_initialized = true;
+                self.preflight = Some(preflight);
+                return Ok(Some(format!("{} holds etcd's data, which the member will take over", dir.display())));
+            }
         }
         identity::refuse_unusable(&self.disk, dir)?;
         let identity = Wal::identity_on_disk(&self.disk, &wal_dir(self.config))?;
@@ -242,6 +264,16 @@ impl<'a> Inspection<'a> {
             }
         }
         Ok(None)
+    }
+
+    fn take_over(&mut self) -> Result<Option<String>, StartError> {
+        // The other members cannot be asked with an unusable certificate.
+        let Some(preflight) = self.preflight.as_ref().filter(|_| !self.has_failed("certificates")) else {
+            return Ok(None);
+        };
+        let scratch =
+            super::scratch::create(self.scratch).map_err(|error| StartError::new(error, preflight::CHOOSE_SCRATCH))?;
+        preflight.run(scratch.path()).map(Some)
     }
 
     /// Asks the peers of a new member the same questions as a real start, to see whether it could found or join a

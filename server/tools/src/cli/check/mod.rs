@@ -3,10 +3,12 @@
 //!
 //! The module `settings` lists the effective value of each setting and where that value comes from. It also lists the
 //! settings that are ignored. The module `machine` checks certificates, directories, ports and peers. The module
-//! `env_file` reads a file of variables.
+//! `env_file` reads a file of variables, and `etcd_settings` the settings of an etcd that is to be taken over.
 
 mod env_file;
+mod etcd_settings;
 mod machine;
+mod scratch;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -16,10 +18,11 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser};
 use daymark_member::config::flags::{self, ParseError, Parsed};
-use daymark_member::config::{self, Config};
+use daymark_member::config::{self, Config, table};
 use serde::Serialize;
 
 use super::output::{self, Form, paragraph};
+use etcd_settings::{EtcdSettings, Mounts};
 use machine::{Check, Inspection, Outcome};
 use settings::{Ignored, Setting, without_passwords};
 
@@ -52,6 +55,18 @@ struct Options {
     /// Read variables from this file, as systemd reads an EnvironmentFile. They override those of this shell.
     #[arg(long, value_name = "FILE")]
     env_file: Option<PathBuf>,
+    /// Check the take-over of an etcd, with the settings of its process or of its static Pod's manifest. Default: the
+    /// only etcd that runs on this machine.
+    #[arg(long, value_name = "PID|FILE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    from_etcd: Option<String>,
+}
+
+/// What the member would be started with.
+struct Invocation {
+    flags: Vec<String>,
+    variables: Vec<(OsString, OsString)>,
+    /// `Some` if these are the settings of an etcd.
+    mounts: Option<Mounts>,
 }
 
 /// The result of the command. Its fields are those of the JSON output.
@@ -73,8 +88,10 @@ impl CheckArgs {
                 "-w" | "--write-out" | "--env-file" => {
                     own.extend([argument].into_iter().chain(rest.next()).map(String::as_str))
                 }
-                text @ ("--for-restart" | "--service") => own.push(text),
-                text if text.starts_with("--write-out=") || text.starts_with("--env-file=") => own.push(text),
+                text @ ("--for-restart" | "--service" | "--from-etcd") => own.push(text),
+                text if ["--write-out=", "--env-file=", "--from-etcd="].iter().any(|name| text.starts_with(name)) => {
+                    own.push(text)
+                }
                 _ => flags.push(argument.clone()),
             }
         }
@@ -82,11 +99,21 @@ impl CheckArgs {
         let mut dry_run = DryRun::default();
         let (is_service, env_file) =
             (self.options.service || late.service, late.env_file.or(self.options.env_file.clone()));
+        let from_etcd = late.from_etcd.or(self.options.from_etcd.clone());
+        let has_own_variables = is_service || env_file.is_some();
         let misses_service =
-            !is_service && env_file.is_none() && flags.is_empty() && Path::new(SERVICE_ENV_FILE).exists();
-        let inspected = dry_run
-            .variables(is_service, env_file)
-            .and_then(|variables| dry_run.inspect(flags, variables, self.options.for_restart || late.for_restart));
+            !has_own_variables && from_etcd.is_none() && flags.is_empty() && Path::new(SERVICE_ENV_FILE).exists();
+        let for_restart = self.options.for_restart || late.for_restart || from_etcd.is_some();
+        // Before the working directory changes.
+        let scratch = scratch::parent();
+        let invocation = match from_etcd {
+            Some(_) if has_own_variables => Err("--from-etcd excludes --service and --env-file".into()),
+            Some(source) => dry_run.invocation_of_etcd(&source, flags),
+            None => {
+                dry_run.variables(is_service, env_file).map(|variables| Invocation { flags, variables, mounts: None })
+            }
+        };
+        let inspected = invocation.and_then(|invocation| dry_run.inspect(invocation, for_restart, &scratch));
         if misses_service {
             dry_run
                 .ignored
@@ -131,15 +158,25 @@ impl DryRun {
         Ok(variables.into_iter().collect())
     }
 
+    /// The settings of the etcd that `source` names, followed by `more_flags`.
+    fn invocation_of_etcd(&mut self, source: &str, more_flags: Vec<String>) -> Result<Invocation, String> {
+        if let Some(word) = more_flags.first().filter(|word| !word.starts_with('-')) {
+            return Err(format!("write --from-etcd={word}, with an equals sign"));
+        }
+        let EtcdSettings { origin, flags, variables, mounts } = EtcdSettings::find(source)?;
+        self.checks.push(Check {
+            outcome: Outcome::Ok,
+            subject: "settings",
+            text: format!("they are those of {origin}"),
+        });
+        Ok(Invocation { flags: [flags, more_flags].concat(), variables, mounts: Some(mounts) })
+    }
+
     /// Goes through the steps of a member's start and records the results. Returns an error if the settings are
     /// invalid.
-    fn inspect(
-        &mut self,
-        flags: Vec<String>,
-        variables: Vec<(OsString, OsString)>,
-        for_restart: bool,
-    ) -> Result<(), String> {
-        let given = match flags::parse(flags) {
+    fn inspect(&mut self, invocation: Invocation, for_restart: bool, scratch: &Path) -> Result<(), String> {
+        let Invocation { flags, mut variables, mounts } = invocation;
+        let mut given = match flags::parse(flags) {
             Ok(Parsed::Start(given)) => given,
             Ok(Parsed::Help | Parsed::Version) => return Err("with --help or --version, no member starts".into()),
             Err(ParseError::Flag(message)) => return Err(message),
@@ -149,7 +186,17 @@ impl DryRun {
             }
         };
         let flags: Vec<_> = given.names().collect();
-        let config::Sources { given, mut warnings, .. } = config::Sources::read(given, variables.iter().cloned())?;
+        if let Some(mounts) = &mounts {
+            mounts.translate_settings(&mut given, |name| name == "config-file")?;
+            for (_, path) in variables.iter_mut().filter(|(name, _)| name == config::env::CONFIG_FILE) {
+                *path = mounts.translate(&path.to_string_lossy()).into();
+            }
+        }
+        let config::Sources { mut given, mut warnings, .. } = config::Sources::read(given, variables.iter().cloned())?;
+        if let Some(mounts) = &mounts {
+            mounts.translate_settings(&mut given, |name| name != "config-file")?;
+            table::find("daymark-take-over").map(|flag| given.set(flag, "true".into())).transpose()?;
+        }
         self.ignored = settings::ignored(&given, &flags, &variables);
         let (config, more) = Config::parse(&given)?;
         self.settings = settings::effective(&given, &flags, &config);
@@ -159,7 +206,7 @@ impl DryRun {
             subject: "settings",
             text,
         }));
-        let inspection = Inspection::run(&config, for_restart);
+        let inspection = Inspection::run(&config, for_restart, scratch);
         for name in ["initial-cluster", "initial-cluster-state", "initial-cluster-token"] {
             if inspection.is_initialized && given.has(name) {
                 let why = "it counts at the first start only, and the data directory holds a member".into();

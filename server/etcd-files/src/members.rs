@@ -2,7 +2,8 @@
 //!
 //! Up to 3.5, the member list in etcd's database is not the one that etcd uses: it can lack promotions, and keep the
 //! members from before a restore. So the list comes from the newest Raft snapshot and the changes in the log after it.
-//! Only from 3.6 on does it come from the database.
+//! From 3.6 on it comes from the database. But 3.6 still takes its voters from Raft's snapshot and log, so it serves
+//! although its list has members from before a restore. These are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,23 @@ struct RaftSnapshot {
     /// The tree of etcd's v2 store, as JSON.
     #[prost(bytes = "bytes", tag = "1")]
     store: Bytes,
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<SnapshotMetadata>,
+}
+
+#[derive(Message)]
+struct SnapshotMetadata {
+    #[prost(message, optional, tag = "1")]
+    conf_state: Option<ConfState>,
+}
+
+/// The members as etcd's Raft knows them.
+#[derive(Clone, Message)]
+pub(crate) struct ConfState {
+    #[prost(uint64, repeated, tag = "1")]
+    voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    learners: Vec<u64>,
 }
 
 #[derive(Message)]
@@ -45,14 +63,16 @@ struct ConfChange {
 
 /// The current and the former members. Each function returns `None` for input that it cannot decode.
 #[derive(Default)]
-pub(super) struct EtcdMembers {
+pub struct EtcdMembers {
     pub current: BTreeMap<u64, MemberInfo>,
     pub removed: BTreeSet<u64>,
+    /// The members that etcd lists although its Raft does not have them.
+    pub left_over: BTreeSet<u64>,
 }
 
 impl EtcdMembers {
     /// Reads the members from the tree of a Raft snapshot.
-    pub fn of_store(store: &Value) -> Option<Self> {
+    pub(crate) fn of_store(store: &Value) -> Option<Self> {
         let folder = |name: &str| store["Root"]["Children"]["0"]["Children"][name]["Children"].as_object();
         let mut members = Self::default();
         for (id, node) in folder("members")? {
@@ -68,7 +88,10 @@ impl EtcdMembers {
     }
 
     /// Decodes the rows of the buckets `members` and `members_removed`.
-    pub fn of_buckets(current: &BTreeMap<Vec<u8>, Vec<u8>>, removed: &BTreeMap<Vec<u8>, Vec<u8>>) -> Option<Self> {
+    pub(crate) fn of_buckets(
+        current: &BTreeMap<Vec<u8>, Vec<u8>>,
+        removed: &BTreeMap<Vec<u8>, Vec<u8>>,
+    ) -> Option<Self> {
         let decode = |(id, json): (&Vec<u8>, &Vec<u8>)| {
             let id = parse_id(id)?;
             Some((id, member(id, &serde_json::from_slice(json).ok()?)?))
@@ -76,11 +99,12 @@ impl EtcdMembers {
         Some(Self {
             current: current.iter().map(decode).collect::<Option<_>>()?,
             removed: removed.keys().map(|id| parse_id(id)).collect::<Option<_>>()?,
+            left_over: BTreeSet::new(),
         })
     }
 
     /// Applies a committed change. etcd validates a change after it has committed it, so some have no effect.
-    pub fn apply(&mut self, change: Bytes, learners_max: usize) -> Option<()> {
+    pub(crate) fn apply(&mut self, change: Bytes, learners_max: usize) -> Option<()> {
         let ConfChange { kind, member_id: id, context } = ConfChange::decode(change).ok()?;
         if kind == REMOVE {
             self.removed.extend(self.current.remove(&id).map(|member| member.id));
@@ -105,6 +129,34 @@ impl EtcdMembers {
         Some(())
     }
 
+    /// Makes the list agree with Raft's snapshot and the committed `changes` after it. Returns `None` if a member of Raft is
+    /// not listed. If the list `may_be_newer` than the log, it may also show a change that is not among `changes`.
+    pub(crate) fn follow_raft(&mut self, snapshot: &ConfState, changes: &[Bytes], may_be_newer: bool) -> Option<()> {
+        let mut ids: BTreeSet<_> = snapshot.voters.iter().chain(&snapshot.learners).copied().collect();
+        // The list tells which of the additions etcd has rejected.
+        let mut added = BTreeSet::new();
+        for change in changes {
+            match ConfChange::decode(change.clone()).ok()? {
+                ConfChange { kind: REMOVE, member_id, .. } => _ = (ids.remove(&member_id), added.remove(&member_id)),
+                ConfChange { kind: ADD_VOTER | ADD_LEARNER, member_id, .. } => _ = added.insert(member_id),
+                _ => {}
+            }
+        }
+        // A member that has just been added has not announced its name.
+        let is_new = |member: &MemberInfo| added.contains(&member.id) || may_be_newer && member.name.is_empty();
+        let left_over = self.current.extract_if(.., |id, member| !ids.contains(id) && !is_new(member));
+        self.left_over = left_over.map(|(id, _)| id).collect();
+        for voter in self.current.values_mut().filter(|member| snapshot.voters.contains(&member.id)) {
+            (voter.is_learner, voter.has_vote) = (false, true);
+        }
+        ids.iter().all(|id| self.current.contains_key(id) || self.removed.contains(id)).then_some(())
+    }
+
+    /// The voters, with their peer URLs.
+    pub fn voters(&self) -> BTreeMap<u64, Vec<String>> {
+        self.current.values().filter(|it| !it.is_learner).map(|voter| (voter.id, voter.peer_urls.clone())).collect()
+    }
+
     /// Removes all members but `id`, for `--force-new-cluster`.
     pub fn keep_only(&mut self, id: u64) {
         self.removed.extend(self.current.keys().filter(|other| **other != id));
@@ -113,10 +165,11 @@ impl EtcdMembers {
     }
 }
 
-/// Decodes the content of a `.snap` file, which is the tree of etcd's v2 store.
-pub(super) fn decode_store(file: &[u8]) -> Option<Value> {
+/// Decodes the content of a `.snap` file: the tree of etcd's v2 store, and Raft's members.
+pub(crate) fn decode_snapshot(file: &[u8]) -> Option<(Value, ConfState)> {
     let file = SnapshotFile::decode(file).ok().filter(|file| crc32c(&file.snapshot) == file.checksum)?;
-    serde_json::from_slice(&RaftSnapshot::decode(file.snapshot).ok()?.store).ok()
+    let RaftSnapshot { store, metadata } = RaftSnapshot::decode(file.snapshot).ok()?;
+    Some((serde_json::from_slice(&store).ok()?, metadata?.conf_state?))
 }
 
 fn parse_id(hex: &[u8]) -> Option<u64> {
@@ -160,5 +213,25 @@ mod tests {
                 |it: &MemberInfo| format!("{}{}{}", it.id, it.peer_urls[0], if it.is_learner { "?" } else { "" });
             assert_eq!(members.current.values().map(text).collect::<Vec<_>>().join(" "), expected);
         }
+    }
+
+    #[test]
+    fn listed_members_count_only_if_raft_has_them() {
+        let listed = || {
+            let row = |id: u64| (id.to_string().into_bytes(), br#"{"peerURLs":[],"isLearner":true}"#.to_vec());
+            EtcdMembers::of_buckets(&[1, 2, 3].map(row).into(), &BTreeMap::new()).unwrap()
+        };
+        let change = |kind, member_id| ConfChange { kind, member_id, context: Bytes::new() }.encode_to_vec().into();
+        let snapshot = ConfState { voters: vec![1, 4], learners: Vec::new() };
+        let mut members = listed();
+        members
+            .follow_raft(&snapshot, &[change(ADD_LEARNER, 2), change(ADD_VOTER, 5), change(REMOVE, 4)], false)
+            .unwrap();
+        assert_eq!(
+            members.current.values().map(|it| (it.id, it.is_learner)).collect::<Vec<_>>(),
+            [(1, false), (2, true)]
+        );
+        assert_eq!(members.left_over, [3].into());
+        assert_eq!(listed().follow_raft(&snapshot, &[], false), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads an etcd snapshot file, for restores, `daymark snapshot status` and migrations.
+//! Reads an etcd snapshot file, or the database in etcd's data directory.
 //!
 //! The file is a bbolt database, normally followed by its SHA-256. [`EtcdFile`] verifies that checksum and decodes
 //! etcd's buckets: the changes of keys, leases, users and alarms. [`BboltReader`] reads and checks the pages that hold
@@ -24,7 +24,7 @@ use daymark_storage::disk::{Disk, DiskFile, OpenMode, RealDisk};
 use daymark_storage::mvcc::{Revision, layout};
 use prost::Message;
 
-use crate::{Context, Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// The checksum after the database in a saved file.
 const CHECKSUM_BYTES: u64 = 32;
@@ -93,13 +93,8 @@ impl EtcdFile {
     /// Verifying the checksum reads the whole file.
     pub fn open(path: &Path, checksum: Checksum) -> Result<(Self, Integrity)> {
         let disk = RealDisk::new();
-        if let Ok(found) = std::fs::metadata(path) {
-            require!(
-                found.is_file(),
-                InvalidArgument,
-                "{} is no regular file: it cannot be read from any place on",
-                path.display()
-            );
+        if std::fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+            return Err(Error::NotSeekable(path.into()));
         }
         Self::of([disk.open(path, OpenMode::Read)?, disk.open(path, OpenMode::Read)?], path, checksum)
     }
@@ -114,8 +109,7 @@ impl EtcdFile {
         if !has_checksum && !matches!(checksum, Checksum::IfPresent | Checksum::Ignored) {
             // The flag helps only with a whole database.
             BboltReader::of(pages, path, database)?;
-            fail!(
-                Corrupt,
+            damaged!(
                 "snapshot missing hash but --skip-hash-check=false; a file that was copied out of a data directory has \
                  none, give --skip-hash-check for one"
             );
@@ -140,12 +134,12 @@ impl EtcdFile {
     /// once.
     pub fn check(&self) -> Result<()> {
         match self.damage.as_ref().and_then(|damage| damage.wait().as_ref()) {
-            Some(damage) => fail!(Corrupt, "{damage}"),
+            Some(damage) => damaged!("{damage}"),
             None => Ok(()),
         }
     }
 
-    pub(super) fn bucket(&self, name: &str) -> Option<&Bucket> {
+    fn bucket(&self, name: &str) -> Option<&Bucket> {
         self.buckets.iter().find(|bucket| bucket.name == name.as_bytes())
     }
 
@@ -157,14 +151,14 @@ impl EtcdFile {
             last = visit(key, value).map(ControlFlow::break_value);
             if matches!(last, Ok(None)) { Ok(()) } else { Err(StorageError::Stopped) }
         });
-        match last.with_context(|| format!("bucket {name} of {}", self.path.display()))? {
+        match last.map_err(|error| Error::damage_in(format!("bucket {name} of {}", self.path.display()), error))? {
             None => Ok(read.map(|()| None)?),
             broken => Ok(broken),
         }
     }
 
     /// Visits all pairs of a bucket.
-    pub(super) fn rows(&self, name: &str, mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+    pub fn rows(&self, name: &str, mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         self.scan::<()>(name, |key, value| visit(key, value).map(ControlFlow::Continue)).map(drop)
     }
 
@@ -189,7 +183,7 @@ impl EtcdFile {
     pub fn tenants(&self) -> Result<Vec<Tenant>> {
         let mut batch = WriteBatch::default();
         self.tenant_rows(|row, value| -> Result<_> {
-            let Some((id, ..)) = scope::split(row) else { fail!(Corrupt, "{row:02x?} is no row of a tenant") };
+            let Some((id, ..)) = scope::split(row) else { damaged!("{row:02x?} is no row of a tenant") };
             if id != DIRECTORY {
                 return Ok(ControlFlow::Break(()));
             }
@@ -215,15 +209,11 @@ impl EtcdFile {
 
     /// Calls `visit` for each change in the file, in the order of revisions. Stops at the first error.
     pub fn changes<E: From<Error>>(&self, mut visit: impl FnMut(Change) -> Result<(), E>) -> Result<(), E> {
-        require!(
-            self.bucket("key").is_some(),
-            Corrupt,
-            "{} has no bucket of keys: it is no snapshot",
-            self.path.display()
-        );
+        require!(self.bucket("key").is_some(), "{} has no bucket of keys: it is no snapshot", self.path.display());
         let failed = self.scan("key", |key, value| {
             let (at, is_delete) = revision(key)?;
-            let kv = mvccpb::KeyValue::decode(value).with_context(|| format!("the record of revision {at}"))?;
+            let kv = mvccpb::KeyValue::decode(value)
+                .map_err(|error| Error::damage_in(format!("the record of revision {at}"), error))?;
             Ok(visit(Change { at, kv, is_delete }).map_or_else(ControlFlow::Break, ControlFlow::Continue))
         })?;
         failed.map_or(Ok(()), Err)
@@ -231,11 +221,13 @@ impl EtcdFile {
 
     /// The revision of the snapshot: that of its last change, or the compact revision if that is higher.
     pub fn revision(&self) -> Result<i64> {
-        let last = match self.bucket("key").map(|bucket| self.reader.last_key(bucket)).transpose()?.flatten() {
-            Some(key) => revision(&key)?.0.main,
-            None => 1,
-        };
-        Ok(last.max(self.compact_revision()?))
+        Ok(self.last_change()?.unwrap_or(1).max(self.compact_revision()?))
+    }
+
+    /// The revision of the last change, if there is one.
+    pub(crate) fn last_change(&self) -> Result<Option<i64>> {
+        let last = self.bucket("key").map(|bucket| self.reader.last_key(bucket)).transpose()?.flatten();
+        last.map(|key| Ok(revision(&key)?.0.main)).transpose()
     }
 
     /// The compact revision, or -1 if the history was never compacted.
@@ -243,7 +235,12 @@ impl EtcdFile {
         let mut compact = -1;
         self.rows("meta", |key, value| {
             if key == b"scheduledCompactRev" || key == b"finishedCompactRev" {
-                compact = compact.max(revision(value).context("the compact revision cannot be read")?.0.main);
+                compact = compact.max(
+                    revision(value)
+                        .map_err(|error| Error::damage_in("the compact revision cannot be read", error))?
+                        .0
+                        .main,
+                );
             }
             Ok(())
         })?;
@@ -266,20 +263,13 @@ impl EtcdFile {
     pub fn leases(&self) -> Result<Vec<Lease>> {
         let mut leases = Vec::new();
         self.rows("lease", |key, value| {
-            let lease = Lease::decode(value).context("a lease cannot be read")?;
+            let lease = Lease::decode(value).map_err(|error| Error::damage_in("a lease cannot be read", error))?;
             require!(
                 key == lease.id.to_be_bytes() && lease.id != 0,
-                Corrupt,
                 "a lease under {key:02x?} calls itself {:x}",
                 lease.id
             );
-            require!(
-                lease.ttl > 0 && lease.remaining_ttl >= 0,
-                Corrupt,
-                "lease {:x} lasts {} seconds",
-                lease.id,
-                lease.ttl
-            );
+            require!(lease.ttl > 0 && lease.remaining_ttl >= 0, "lease {:x} lasts {} seconds", lease.id, lease.ttl);
             leases.push(lease);
             Ok(())
         })?;
@@ -294,7 +284,7 @@ impl EtcdFile {
             match key {
                 b"authEnabled" => auth.is_enabled = value == [1],
                 b"authRevision" => {
-                    let Ok(bytes) = value.try_into() else { fail!(Corrupt, "the auth revision cannot be read") };
+                    let Ok(bytes) = value.try_into() else { damaged!("the auth revision cannot be read") };
                     auth.revision = u64::from_be_bytes(bytes);
                 }
                 _ => {}
@@ -302,14 +292,14 @@ impl EtcdFile {
             Ok(())
         })?;
         self.rows("authUsers", |name, value| {
-            let user = authpb::User::decode(value).context("a user cannot be read")?;
-            require!(user.name == name, Corrupt, "a user is kept under another's name");
+            let user = authpb::User::decode(value).map_err(|error| Error::damage_in("a user cannot be read", error))?;
+            require!(user.name == name, "a user is kept under another's name");
             auth.users.insert(name.to_vec(), value.to_vec());
             Ok(())
         })?;
         self.rows("authRoles", |name, value| {
-            let role = authpb::Role::decode(value).context("a role cannot be read")?;
-            require!(role.name == name, Corrupt, "a role is kept under another's name");
+            let role = authpb::Role::decode(value).map_err(|error| Error::damage_in("a role cannot be read", error))?;
+            require!(role.name == name, "a role is kept under another's name");
             auth.roles.insert(name.to_vec(), value.to_vec());
             Ok(())
         })?;
@@ -320,7 +310,9 @@ impl EtcdFile {
     pub fn alarms(&self) -> Result<Vec<pb::AlarmMember>> {
         let mut alarms = Vec::new();
         self.rows("alarm", |key, _| {
-            alarms.push(pb::AlarmMember::decode(key).context("an alarm cannot be read")?);
+            alarms.push(
+                pb::AlarmMember::decode(key).map_err(|error| Error::damage_in("an alarm cannot be read", error))?,
+            );
             Ok(())
         })?;
         Ok(alarms)
@@ -331,17 +323,11 @@ impl EtcdFile {
 fn refuse_packed(file: &dyn DiskFile, path: &Path) -> Result<()> {
     let mut beginning = [0; 8];
     let count = file.read_at(&mut beginning, 0)?;
-    require!(count > 0, Corrupt, "{} is empty: the backup has failed, or was not copied", path.display());
-    require!(
-        &beginning != b"age-encr",
-        Corrupt,
-        "{} is encrypted: decrypt it first, with age --decrypt",
-        path.display()
-    );
+    require!(count > 0, "{} is empty: the backup has failed, or was not copied", path.display());
+    require!(&beginning != b"age-encr", "{} is encrypted: decrypt it first, with age --decrypt", path.display());
     for (magic, unpack) in PACKED {
         require!(
             !beginning[..count].starts_with(magic),
-            Corrupt,
             "{} is packed: unpack it first, with {unpack}",
             path.display()
         );
@@ -357,7 +343,7 @@ fn compare(file: &dyn DiskFile, length: u64) -> Result<()> {
         let wanted = buffer.len().min((length - at) as usize);
         let count = file.read_at(&mut buffer[..wanted], at)?;
         if count == 0 {
-            fail!(Corrupt, "the file became shorter while it was read");
+            damaged!("the file became shorter while it was read");
         }
         hasher.update(&buffer[..count]);
         at += count as u64;
@@ -367,7 +353,6 @@ fn compare(file: &dyn DiskFile, length: u64) -> Result<()> {
     let (expected, found) = (hex(&expected), hex(hasher.finish().as_ref()));
     require!(
         found == expected,
-        Corrupt,
         "expected sha256 {expected}, got {found}; the file is not what was sent: save it again"
     );
     Ok(())
@@ -379,8 +364,8 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Decodes etcd's key of a revision: main, `_`, sub, and `t` for a delete.
-fn revision(key: &[u8]) -> Result<(Revision, bool)> {
-    parse_revision(key).ok_or_else(|| Error::new(ErrorKind::Corrupt, format!("{key:02x?} is no revision")))
+pub(crate) fn revision(key: &[u8]) -> Result<(Revision, bool)> {
+    parse_revision(key).ok_or_else(|| Error::Damaged(format!("{key:02x?} is no revision")))
 }
 
 fn parse_revision(key: &[u8]) -> Option<(Revision, bool)> {

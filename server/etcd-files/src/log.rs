@@ -18,7 +18,7 @@ use daymark_storage::wal::Identity;
 use daymark_storage::{LogId, Result, StorageError};
 use prost::Message;
 
-use crate::bootstrap::etcd_files::log_files;
+use crate::members::ConfState;
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -64,6 +64,9 @@ struct Snapshot {
     index: u64,
     #[prost(uint64, tag = "2")]
     term: u64,
+    /// From etcd 3.5 on.
+    #[prost(message, optional, tag = "3")]
+    conf_state: Option<ConfState>,
 }
 
 #[derive(Message)]
@@ -88,7 +91,7 @@ struct RecordPosition {
 }
 
 /// An entry without its data, which [`EtcdLog::data`] reads.
-pub(super) struct Entry {
+pub struct Entry {
     pub id: LogId,
     pub is_membership_change: bool,
     position: RecordPosition,
@@ -96,7 +99,7 @@ pub(super) struct Entry {
 
 /// The log of one etcd member, as etcd would recover it.
 #[derive(Default)]
-pub(super) struct EtcdLog {
+pub struct EtcdLog {
     pub identity: Identity,
     /// The latest term that the member has seen.
     pub term: u64,
@@ -104,12 +107,14 @@ pub(super) struct EtcdLog {
     pub commit: u64,
     /// The last entry of the newest Raft snapshot; zeros if there is none.
     pub snapshot: LogId,
+    /// Raft's members at `snapshot`, if the log has them.
+    pub(crate) conf_state: Option<ConfState>,
     /// The entries after `snapshot`, without a gap.
     pub entries: Vec<Entry>,
     /// Whether the newest file lacks the unused space that etcd allocates, as it does if the end of the log is lost.
     pub ends_abruptly: bool,
     files: Vec<(PathBuf, Arc<dyn DiskFile>)>,
-    snapshots: Vec<(LogId, RecordPosition)>,
+    snapshots: Vec<(LogId, RecordPosition, Option<ConfState>)>,
     checksum: u32,
 }
 
@@ -132,12 +137,13 @@ impl EtcdLog {
             log.files.push((path, file));
         }
         // A snapshot counts only once the commit index has reached it.
-        let newest = log.snapshots.iter().filter(|(id, _)| id.index <= log.commit).max_by_key(|(id, _)| id.index);
-        let &(snapshot, position) = newest.ok_or_else(|| lost("the beginning of the log is missing"))?;
+        let newest = log.snapshots.drain(..).filter(|(id, ..)| id.index <= log.commit).max_by_key(|(id, ..)| id.index);
+        let (snapshot, position, conf_state) = newest.ok_or_else(|| lost("the beginning of the log is missing"))?;
         // A snapshot from the leader replaces a log that contradicts it.
         let is_replaced = log.entries.iter().any(|entry| entry.id.index == snapshot.index && entry.id != snapshot);
         log.entries.retain(|entry| entry.id.index > snapshot.index && (!is_replaced || entry.position > position));
         log.snapshot = snapshot;
+        log.conf_state = conf_state;
         if log.last().index - snapshot.index != log.entries.len() as u64 || log.last().index < log.commit {
             return Err(lost("entries of the log are missing"));
         }
@@ -216,8 +222,8 @@ impl EtcdLog {
                 self.commit = state.commit;
             }
             SNAPSHOT => {
-                let Snapshot { index, term } = Snapshot::decode(record.data).map_err(unreadable)?;
-                self.snapshots.push((LogId { term, index }, position));
+                let Snapshot { index, term, conf_state } = Snapshot::decode(record.data).map_err(unreadable)?;
+                self.snapshots.push((LogId { term, index }, position, conf_state));
             }
             METADATA => {
                 let Metadata { member_id, cluster_id } = Metadata::decode(record.data).map_err(unreadable)?;
@@ -228,6 +234,16 @@ impl EtcdLog {
         }
         Ok(())
     }
+}
+
+/// The sequence numbers and names of etcd's log files in `wal_dir`, in order. Those of Daymark have no dash.
+pub fn log_files(disk: &dyn Disk, wal_dir: &Path) -> Result<Vec<(u64, String)>> {
+    let numbered = |name: String| {
+        let (sequence, _first_index) = name.strip_suffix(".wal")?.split_once('-')?;
+        Some((u64::from_str_radix(sequence, 16).ok()?, name))
+    };
+    let names = if disk.exists(wal_dir)? { disk.list(wal_dir)? } else { Vec::new() };
+    Ok(names.into_iter().filter_map(numbered).collect())
 }
 
 /// The length of `bytes` without the zeros at its end.
@@ -269,7 +285,7 @@ mod tests {
     }
 
     fn snapshot(term: u64, index: u64) -> (i64, Vec<u8>) {
-        (SNAPSHOT, Snapshot { index, term }.encode_to_vec())
+        (SNAPSHOT, Snapshot { index, term, conf_state: None }.encode_to_vec())
     }
 
     fn file(records: &[(i64, Vec<u8>)]) -> Vec<u8> {

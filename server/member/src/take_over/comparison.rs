@@ -1,0 +1,163 @@
+//! Compares a member's data with that of the other voters during a take-over. Each member offers a sample of its
+//! database. Only one that is about to become a candidate judges the samples, because it has converted its whole log.
+
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use daymark_etcd_files::{EtcdData, History, Sample, Verdict};
+use daymark_storage::mvcc::Event;
+use futures_util::future::join_all;
+
+use super::etcd_peer::EtcdPeer;
+use super::survey::{Dialer, Survey};
+use super::tally::{Standing, Tally};
+use crate::bootstrap::start_error::StartError;
+
+/// If nobody has confirmed or disputed the data, voters that may just be changing their program get this long to answer.
+const RESTART_GRACE: Duration = Duration::from_secs(10);
+/// How often the voters that still run etcd are asked. Each question makes them read their whole database.
+const ETCD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// One member's side of the comparison.
+pub(super) struct Comparison {
+    /// Reads the database beside the conversion. A lone member has nothing to compare.
+    reading: Option<JoinHandle<daymark_etcd_files::Result<(History, Sample)>>>,
+    history: Option<daymark_etcd_files::Result<History>>,
+    own_sample: Option<Sample>,
+    has_log: bool,
+    /// The samples that `tally` has the verdicts for.
+    judged: BTreeMap<u64, Sample>,
+    tally: Tally,
+    is_disputed: bool,
+    begun: Option<Instant>,
+    asked_etcd_at: BTreeMap<u64, Instant>,
+}
+
+/// The result of one round.
+pub(super) enum Finding {
+    Confirmed,
+    /// What the member waits for.
+    Pending(String),
+}
+
+impl Comparison {
+    pub fn begin(data: &EtcdData) -> Self {
+        let (file, index) = (data.database.file.clone(), data.database.applied.index);
+        let read = move || {
+            let history = History::read(&file, index)?;
+            let sample = history.sample();
+            Ok((history, sample))
+        };
+        Self {
+            reading: (data.members.current.len() > 1).then(|| std::thread::spawn(read)),
+            history: None,
+            own_sample: None,
+            has_log: false,
+            judged: BTreeMap::new(),
+            tally: Tally::default(),
+            is_disputed: false,
+            begun: None,
+            asked_etcd_at: BTreeMap::new(),
+        }
+    }
+
+    /// Returns `None` until the database has been read.
+    pub fn own_sample(&mut self) -> Option<Sample> {
+        if self.reading.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.finish_reading();
+        }
+        self.own_sample.clone()
+    }
+
+    pub fn is_disputed(&self) -> bool {
+        self.is_disputed
+    }
+
+    fn finish_reading(&mut self) {
+        let Some(reading) = self.reading.take() else { return };
+        let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        self.own_sample = Some(match &read {
+            Ok((_, sample)) => sample.clone(),
+            Err(error) => {
+                tracing::warn!(%error, "etcd's database is damaged, so this member can only take the data of others");
+                Sample { index: None, revision: 0, hashes: Vec::new() }
+            }
+        });
+        self.history = Some(read.map(|(history, _)| history));
+    }
+
+    /// Takes the `changes` that a conversion has applied from the log. Every conversion has the same ones.
+    pub fn add_log(&mut self, changes: &[(u64, Vec<Event>)]) -> Result<(), StartError> {
+        self.finish_reading();
+        match &mut self.history {
+            Some(Err(error)) => return Err(error.clone().into()),
+            Some(Ok(history)) if !self.has_log => {
+                changes.iter().try_for_each(|(index, events)| history.extend(*index, events))?;
+            }
+            _ => {}
+        }
+        self.has_log = true;
+        Ok(())
+    }
+
+    /// Judges what the voters in `survey` have. Those that run etcd are asked only if the others do not decide.
+    pub async fn compare(&mut self, data: &EtcdData, survey: &Survey, dialer: Dialer<'_>) -> Finding {
+        let voters = data.members.voters();
+        let begun = *self.begun.get_or_insert_with(Instant::now);
+        let mut is_anybody_reading = false;
+        for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
+            match other.presence.as_ref().map(|presence| &presence.sample) {
+                Some(Some(sample)) => self.judge(other.id, sample),
+                Some(None) => is_anybody_reading = true,
+                // 0.5.0 gives no sample.
+                None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
+            }
+        }
+        if self.tally.standing(voters.len()) != Standing::Confirmed && !is_anybody_reading {
+            let due = voters.iter().filter_map(|(id, urls)| {
+                let url = urls.iter().find(|url| survey.other_programs.contains(url))?;
+                self.asked_etcd_at.get(id).is_none_or(|at| at.elapsed() >= ETCD_INTERVAL).then_some((*id, url))
+            });
+            let ask = async |(id, url): (u64, &String)| {
+                let etcd = EtcdPeer { dialer, url };
+                etcd.listing().await.ok().filter(|listing| listing.cluster_id == data.log.identity.cluster_id)?;
+                Some((id, etcd.sample(None, data.database.file.reader.byte_len()).await))
+            };
+            for (id, sample) in join_all(due.map(ask)).await.into_iter().flatten() {
+                self.asked_etcd_at.insert(id, Instant::now());
+                sample.iter().for_each(|sample| self.judge(id, sample));
+            }
+        }
+        let standing = self.tally.standing(voters.len());
+        self.is_disputed = standing == Standing::Disputed;
+        let has_heard_all = self.tally.0.len() + 1 == voters.len();
+        match (standing, self.tally.differences(data)) {
+            (Standing::Confirmed, differences) => {
+                differences
+                    .iter()
+                    .for_each(|it| tracing::warn!("the majority's data will replace the differing data of {it}"));
+                Finding::Confirmed
+            }
+            (Standing::Disputed, differences) => Finding::Pending(format!(
+                "waiting for a majority with the same data: this member's data differs from that of {}",
+                differences.unwrap_or_default()
+            )),
+            _ if is_anybody_reading || !has_heard_all && begun.elapsed() < RESTART_GRACE => {
+                Finding::Pending("comparing the data with the other members".into())
+            }
+            _ => {
+                tracing::warn!("the data could not be compared with a majority, whose members are down or far behind");
+                Finding::Confirmed
+            }
+        }
+    }
+
+    fn judge(&mut self, id: u64, sample: &Sample) {
+        if let Some(Ok(history)) = &self.history
+            && self.judged.insert(id, sample.clone()).as_ref() != Some(sample)
+        {
+            self.tally.0.insert(id, history.judge(sample));
+        }
+    }
+}

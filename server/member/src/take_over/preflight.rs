@@ -1,0 +1,420 @@
+//! Predicts a take-over for `daymark check`, also beside a running etcd. It changes nothing in the data directory. The
+//! checks, the conversion and the comparison are those of the take-over. Only the other members are probed differently,
+//! because they do not speak Daymark's protocol yet. Warnings go to the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use daymark_etcd_files::live_copy::{self, Scope};
+use daymark_etcd_files::{EtcdData, History, MINOR_VERSION_MAX, Sample, Verdict};
+use daymark_storage::StorageError;
+use daymark_storage::bbolt::BboltReader;
+use daymark_storage::disk::unnamed_file;
+use daymark_storage::wal::Wal;
+use futures_util::future::join_all;
+use tokio::runtime::Runtime;
+
+use super::directory::Directory;
+use super::etcd_peer::EtcdPeer;
+use super::survey::{Answer, Dialer};
+use super::tally::{Standing, Tally, label};
+use super::{checks, convert, directory, lock, refuse_wrong_directory, restored_cluster_id, runtime};
+use crate::bootstrap::etcd_files::EtcdFiles;
+use crate::bootstrap::start_error::StartError;
+use crate::config::Config;
+use crate::config::tls::CertificateSource;
+use crate::peers::tls::PeerTls;
+
+/// The files of a running etcd may not fit together for a moment, for example while it saves a snapshot.
+const READ_ATTEMPTS: u32 = 5;
+const READ_INTERVAL: Duration = Duration::from_millis(200);
+/// Beside a running etcd, a compaction or an election can spoil a comparison.
+const COMPARISON_ATTEMPTS: u32 = 3;
+/// A healthy member gets within this time what any other one has.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+/// The estimate of the pause assumes a network of 1 Gbit/s.
+const TRANSFERRED_BYTES_PER_SEC: f64 = 100e6;
+
+/// The remedy for a scratch directory that cannot be used.
+pub const CHOOSE_SCRATCH: &str = "set TMPDIR to a writable directory with room for two copies of etcd's database";
+
+/// What a start would do with etcd's files.
+pub enum Outlook<'a> {
+    /// There are none.
+    NoTakeOver,
+    /// It would continue a take-over that has locked etcd out.
+    Continues,
+    /// It would begin a take-over, which this member's own files allow.
+    Begins(Box<Preflight<'a>>),
+}
+
+/// The rest of the prediction.
+pub struct Preflight<'a> {
+    config: &'a Config,
+    directory: Directory,
+    is_running: bool,
+    /// Of a running etcd, it has only a summary of the database.
+    data: EtcdData,
+    database_bytes: u64,
+}
+
+/// What was found at the peer URLs of a voter.
+enum Peer {
+    Etcd { url: String, voters: BTreeSet<u64> },
+    TakingOver(Option<Sample>),
+    Finished,
+    BehindProxy(String),
+    Unreachable(String),
+}
+
+/// Fails if a start would refuse this member's files. etcd may be running only if `may_run`. Temporary files without names
+/// go to the directory `scratch`.
+pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<Outlook<'a>, StartError> {
+    let directory = directory(config);
+    let disk = &*directory.disk;
+    match EtcdFiles::find(disk, &config.data_dir)? {
+        EtcdFiles::TakeOver => return directory.read_record().map(|_| Outlook::Continues),
+        EtcdFiles::Data => {}
+        found => {
+            refuse_wrong_directory(config, &directory)?;
+            let is_empty =
+                found == EtcdFiles::Nothing && matches!(Wal::identity_on_disk(disk, &directory.wal_dir), Ok(None));
+            if config.takes_over && is_empty {
+                return Err(StartError::new(
+                    format!("{} has no data of etcd to take over", config.data_dir.display()),
+                    "correct --data-dir, or use --from-etcd; to check a new member, omit --daymark-take-over",
+                ));
+            }
+            return Ok(Outlook::NoTakeOver);
+        }
+    }
+    let database = directory.member().join("snap/db");
+    let is_running = match lock(&database) {
+        Err(StorageError::InUse { .. }) if !config.takes_over => {
+            EtcdFiles::Data.refuse(&config.data_dir).map(|()| true)?
+        }
+        Err(error @ StorageError::InUse { .. }) if !may_run => {
+            return Err(StartError::new(error, "stop etcd; with --for-restart, this check allows it"));
+        }
+        locked => matches!(locked, Err(StorageError::InUse { .. })),
+    };
+    let (data, database_bytes) = if is_running {
+        let data = read_running(config, &directory, scratch, Scope::Summary)?;
+        // The file grows ahead of its pages, and an older length would be too short for them.
+        (data, BboltReader::open(disk, &database, u64::MAX)?.byte_len())
+    } else {
+        let data = checks::read_if_wanted(config, &directory)?;
+        let bytes = data.database.file.reader.byte_len();
+        (data, bytes)
+    };
+    checks::may_vote(&data, config)?;
+    checks::v2_keys(&data, config)?;
+    checks::volumes(&directory, database_bytes)?;
+    Ok(Outlook::Begins(Box::new(Preflight { config, directory, is_running, data, database_bytes })))
+}
+
+fn read_running(config: &Config, directory: &Directory, scratch: &Path, scope: Scope) -> Result<EtcdData, StartError> {
+    unnamed_file(&*directory.disk, scratch).map_err(|error| StartError::new(error, CHOOSE_SCRATCH))?;
+    let read = || checks::read(config, directory, &|path| live_copy::copy(&*directory.disk, path, scratch, scope));
+    for _ in 1..READ_ATTEMPTS {
+        if let Ok(data) = read() {
+            return Ok(data);
+        }
+        std::thread::sleep(READ_INTERVAL);
+    }
+    read()
+}
+
+impl Preflight<'_> {
+    /// Converts the data in the empty directory `scratch`, and compares it with that of the other voters. Returns a
+    /// description of the take-over. Fails if it would be refused, or would discard this member's data.
+    pub fn run(&self, scratch: &Path) -> Result<String, StartError> {
+        self.check_scratch_space(scratch)?;
+        self.warn_of_changes();
+        let runtime = runtime()?;
+        let tls = self.peer_tls(scratch)?;
+        let dialer = Dialer::once(self.config, tls.as_deref());
+        let voters = self.data.members.voters();
+        let probes = voters
+            .iter()
+            .filter(|_| voters.len() > 1)
+            .map(async |(id, urls)| (*id, self.probe(dialer, *id, urls).await));
+        let mut peers: BTreeMap<_, _> = runtime.block_on(join_all(probes)).into_iter().collect();
+        if peers.values().any(|peer| matches!(peer, Peer::Finished)) {
+            return Ok("other members have finished their take-over, and this one will fetch their state".into());
+        }
+        self.check_connections(&peers)?;
+        peers.remove(&self.data.log.identity.member_id);
+        let mut attempt = 1;
+        let (conversion, tally) = loop {
+            let (conversion, tally) = self.rehearse(&runtime, dialer, &peers, scratch)?;
+            let is_complete = !tally.0.values().any(|verdict| *verdict == Verdict::Unknown);
+            let is_settled = is_complete && self.standing(&tally) != Standing::Disputed;
+            if is_settled || !self.is_running || attempt == COMPARISON_ATTEMPTS {
+                break (conversion, tally);
+            }
+            attempt += 1;
+        };
+        let agreeing = tally.0.iter().filter(|(_, verdict)| **verdict == Verdict::Agrees);
+        let agreeing: Vec<_> = agreeing.map(|(id, _)| label(&self.data, *id)).collect();
+        match (self.standing(&tally), tally.differences(&self.data)) {
+            (Standing::Disputed, differences) => {
+                return Err(StartError::new(
+                    format!("this member's data differs from that of {}", differences.unwrap_or_default()),
+                    "a take-over keeps only data that a majority has, and waits if there is none: run this check on the \
+                     other members, and replace those with wrong data",
+                ));
+            }
+            (Standing::Unconfirmed, _) => {
+                tracing::warn!("the data could not be compared with a majority: check again while all members run");
+            }
+            (Standing::Confirmed, Some(differences)) => tracing::warn!(
+                "the data of {differences} differs from that of the majority, and a take-over will replace it"
+            ),
+            (Standing::Confirmed, None) => {}
+        }
+        let compared = if agreeing.is_empty() {
+            String::new()
+        } else {
+            format!(", and equals that of {}", agreeing.join(" and "))
+        };
+        Ok(format!("{}{compared}. {}", conversion.describe(), conversion.describe_pause(self.config, voters.len())))
+    }
+
+    /// A learner has no vote of its own.
+    fn standing(&self, tally: &Tally) -> Standing {
+        let voters = self.data.members.voters();
+        tally.standing(voters.len() + usize::from(!voters.contains_key(&self.data.log.identity.member_id)))
+    }
+
+    fn check_scratch_space(&self, scratch: &Path) -> Result<(), StartError> {
+        let disk = &*self.directory.disk;
+        // The scratch directory may share its volume with etcd, which must not find it full.
+        let needed = (1 + u64::from(self.is_running)) * self.database_bytes + 4 * self.directory.segment_bytes;
+        let free = disk.free_bytes(scratch)?;
+        if free < needed {
+            let (needed, free, dir) = (needed.div_ceil(1 << 20), free >> 20, scratch.display());
+            let cause = format!("a trial conversion in {dir} needs {needed} MiB, and {free} MiB are free");
+            return Err(StartError::new(cause, CHOOSE_SCRATCH));
+        }
+        Ok(())
+    }
+
+    /// Names what clients and operators will find different.
+    fn warn_of_changes(&self) {
+        let EtcdData { database, members, .. } = &self.data;
+        let has_users = database.file.auth().is_ok_and(|users| users.is_enabled);
+        if has_users && database.minor_version < MINOR_VERSION_MAX {
+            tracing::warn!(
+                "Daymark authorizes as etcd 3.7 does. Listing members or alarms and asking for the status need a login, \
+                 and a compaction needs the role root. Nested transactions, previous values and the keys of leases are \
+                 checked against the user's permissions"
+            );
+        }
+        if !members.left_over.is_empty() {
+            let ids: Vec<_> = members.left_over.iter().map(|id| format!("{id:x}")).collect();
+            tracing::warn!(
+                "etcd lists members that its Raft does not have, which Daymark leaves out: {}",
+                ids.join(", ")
+            );
+        }
+        if let Some(key) = &self.data.v2_key {
+            tracing::warn!("the keys of the v2 API, such as {key:?}, will be discarded");
+        }
+        for alarm in &database.alarms {
+            let (name, member) = (alarm.alarm().as_str_name(), label(&self.data, alarm.member_id));
+            tracing::warn!("the alarm {name} of {member} stays active until you disarm it");
+        }
+    }
+
+    /// A self-signed certificate is made in `scratch`, because the one in the data directory may have expired.
+    fn peer_tls(&self, scratch: &Path) -> Result<Option<std::sync::Arc<PeerTls>>, StartError> {
+        let Some(mut options) = self.config.peer_tls.clone() else { return Ok(None) };
+        if let CertificateSource::SelfMade { directory, .. } = &mut options.server.certificate {
+            *directory = scratch.join("certificate");
+        }
+        // The check of the certificates has reported their warnings.
+        let quiet = tracing::subscriber::NoSubscriber::default();
+        Ok(Some(tracing::subscriber::with_default(quiet, || PeerTls::open(&options))?))
+    }
+
+    /// Returns the first answer from `urls` that shows a member of this cluster.
+    async fn probe(&self, dialer: Dialer<'_>, id: u64, urls: &[String]) -> Peer {
+        let cluster_id = self.data.log.identity.cluster_id;
+        let at = async |url: &String| {
+            let foreign = || format!("{url}: it belongs to another cluster");
+            match dialer.ask(url).await? {
+                Answer::Finished(cluster)
+                    if [cluster_id, restored_cluster_id(&self.data)].contains(&cluster.cluster_id) =>
+                {
+                    Ok(Peer::Finished)
+                }
+                Answer::TakingOver(status) if (status.cluster_id, status.id) == (cluster_id, id) => {
+                    Ok(Peer::TakingOver(status.presence.and_then(|presence| presence.sample)))
+                }
+                Answer::Finished(_) | Answer::TakingOver(_) => Err(foreign()),
+                Answer::BehindProxy => Ok(Peer::BehindProxy(url.clone())),
+                Answer::OtherProgram => {
+                    let etcd = EtcdPeer { dialer, url };
+                    let listing = etcd.listing().await?;
+                    match etcd.is_behind_http_proxy().await? {
+                        _ if listing.cluster_id != cluster_id => Err(foreign()),
+                        true => Ok(Peer::BehindProxy(url.clone())),
+                        false => Ok(Peer::Etcd { url: url.clone(), voters: listing.voters }),
+                    }
+                }
+            }
+        };
+        let answers = join_all(urls.iter().map(at)).await.into_iter().map(|it| it.unwrap_or_else(Peer::Unreachable));
+        let best =
+            answers.min_by_key(|peer| (matches!(peer, Peer::Unreachable(_)), matches!(peer, Peer::BehindProxy(_))));
+        best.unwrap_or(Peer::Unreachable("it has no peer URL".into()))
+    }
+
+    /// Fails unless a majority of the voters can speak Daymark's protocol with this member, and has the same voters.
+    fn check_connections(&self, peers: &BTreeMap<u64, Peer>) -> Result<(), StartError> {
+        const NEEDS_TCP: &str = "Daymark's members need a plain TCP path to each other: let the proxy pass TCP, or \
+                                 change the peer URL with `etcdctl member update`";
+        let own_id = self.data.log.identity.member_id;
+        let own_voters: BTreeSet<_> = self.data.members.voters().into_keys().collect();
+        let mut obstacles = Vec::new();
+        for (id, peer) in peers {
+            let member = label(&self.data, *id);
+            match peer {
+                Peer::BehindProxy(url) if *id == own_id => {
+                    return Err(StartError::new(
+                        format!("this member's peer URL {url} leads through an HTTP proxy"),
+                        NEEDS_TCP,
+                    ));
+                }
+                Peer::BehindProxy(url) => obstacles.push(format!("{member} is behind an HTTP proxy at {url}")),
+                Peer::Unreachable(_) if *id == own_id => {}
+                Peer::Unreachable(why) if self.is_running => {
+                    obstacles.push(format!("{member} does not answer ({why})"))
+                }
+                Peer::Unreachable(why) => {
+                    tracing::warn!("{member} was not checked, because it does not answer ({why})")
+                }
+                Peer::Etcd { voters, .. } if voters - &self.data.members.left_over != own_voters => {
+                    let cause = format!("{member} has other voters than this member");
+                    if self.is_running {
+                        return Err(StartError::new(
+                            cause,
+                            "compare `etcdctl member list` on all members, and replace those that are wrong",
+                        ));
+                    }
+                    tracing::warn!("{cause}, which may have missed a change since it was stopped");
+                }
+                Peer::Etcd { .. } | Peer::TakingOver(_) | Peer::Finished => {}
+            }
+        }
+        if !obstacles.is_empty() && 2 * (peers.len() - obstacles.len()) <= peers.len() {
+            let cause = format!("this member would find no majority: {}", obstacles.join("; "));
+            return Err(StartError::new(cause, format!("start the members that are down; {NEEDS_TCP}")));
+        }
+        obstacles.iter().for_each(|obstacle| tracing::warn!("{obstacle}; the take-over can finish without it"));
+        Ok(())
+    }
+
+    /// Converts the data, and compares the result with `peers`.
+    fn rehearse(
+        &self,
+        runtime: &Runtime,
+        dialer: Dialer<'_>,
+        peers: &BTreeMap<u64, Peer>,
+        scratch: &Path,
+    ) -> Result<(Conversion, Tally), StartError> {
+        let samples_at = |revision: Option<i64>| {
+            let sample = async |(id, peer): (&u64, &Peer)| match peer {
+                Peer::TakingOver(sample) => Some((*id, sample.clone()?)),
+                Peer::Etcd { url, .. } => {
+                    let etcd = EtcdPeer { dialer, url };
+                    let sample = match etcd.sample(revision, self.database_bytes).await {
+                        Err(_) if revision.is_some() => etcd.sample(None, self.database_bytes).await,
+                        sample => sample,
+                    };
+                    let member = label(&self.data, *id);
+                    Some((*id, sample.inspect_err(|why| tracing::warn!("{member} was not compared ({why})")).ok()?))
+                }
+                _ => None,
+            };
+            runtime.block_on(join_all(peers.iter().map(sample))).into_iter().flatten().collect::<Vec<_>>()
+        };
+        if !self.is_running {
+            // The others may have gone on, and have replaced the entries that were not committed.
+            let (conversion, history) = self.convert(&self.data, self.data.committed(), runtime, scratch)?;
+            let judge =
+                |sample| Some(history.judge(&sample)).filter(|it| *it != Verdict::Ahead).unwrap_or(Verdict::Unknown);
+            let verdicts = samples_at(Some(history.revision())).into_iter().map(|(id, sample)| (id, judge(sample)));
+            return Ok((conversion, Tally(verdicts.collect())));
+        }
+        // Each sample has to reach the revision of the summary, and the copy has to reach that of each sample.
+        let catch_up = || std::thread::sleep(if peers.is_empty() { Duration::ZERO } else { CATCH_UP_TIME });
+        catch_up();
+        let samples = samples_at(None);
+        catch_up();
+        let data = read_running(self.config, &self.directory, scratch, Scope::Whole)?;
+        let (conversion, history) = self.convert(&data, u64::MAX, runtime, scratch)?;
+        let least = self.data.database.revision.cast_signed();
+        let judge = |sample: Sample| match history.judge(&sample) {
+            Verdict::Agrees if sample.index.is_none() && sample.revision < least => {
+                Verdict::Differs(format!("it stays at revision {}, although this member has {least}", sample.revision))
+            }
+            verdict => verdict,
+        };
+        Ok((conversion, Tally(samples.into_iter().map(|(id, sample)| (id, judge(sample))).collect())))
+    }
+
+    /// Returns the history of `data` up to the log entry `last_index`, too.
+    fn convert(
+        &self,
+        data: &EtcdData,
+        last_index: u64,
+        runtime: &Runtime,
+        scratch: &Path,
+    ) -> Result<(Conversion, History), StartError> {
+        let disk = &*self.directory.disk;
+        let state = scratch.join("state");
+        self.directory.discard(&state)?;
+        let begun = Instant::now();
+        let converted = convert::convert(data, &state, self.config, runtime)?;
+        let took = begun.elapsed();
+        let sizes = disk.list(&state)?.into_iter().filter_map(|name| state.join(name).metadata().ok());
+        let conversion =
+            Conversion { revision: converted.revision, took, state_bytes: sizes.map(|file| file.len()).sum() };
+        let mut history = History::read(&data.database.file, data.database.applied.index)?;
+        for (index, events) in converted.changes.iter().filter(|(index, _)| *index <= last_index) {
+            history.extend(*index, events)?;
+        }
+        Ok((conversion, history))
+    }
+}
+
+/// The figures of a trial conversion.
+struct Conversion {
+    revision: i64,
+    took: Duration,
+    state_bytes: u64,
+}
+
+impl Conversion {
+    fn describe(&self) -> String {
+        format!("the data up to revision {} was converted in {:.1} s", self.revision, self.took.as_secs_f64())
+    }
+
+    /// The source converts, the others fetch its state side by side, and then they elect a leader.
+    fn describe_pause(&self, config: &Config, voters: usize) -> String {
+        let transfer_secs = (self.state_bytes * (voters.saturating_sub(1)) as u64) as f64 / TRANSFERRED_BYTES_PER_SEC;
+        let election_secs = if voters > 1 { 2.0 * config.election.as_secs_f64() } else { 0.0 };
+        let secs = (self.took.as_secs_f64() + transfer_secs + election_secs).ceil();
+        let transfer = match voters {
+            0 | 1 => String::new(),
+            _ => format!(
+                " That includes sending {} MiB to each other member at 1 Gbit/s.",
+                self.state_bytes.div_ceil(1 << 20)
+            ),
+        };
+        format!("Writes will pause for about {secs} s, plus the time to stop etcd and start Daymark.{transfer}")
+    }
+}

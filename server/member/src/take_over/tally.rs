@@ -1,0 +1,76 @@
+//! Decides from the verdicts about the other voters whether a member's data may become the state of the cluster.
+
+use std::collections::BTreeMap;
+
+use daymark_etcd_files::{EtcdData, Verdict};
+
+/// The verdict about each voter that was compared with this member, by id.
+#[derive(Default)]
+pub(super) struct Tally(pub BTreeMap<u64, Verdict>);
+
+/// What the other voters say about this member's data.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// A majority, this member included, has the same data.
+    Confirmed,
+    /// No majority has confirmed it, and some voter has other data.
+    Disputed,
+    /// Too few voters could be compared, and none has other data.
+    Unconfirmed,
+}
+
+impl Tally {
+    pub fn standing(&self, voters: usize) -> Standing {
+        let agreeing = 1 + self.0.values().filter(|verdict| **verdict == Verdict::Agrees).count();
+        match self.0.values().any(|verdict| difference(verdict).is_some()) {
+            _ if 2 * agreeing > voters => Standing::Confirmed,
+            true => Standing::Disputed,
+            false => Standing::Unconfirmed,
+        }
+    }
+
+    /// Names the voters with other data, and how each differs.
+    pub fn differences(&self, data: &EtcdData) -> Option<String> {
+        let describe = |(id, verdict)| Some(format!("{} ({})", label(data, id), difference(verdict)?));
+        let texts: Vec<_> = self.0.iter().map(|(id, verdict)| (*id, verdict)).filter_map(describe).collect();
+        (!texts.is_empty()).then(|| texts.join(" and "))
+    }
+}
+
+/// A tally is taken by a member whose log has every committed entry, so nobody can be ahead of intact data.
+fn difference(verdict: &Verdict) -> Option<&str> {
+    match verdict {
+        Verdict::Differs(how) => Some(how),
+        Verdict::Ahead => Some("it has revisions that this member lacks"),
+        Verdict::Agrees | Verdict::Unknown => None,
+    }
+}
+
+/// The name of the member `id`, or the id if it has none.
+pub(super) fn label(data: &EtcdData, id: u64) -> String {
+    match data.members.current.get(&id).filter(|member| !member.name.is_empty()) {
+        Some(member) => format!("member {}", member.name),
+        None => format!("member {id:x}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_outweighs_other_data() {
+        use Verdict::{Agrees, Ahead, Unknown};
+        let differs = || Verdict::Differs(String::new());
+        for (voters, verdicts, expected) in [
+            (1, vec![], Standing::Confirmed),
+            (2, vec![differs()], Standing::Disputed),
+            (3, vec![Agrees, differs()], Standing::Confirmed),
+            (3, vec![Unknown, Ahead], Standing::Disputed),
+            (3, vec![Unknown], Standing::Unconfirmed),
+            (5, vec![Agrees, differs()], Standing::Disputed),
+        ] {
+            assert_eq!(Tally((0..).zip(verdicts).collect()).standing(voters), expected);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Take-overs of a real etcd cluster, and their preflight. `tests/models/take-overs.py` generates many more.
+
+use std::fs;
+
+use daymark_tests::cluster::Cluster;
+use daymark_tests::command::{Outcome, Run, daymark};
+use daymark_tests::etcd::oracle_or_skip;
+use daymark_tests::process::Program;
+use daymark_tests::released::LAST_RELEASE;
+use daymark_tests::wait::eventually;
+use daymark_tests::wire::runtime;
+
+const VALUE: &str = "the-intact-value";
+
+/// Three members of etcd, each with [`VALUE`] in its database.
+fn etcd_cluster(test: &str) -> Option<Cluster> {
+    let cluster = Cluster::builder(3).program(&oracle_or_skip(test)?).start();
+    cluster.until(0, &format!("put key {VALUE}"), |put| put.code == Some(0));
+    for place in 0..3 {
+        eventually("the value is in the database", || !offsets_of_value(&database(&cluster, place)).is_empty());
+    }
+    Some(cluster)
+}
+
+fn database(cluster: &Cluster, place: usize) -> Vec<u8> {
+    fs::read(cluster.data_dir(place).join("member/snap/db")).expect("etcd's database")
+}
+
+fn offsets_of_value(bytes: &[u8]) -> Vec<usize> {
+    (0..bytes.len()).filter(|at| bytes[*at..].starts_with(VALUE.as_bytes())).collect()
+}
+
+fn preflight(cluster: &Cluster, place: usize) -> Outcome {
+    daymark(&["check", "-w", "json", &format!("--from-etcd={}", cluster.pid(place))]).run()
+}
+
+fn spawn_taking_over(cluster: &mut Cluster, program: &Program, place: usize) {
+    cluster.kill(place);
+    cluster.set_program(program);
+    cluster.set_flags(&["--daymark-take-over"]);
+    cluster.spawn(place);
+}
+
+fn assert_all_serve_the_value(cluster: &mut Cluster) {
+    cluster.wait_all_healthy();
+    for place in 0..3 {
+        cluster.until(place, "get key", |get| get.code == Some(0)).expect(0, &[VALUE]);
+    }
+}
+
+#[test]
+fn a_damaged_value_does_not_replace_the_majoritys() {
+    let Some(mut cluster) = etcd_cluster("a_damaged_value_does_not_replace_the_majoritys") else { return };
+    preflight(&cluster, 0).expect(0, &["equals that of member", "Writes will pause"]);
+    // Among equal logs, the highest id wins.
+    let mut places = [0, 1, 2];
+    places.sort_by_cached_key(|place| runtime().block_on(cluster.wait_status(*place)).id);
+    let [last, intact, damaged] = places;
+    cluster.kill(damaged);
+    let mut bytes = database(&cluster, damaged);
+    offsets_of_value(&bytes).into_iter().for_each(|at| bytes[at] ^= 1);
+    fs::write(cluster.data_dir(damaged).join("member/snap/db"), bytes).expect("written");
+    cluster.start(damaged);
+    preflight(&cluster, damaged).expect(1, &["this member's data differs"]);
+    preflight(&cluster, intact).expect(0, &["a take-over will replace it"]);
+
+    (0..3).for_each(|place| cluster.kill(place));
+    for place in [damaged, intact] {
+        spawn_taking_over(&mut cluster, &Program::daymark(), place);
+    }
+    eventually("a tie", || [damaged, intact].iter().any(|place| cluster.log(*place).contains("data differs")));
+    assert!(places.iter().all(|place| !cluster.data_dir(*place).join("proxy").exists()), "etcd is locked out");
+    spawn_taking_over(&mut cluster, &Program::daymark(), last);
+    assert_all_serve_the_value(&mut cluster);
+}
+
+#[test]
+fn members_take_over_together_with_the_last_release() {
+    let test = "members_take_over_together_with_the_last_release";
+    let Some(released) = LAST_RELEASE.program_or_skip(test) else { return };
+    // The member with the higher id becomes the source: first an old one, then a new one.
+    for programs in [[Program::daymark(), released.clone()], [released, Program::daymark()]] {
+        let Some(mut cluster) = etcd_cluster(test) else { return };
+        let mut places = [0, 1, 2];
+        places.sort_by_cached_key(|place| runtime().block_on(cluster.wait_status(*place)).id);
+        (0..3).for_each(|place| cluster.kill(place));
+        for (program, place) in programs.iter().zip(places) {
+            spawn_taking_over(&mut cluster, program, place);
+        }
+        places[..2].iter().for_each(|place| cluster.wait_healthy(*place));
+        spawn_taking_over(&mut cluster, &Program::daymark(), places[2]);
+        assert_all_serve_the_value(&mut cluster);
+    }
+}
