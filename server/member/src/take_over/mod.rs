@@ -288,6 +288,7 @@ impl<'a> TakeOver<'a> {
         let (all, connected) = (present.clone().count(), present.filter(|it| it.sees(self.status.id)).count());
         match self.status.pledge {
             Some(id) if id != self.status.id => format!("waiting for the state of member {id:x}"),
+            Some(_) if 2 * connected > voters.len() => "waiting for the others to accept this member's data".into(),
             _ if 2 * connected > voters.len() => "waiting for the member with the most recent log".into(),
             _ if 2 * all > voters.len() => "waiting for a majority that can connect to this member's peer URLs".into(),
             _ => format!("waiting for a majority: {all} of {} voters run Daymark", voters.len()),

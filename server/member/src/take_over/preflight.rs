@@ -29,7 +29,9 @@ use crate::peers::tls::PeerTls;
 /// The files of a running etcd may not fit together for a moment, for example while it saves a snapshot.
 const READ_ATTEMPTS: u32 = 5;
 const READ_INTERVAL: Duration = Duration::from_millis(200);
-/// Beside a running etcd, a compaction or an election can spoil a comparison.
+/// A compaction between the other members' samples and the own copy makes the samples useless.
+const SAMPLE_ATTEMPTS: u32 = 10;
+/// A running etcd may be behind for a moment, or have entries that an election replaces.
 const COMPARISON_ATTEMPTS: u32 = 3;
 /// A healthy member gets within this time what any other one has.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -148,10 +150,9 @@ impl Preflight<'_> {
         peers.remove(&self.data.log.identity.member_id);
         let mut attempt = 1;
         let (conversion, tally) = loop {
-            let (conversion, tally) = self.rehearse(&runtime, dialer, &peers, scratch)?;
-            let is_complete = !tally.0.values().any(|verdict| *verdict == Verdict::Unknown);
-            let is_settled = is_complete && self.standing(&tally) != Standing::Disputed;
-            if is_settled || !self.is_running || attempt == COMPARISON_ATTEMPTS {
+            let (conversion, tally) =
+                self.rehearse(&runtime, dialer, &peers, CATCH_UP_TIME * (attempt - 1), scratch)?;
+            if self.standing(&tally) == Standing::Confirmed || !self.is_running || attempt == COMPARISON_ATTEMPTS {
                 break (conversion, tally);
             }
             attempt += 1;
@@ -165,6 +166,10 @@ impl Preflight<'_> {
                     "a take-over keeps only data that a majority has, and waits if there is none: run this check on the \
                      other members, and replace those with wrong data",
                 ));
+            }
+            (Standing::Unconfirmed, _) if self.is_running => {
+                let cause = "the data could not be compared with that of a majority";
+                return Err(StartError::new(cause, "check again while all members serve, and between two compactions"));
             }
             (Standing::Unconfirmed, _) => {
                 tracing::warn!("the data could not be compared with a majority: check again while all members run");
@@ -317,12 +322,13 @@ impl Preflight<'_> {
         Ok(())
     }
 
-    /// Converts the data, and compares the result with `peers`.
+    /// Converts the data, and compares the result with `peers`. A running etcd gets the time `lead` to reach their state.
     fn rehearse(
         &self,
         runtime: &Runtime,
         dialer: Dialer<'_>,
         peers: &BTreeMap<u64, Peer>,
+        lead: Duration,
         scratch: &Path,
     ) -> Result<(Conversion, Tally), StartError> {
         let samples_at = |revision: Option<i64>| {
@@ -350,11 +356,20 @@ impl Preflight<'_> {
             return Ok((conversion, Tally(verdicts.collect())));
         }
         // Each sample has to reach the revision of the summary, and the copy has to reach that of each sample.
-        let catch_up = || std::thread::sleep(if peers.is_empty() { Duration::ZERO } else { CATCH_UP_TIME });
-        catch_up();
-        let samples = samples_at(None);
-        catch_up();
-        let data = read_running(self.config, &self.directory, scratch, Scope::Whole)?;
+        std::thread::sleep(if peers.is_empty() { Duration::ZERO } else { CATCH_UP_TIME });
+        let mut attempt = 1;
+        let (samples, data) = loop {
+            let samples = samples_at(None);
+            std::thread::sleep(lead);
+            let data = read_running(self.config, &self.directory, scratch, Scope::Whole)?;
+            let compact = data.database.file.compact_revision()?;
+            let is_outdated =
+                |(_, it): &(u64, Sample)| it.index.is_none() && it.hashes.iter().all(|(at, _)| *at < compact);
+            if !samples.iter().any(is_outdated) || attempt == SAMPLE_ATTEMPTS {
+                break (samples, data);
+            }
+            attempt += 1;
+        };
         let (conversion, history) = self.convert(&data, u64::MAX, runtime, scratch)?;
         let least = self.data.database.revision.cast_signed();
         let judge = |sample: Sample| match history.judge(&sample) {

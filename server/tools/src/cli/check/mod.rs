@@ -185,8 +185,9 @@ impl DryRun {
                 return Err("an argument is not a valid flag; flags have the form --name=value".into());
             }
         };
-        let flags: Vec<_> = given.names().collect();
+        let mut flags: Vec<_> = given.names().collect();
         if let Some(mounts) = &mounts {
+            flags.push("daymark-take-over");
             mounts.translate_settings(&mut given, |name| name == "config-file")?;
             for (_, path) in variables.iter_mut().filter(|(name, _)| name == config::env::CONFIG_FILE) {
                 *path = mounts.translate(&path.to_string_lossy()).into();
