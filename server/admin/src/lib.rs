@@ -19,6 +19,7 @@ pub mod snapshot;
 pub mod source;
 pub mod tenants;
 pub mod transfer;
+pub mod users;
 
 pub use access::{Access, Caller, new_client};
 pub use error::{Context, Error, ErrorKind, Remedy, Result, server_error};

@@ -1,6 +1,6 @@
 //! Client functions for `daymark backup`, `daymark migrate` and `daymark mirror`. Each of these commands copies data
 //! from a cluster, which is called the *source*. The source may be Daymark, or etcd 3.4 or later. These functions use
-//! only etcd's API, except to ask for tenants.
+//! only etcd's API, except to ask for tenants and users.
 
 use std::collections::BTreeSet;
 
@@ -33,6 +33,10 @@ pub const LEASE_CALLS_MAX: usize = 64;
 /// expiry of leases. Its member id distinguishes it from real corruption.
 pub const SWITCH_ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };
 
+/// Describes a snapshot that has [`SWITCH_ALARM`].
+pub const HANDED_OVER: &str =
+    "this state was saved after its source was handed over to another cluster, and lacks all later writes";
+
 /// Creates a client that requires a leader, so that a watch moves to another member if its current member is cut off
 /// from the cluster. Must be called within a tokio runtime.
 pub fn connect(config: Config, caller: Caller<'_>) -> Result<Client, ClientError> {
@@ -46,25 +50,63 @@ pub async fn header(client: &Client) -> Result<ResponseHeader, ClientError> {
     answer.header.ok_or(ClientError::Protocol("an answer without a header"))
 }
 
-/// Fails with [`ErrorKind::TenantMoved`] if a cutover has handed the source over to another cluster. Such a source may
-/// still serve reads and snapshots, which lack all later writes. The check needs no quorum.
-pub async fn check_not_handed_over(client: &Client) -> crate::Result<()> {
+/// How a cutover has handed a source over to another cluster. Such a source may still serve reads and snapshots, which
+/// lack all later writes.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct HandOver {
+    /// The destination that its fence names. `None` if it has no fence, and [`SWITCH_ALARM`] has stopped it.
+    pub fenced_to: Option<String>,
+    /// Its cluster id and its last revision.
+    pub header: ResponseHeader,
+}
+
+impl HandOver {
+    /// The refusal to treat the source as current, with the kind [`ErrorKind::TenantMoved`].
+    pub fn error(&self) -> crate::Error {
+        let place = self.fenced_to.as_deref().unwrap_or("another cluster");
+        crate::Error::new(
+            ErrorKind::TenantMoved,
+            format!(
+                "the source was handed over to {place}, and lacks all later writes: use the new cluster's endpoints"
+            ),
+        )
+    }
+}
+
+/// Asks the source whether it has been handed over. This needs no quorum.
+pub async fn hand_over(client: &Client) -> crate::Result<Option<HandOver>> {
     let status = StatusResponse::decode(client.raw().read("/etcdserverpb.Maintenance/Status", Bytes::new()).await?)?;
-    let place = match Stop::of_hand_over(status.errors.iter().map(|text| StatusError::decode(text))) {
-        Some(Stop::Moved(place)) => place,
-        Some(_) => "another cluster".to_owned(),
-        None => return Ok(()),
+    let fenced_to = match Stop::of_hand_over(status.errors.iter().map(|text| StatusError::decode(text))) {
+        Some(Stop::Moved(place)) => Some(place),
+        Some(_) => None,
+        None => return Ok(None),
     };
-    fail!(
-        TenantMoved,
-        "the source was handed over to {place}, and lacks all later writes: use the new cluster's endpoints"
-    )
+    Ok(Some(HandOver { fenced_to, header: status.header.unwrap_or_default() }))
+}
+
+/// Fails if the source has been [handed over](HandOver).
+pub async fn check_not_handed_over(client: &Client) -> crate::Result<()> {
+    hand_over(client).await?.map_or(Ok(()), |hand_over| Err(hand_over.error()))
+}
+
+/// Calls a method of Daymark's Backup service. Returns `None` if the server lacks it.
+pub async fn call_backup<R: Message + Default>(client: &Client, method: &str) -> Result<Option<R>, ClientError> {
+    match client.raw().read(&format!("/daymark.v1.Backup/{method}"), Bytes::new()).await {
+        Err(error) if error.refusal() == Some(daymark_client::Refusal::Unimplemented) => Ok(None),
+        response => R::decode(response?).map(Some).map_err(|_| ClientError::Protocol("an invalid response")),
+    }
 }
 
 /// Combines etcd's auth revision and the flag `is_enabled` into one number, the *auth version*. The auth revision rises
 /// whenever users or roles change, but not when authentication is turned on. The auth version changes in both cases.
 pub fn auth_version_of(revision: u64, is_enabled: bool) -> u64 {
     2 * revision + u64::from(is_enabled)
+}
+
+/// Whether authentication is enabled at the auth version `version`.
+pub fn is_auth_enabled(version: u64) -> bool {
+    version % 2 == 1
 }
 
 /// Returns the current auth version of the cluster (see [`auth_version_of`]), or `None` for etcd 3.4, which has no

@@ -5,16 +5,13 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use daymark_admin::source::HANDED_OVER;
 use daymark_admin::{Error, Progress};
 use daymark_client::history::Summary;
 use daymark_core::text::shell_word;
 
 use crate::time::Time;
 use crate::units::{plural, size};
-
-/// Describes a backup that has the alarm of a cutover.
-pub(crate) const HANDED_OVER: &str =
-    "this state was saved after its source was handed over to another cluster, and lacks all later writes";
 
 /// What an operation reports. A failure in an event does not end the operation.
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
 //! Checks the state that a restore would give now, for `daymark status --backups`, `daymark backup list` and the metric.
-//! This reads the names of all files, the indexes of the bundles, and the last file of changes of each store.
+//! This reads the names of all files, the indexes of the bundles, and each store's last file of changes and of users.
 
 use daymark_admin::{Context, ErrorKind, Progress, Result, fail, require};
 use daymark_client::history::Fingerprint;
@@ -10,6 +10,7 @@ use crate::files::changes::{NOTED_TENANTS_MAX, Position};
 use crate::files::place::Place;
 use crate::files::roster::{TenantKey, TenantRecord, in_parallel};
 use crate::location::Location;
+use crate::restore::choice::Wanted;
 use crate::restore::moment::Moment;
 use crate::restore::{Choice, users};
 use crate::time::Time;
@@ -39,13 +40,13 @@ pub(crate) fn newest_in(place: &Place) -> Result<NewestBackup> {
     let mut place = place.clone();
     place.progress = Progress::default();
     let Moment { catalog, wanted, tenants } = Moment::find(&place, &Choice { lacks_key: true, ..Choice::default() })?;
-    users::file_of(&catalog, &wanted)?;
+    check_files(&place, &catalog, &wanted)?;
     let check = |record: &TenantRecord| -> Result<()> {
         let plan = tenants.plan(record)?;
         if let Some(shortfall) = plan.shortfall {
             fail!(Incomplete, "{shortfall}");
         }
-        plan.state.map_or(Ok(()), |state| users::file_of(&state.catalog, &state.wanted).map(drop))
+        plan.state.map_or(Ok(()), |state| check_files(&state.place, &state.catalog, &state.wanted))
     };
     let records: Vec<_> = tenants.records().collect();
     in_parallel(&records, |record| check(record).with_context(|| format!("tenant {}", record.tenant.name)))?;
@@ -69,6 +70,14 @@ pub(crate) fn newest_in(place: &Place) -> Result<NewestBackup> {
         fingerprint: last.and_then(|last| last.fingerprint()),
         tenants: records.len(),
     })
+}
+
+/// Finds the damage that shows without reading the keys of one store.
+fn check_files(place: &Place, catalog: &Catalog, wanted: &Wanted) -> Result<()> {
+    if let Some(file) = catalog.full_backups(wanted.series).last().and_then(|full| catalog.empty_file(full)) {
+        fail!(Corrupt, "{} is damaged: it is empty", file.name());
+    }
+    users::check(place, catalog, wanted)
 }
 
 /// What the names of the files show about the tenants that an encrypted file does not name in its note.

@@ -29,6 +29,16 @@ pub(crate) fn progress() -> daymark_admin::Progress<Event> {
             "warning: {name} keeps its current users and roles, because the saved ones could give its clients more \
              access; to get those, restore into a new tenant"
         ),
+        Event::ClientNamesWithheld { name, client_names } => errln!(
+            "warning: {name} does not get the client names that were added after this backup, because the restored \
+             users could give them more access; check the users, and run `daymark tenant update {name} --fleet \
+             --client-name {}`",
+            client_names.join(" --client-name ")
+        ),
+        Event::ClientNamesUnchecked { name, client_names } => errln!(
+            "warning: {name} keeps its current client names, and the snapshot's users decide what these may do: {}",
+            client_names.join(", ")
+        ),
         _ => {}
     })
 }

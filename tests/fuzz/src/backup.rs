@@ -103,7 +103,8 @@ fn seeds() -> Vec<Vec<u8>> {
         format!("{}.part", full(1_680_000_000_000, 4)),
         ENTRY.name(),
         SeriesNumber { time: ENTRY.time, series: 7, number: 1 }.name(),
-        UsersFile { time: ENTRY.time, series: 7, auth_version: 7 }.name(),
+        UsersFile { time: ENTRY.time, series: 7, auth_version: 7, digest: 1, checksum: 2 }.name(),
+        Catalog::cutover_name(&ENTRY),
         Catalog::deletion_name(ENTRY.time),
         "1-1700000000".into(),
     ];

@@ -90,7 +90,11 @@ fn a_replacement_gives_no_access_that_neither_state_gave() {
     let inside = |lines: &[&str]| lines.iter().for_each(|line| _ = root(&format!("{line} --tenant blue")));
     let file = cluster.home().join("blue.db").display().to_string();
     let save = || root(&format!("tenant save blue {file}"));
-    let replace = || root(&format!("tenant restore blue {file} --replace"));
+    // The current users are read without a temporary copy of the tenant.
+    let replace = || {
+        let mut command = cluster.command(0, &format!("tenant restore blue {file} --replace --user root:host"));
+        command.env("TMPDIR", "/dev/null/none").run().expect(0, &[])
+    };
     root("tenant create blue");
     inside(&["put a saved"]);
     save();
@@ -106,6 +110,9 @@ fn a_replacement_gives_no_access_that_neither_state_gave() {
     inside(&["user revoke-role api root"]);
     root("tenant update blue --client-name api");
     assert!(replace().says(KEPT));
+    root("tenant suspend blue");
+    assert!(replace().says(KEPT));
+    root("tenant resume blue");
     assert!(!root("user get api --tenant blue").says("root"));
 
     // Without that certificate, the saved users give only what they gave then.

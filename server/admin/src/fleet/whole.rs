@@ -31,12 +31,14 @@ pub struct Image {
     pub numbering: Numbering,
     /// Applies unless it replaces another one.
     pub profile: Profile,
+    /// Whether `profile` has the client names that the tenant had together with the users of `file`.
+    pub has_saved_names: bool,
 }
 
 impl Image {
     /// See the fields.
     pub fn new(name: &str, file: Arc<EtcdFile>, numbering: Numbering, profile: Profile) -> Self {
-        Self { name: name.to_owned(), file, numbering, profile }
+        Self { name: name.to_owned(), file, numbering, profile, has_saved_names: false }
     }
 }
 
@@ -199,13 +201,43 @@ async fn stage_piece(
         image.profile.settings.client_names.clear();
     }
     let mut restore = fleet.begin_restore(&image.name, &image.profile, wish).await?;
-    if options.without_client_names && !restore.exists {
-        let removed = std::mem::take(&mut restore.destination.profile.settings.client_names);
-        fleet.raise_used(used_keys(None, &removed), restore.used).await?;
+    if !restore.exists {
+        let removed = withheld_names(&restore, &image, options)?;
+        restore.destination.profile.settings.client_names.retain(|name| !removed.contains(name));
+        if !removed.is_empty() {
+            fleet.raise_used(used_keys(None, &removed), restore.used).await?;
+        }
     }
     match stage(&restore, image, options).await {
         Ok(staged) => Ok((restore, staged)),
         Err(error) => Err(fleet.end_restore(&restore, Err(error.clone())).await.err().unwrap_or(error)),
+    }
+}
+
+/// Of the client names that the directory has for a lost tenant, those that it does not get. A name may have been added
+/// in reliance on later users, which are lost with the tenant. A split tenant has no users, now or after the restore.
+fn withheld_names(restore: &Restore, image: &Image, options: &RestoreOptions<'_>) -> Result<Vec<String>> {
+    let Profile { settings, layout, .. } = &restore.destination.profile;
+    if options.without_client_names {
+        return Ok(settings.client_names.clone());
+    }
+    let saved = &image.profile.settings.client_names;
+    let mut client_names = Vec::new();
+    let auth = image.file.auth()?;
+    for name in settings.client_names.iter().filter(|name| layout.is_none() && !saved.contains(name)) {
+        if tenants::gives_access(&auth, name)? {
+            client_names.push(name.clone());
+        }
+    }
+    let name = image.name.clone();
+    if client_names.is_empty() {
+        Ok(Vec::new())
+    } else if image.has_saved_names {
+        options.progress.report(Event::ClientNamesWithheld { name, client_names: client_names.clone() });
+        Ok(client_names)
+    } else {
+        options.progress.report(Event::ClientNamesUnchecked { name, client_names });
+        Ok(Vec::new())
     }
 }
 

@@ -64,6 +64,12 @@ pub enum Event {
     Raised { name: String, revision: i64 },
     /// The tenant keeps its current users, because those of the snapshot could give its clients more access.
     UsersKept { name: String },
+    /// A lost tenant does not get these client names, which it lacked in the backup, and to which the backup's users
+    /// would give access.
+    ClientNamesWithheld { name: String, client_names: Vec<String> },
+    /// A lost tenant keeps these client names, to which the users of a snapshot give access. A snapshot does not show
+    /// whether the tenant had them then.
+    ClientNamesUnchecked { name: String, client_names: Vec<String> },
 }
 
 /// Creates the tenant `destination` from `file`, without the file's alarms. Returns the tenant, and the revision at

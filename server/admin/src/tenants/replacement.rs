@@ -18,7 +18,7 @@ use daymark_state::apply::state::auth::StoredAuth;
 use daymark_state::published::tenancy::settings;
 use prost::Message;
 
-use crate::{Result, snapshot, source};
+use crate::{Result, users};
 
 /// The tenant that a restore replaces, and the users of its snapshot.
 pub struct Replacement {
@@ -62,9 +62,7 @@ impl Replacement {
     /// The current users, if the tenant has to keep them.
     pub async fn kept_users(&self) -> Result<Option<StoredAuth>> {
         let Some(basis) = &self.basis else { return Ok(None) };
-        let header = source::header(&self.store).await?;
-        let endpoint = source::member_with(&self.store, &self.store.endpoints(), &header).await?;
-        let current = snapshot::download(&self.store, &endpoint).await?.auth()?;
+        let current = users::stored(&users::export(&self.store, &self.store.endpoints()).await?);
         require!(
             current.is_enabled && current.revision == basis.auth_revision,
             Conflict,
@@ -85,6 +83,11 @@ impl Replacement {
         require!(is_same, Conflict, "the users or client names of {} were changed during the restore", self.name);
         Ok(())
     }
+}
+
+/// Whether a certificate with `client_name` may do anything in a tenant with the users `auth`.
+pub(crate) fn gives_access(auth: &StoredAuth, client_name: &str) -> Result<bool> {
+    Ok(!auth.is_enabled || !grants(auth, client_name)?.is_empty())
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -22,6 +22,9 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 /// is more. So one run whose clock is far ahead cannot delete the recent backups.
 const PAUSE_COUNTED_MIN: Duration = Duration::from_secs(3600);
 
+/// Follows the name of a file of changes, see [`Catalog::cutover_name`].
+const CUTOVER: &str = ".cutover";
+
 /// What a file holds.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Content {
@@ -100,20 +103,12 @@ impl SeriesNumber {
     }
 
     fn parse(name: &str) -> Option<Self> {
-        let (time, series, number) = parse_numbered(name.strip_suffix(".series")?)?;
-        Some(Self { time, series, number }).filter(|found| found.name() == name)
+        let parts: Vec<_> = name.strip_suffix(".series")?.split('-').collect();
+        let [time, series, number] = parts[..] else { return None };
+        let series = u32::from_str_radix(series, 16).ok()?;
+        Some(Self { time: Time::from_name(time)?, series, number: number.parse().ok()? })
+            .filter(|found| found.name() == name)
     }
-}
-
-fn parse_users(name: &str) -> Option<UsersFile> {
-    let (time, series, auth_version) = parse_numbered(name.strip_suffix(".users")?)?;
-    Some(UsersFile { series, auth_version, time }).filter(|found| found.name() == name)
-}
-
-/// Parses `TIME-SERIES-NUMBER`.
-fn parse_numbered(stem: &str) -> Option<(Time, u32, u64)> {
-    let [time, series, number] = stem.split('-').collect::<Vec<_>>()[..] else { return None };
-    Some((Time::from_name(time)?, u32::from_str_radix(series, 16).ok()?, number.parse().ok()?))
 }
 
 /// A range without gaps in which every time and every revision can be restored. Both ends are included.
@@ -144,6 +139,8 @@ pub struct Catalog {
     partial: Vec<(String, Time)>,
     /// In the place of a tenant, the times at which it was found to be deleted.
     deletions: Vec<Time>,
+    /// The files of changes after which the source was found to be handed over.
+    cutovers: Vec<Entry>,
 }
 
 impl Catalog {
@@ -174,13 +171,15 @@ impl Catalog {
         entries.sort_unstable();
         let partial = |(name, _): &(String, u64)| {
             let whole = name.strip_suffix(".part")?;
-            let time = Entry::parse(whole, 0).map(|entry| entry.time).or_else(|| Some(parse_users(whole)?.time))?;
+            let time =
+                Entry::parse(whole, 0).map(|entry| entry.time).or_else(|| Some(UsersFile::parse(whole)?.time))?;
             Some((name.clone(), time))
         };
-        let mut users: Vec<_> = files.iter().filter_map(|(name, _)| parse_users(name)).collect();
+        let mut users: Vec<_> = files.iter().filter_map(|(name, _)| UsersFile::parse(name)).collect();
         users.sort_unstable();
         let numbers = files.iter().filter_map(|(name, _)| SeriesNumber::parse(name)).collect();
         let deletions = files.iter().filter_map(|(name, _)| Time::from_name(name.strip_suffix(".deleted")?)).collect();
+        let cutover = |(name, _): &(String, u64)| Entry::parse(name.strip_suffix(CUTOVER)?, 0);
         Self {
             now: Time::now(),
             entries,
@@ -188,6 +187,7 @@ impl Catalog {
             users,
             partial: files.iter().filter_map(partial).collect(),
             deletions,
+            cutovers: files.iter().filter_map(cutover).collect(),
         }
     }
 
@@ -199,6 +199,17 @@ impl Catalog {
     /// The times of such files.
     pub fn deletions(&self) -> &[Time] {
         &self.deletions
+    }
+
+    /// The name of the file which says that the source was handed over to another cluster after the file of changes
+    /// `last`. If the cutover is rolled back, the next file of changes makes it meaningless.
+    pub fn cutover_name(last: &Entry) -> String {
+        last.name() + CUTOVER
+    }
+
+    /// Whether `series` ends with a cutover.
+    pub fn is_handed_over(&self, series: u32) -> bool {
+        self.last_changes(series).is_some_and(|last| self.cutovers.contains(&Entry { bytes: 0, ..*last }))
     }
 
     /// The names of all files. Those that give meaning to the others come last.
@@ -294,6 +305,13 @@ impl Catalog {
             is_next.then_some(entry)
         };
         files.into_iter().map_while(continues).collect()
+    }
+
+    /// A file without any bytes among `full` and the files that add revisions to it.
+    pub fn empty_file(&self, full: &Entry) -> Option<Entry> {
+        let base = full.revision();
+        let adds = |file: &Entry| matches!(file.content, Content::Changes { after, last } if last > after.max(base));
+        self.changes_after(full).into_iter().filter(adds).chain([*full]).find(|file| file.bytes == 0)
     }
 
     /// The range that can be restored from the full backup `full` and the changes after it.
@@ -420,7 +438,9 @@ impl Catalog {
             false => file.time < base.time && self.series(file.series).all(|entry| is_expired(&entry)),
         };
         let users = self.users.iter().filter(is_outdated).map(UsersFile::name);
-        self.entries.iter().filter(is_expired).map(Entry::name).chain(users).chain(numbers).chain(partial).collect()
+        let cutovers = self.cutovers.iter().filter(is_expired).map(Self::cutover_name);
+        let entries = self.entries.iter().filter(is_expired).map(Entry::name);
+        entries.chain(cutovers).chain(users).chain(numbers).chain(partial).collect()
     }
 }
 

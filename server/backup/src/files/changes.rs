@@ -28,7 +28,8 @@ use crate::error::OrFail;
 const FORMAT: u32 = 1;
 /// The version of a file that names tenants. Earlier programs refuse it, because they would restore none of them.
 const FORMAT_TENANTS: u32 = 2;
-/// The version of a file whose users differ from those of the last full backup, which earlier programs would restore.
+/// The version of a file whose users, or those of a tenant, differ from the last full backup. Earlier programs would
+/// restore those of the full backup.
 const FORMAT_USERS: u32 = 3;
 /// A note has to fit into the header of its file, so it names only this many tenants.
 pub const NOTED_TENANTS_MAX: usize = 512;
@@ -165,7 +166,9 @@ impl Changes {
     /// Records which tenants the cluster has, and chooses the format. The position must be final.
     pub fn set_roster(&mut self, roster: Option<Roster>) {
         self.format = if roster.as_ref().is_some_and(|it| !it.records.is_empty()) { FORMAT_TENANTS } else { FORMAT };
-        if ![UNRECORDED, self.position.marked_auth_version].contains(&self.position.full_auth_version) {
+        let of_tenants = roster.iter().flat_map(|it| &it.records).map(|it| (it.full_auth_version, it.auth_version));
+        let own = (self.position.full_auth_version, self.position.marked_auth_version);
+        if of_tenants.chain([own]).any(|(of_full, marked)| of_full != UNRECORDED && of_full != marked) {
             self.format = FORMAT_USERS;
         }
         let mut saved: Vec<_> = roster.iter().flat_map(|roster| roster.at(None)).map(TenantRecord::saved).collect();
@@ -173,6 +176,11 @@ impl Changes {
         saved.truncate(NOTED_TENANTS_MAX);
         self.position.saved_tenants = saved;
         self.encoded_roster = roster.map(|roster| roster.encode_to_vec().into());
+    }
+
+    /// Whether programs before 0.6.0 would restore earlier users than the file's. Call [`Changes::set_roster`] first.
+    pub fn has_later_users(&self) -> bool {
+        self.format == FORMAT_USERS
     }
 
     /// Which tenants the cluster had, if the run has followed them.

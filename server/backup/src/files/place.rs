@@ -193,6 +193,23 @@ impl Place {
         self.store(name, fill)
     }
 
+    /// The bytes that [`Place::write`] would store for `content`.
+    pub fn encode(&self, content: &[u8]) -> Result<Vec<u8>> {
+        let Some(recipients) = &self.recipients else { return Ok(content.to_vec()) };
+        let mut bytes = Vec::new();
+        let mut append = |piece: &[u8], _| io::Write::write_all(&mut bytes, piece);
+        recipients.encrypt(&[], |write| Ok(write(content, 0)?), &mut append)?;
+        Ok(bytes)
+    }
+
+    /// The bytes of the file `name`, which is in no bundle, as they are stored.
+    pub fn stored(&self, name: &str) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let read = self.storage.read(name).and_then(|mut file| Ok(file.read_to_end(&mut bytes)?));
+        read.with_context(|| format!("could not read {name} in {self}"))?;
+        Ok(bytes)
+    }
+
     /// Writes the file `name` on its own, with the bytes that `fill` produces as they are.
     pub fn store(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> Result<()>) -> Result<()> {
         if self.is_inner {

@@ -24,8 +24,10 @@ const SECOND_LOOK_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct Audit {
     pub has_passed: AtomicBool,
-    /// How often a check has failed after one that had passed. Each time, the tenants look for lost files.
+    /// Rises when a check has failed after one that had passed, and at growing intervals while checks keep failing,
+    /// because one loss hides the next. Each time, the tenants look for lost files.
     pub losses: AtomicU32,
+    failures_in_a_row: AtomicU32,
 }
 
 impl Audit {
@@ -62,12 +64,15 @@ impl Audit {
         let had_passed = self.has_passed.swap(newest.is_ok(), Ordering::Relaxed);
         match newest {
             Ok(newest) => {
+                self.failures_in_a_row.store(0, Ordering::Relaxed);
                 let intervals = (newest.tenants / TENANTS_PER_INTERVAL).min(INTERVALS_MAX) as u32;
                 (pause.max(every.saturating_mul(intervals)), every.saturating_add(RETRY_PAUSE_MAX.min(every)))
             }
             Err(error) => {
-                if had_passed {
+                if self.failures_in_a_row.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two() {
                     self.losses.fetch_add(1, Ordering::Relaxed);
+                }
+                if had_passed {
                     place.progress.report(Event::Recorder { tenant: None, event: RecorderEvent::NotRestorable(error) });
                 }
                 (pause, RETRY_PAUSE_MAX.min(every))

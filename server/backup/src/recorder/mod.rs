@@ -7,9 +7,9 @@
 //! reports users and roles, so `users.rs` saves them whenever their version changes.
 
 mod audit;
+mod cutover;
 mod expiry;
 mod follower;
-mod sieve;
 mod tenants;
 mod users;
 
@@ -41,6 +41,7 @@ use crate::event::{Event, RecorderEvent};
 use crate::files::catalog::{Catalog, Content, Entry, SeriesNumber};
 use crate::files::changes::{Changes, Mark, Position};
 use crate::files::place::Place;
+use crate::files::roster::TenantKey;
 use crate::files::users::UNRECORDED;
 use crate::location::Location;
 use crate::snapshot::output::receive;
@@ -209,6 +210,8 @@ struct Series {
     /// The newest full backup that the changes continue.
     full: Option<Entry>,
     users: UserSaver,
+    /// Whether [`TenantKey::add_placeholder`] has been called since the place was last listed.
+    has_placeholder: bool,
     /// Whether users or settings have changed since the last file of changes.
     has_new_access: bool,
 }
@@ -315,6 +318,10 @@ impl Recorder {
     /// Makes one pass: saves the changes since the last run, makes a full backup if one is due, and
     /// deletes expired files.
     pub fn run_once(mut self) -> Result<()> {
+        self.save_once().inspect_err(|error| cutover::note(&self, error))
+    }
+
+    fn save_once(&mut self) -> Result<()> {
         self.start_tenants(true)?;
         // Delete expired files first, because the place may be full. A failure must not keep the changes from being
         // saved, so only the second attempt, at the end, can fail the run.
@@ -364,6 +371,7 @@ impl Recorder {
         let outcome = loop {
             let Err(error) = self.resume(&mut series) else { break Ok(()) };
             self.tenants.iter().for_each(Tenants::note_failure);
+            cutover::note(&self, &error);
             if self.is_stopped_within(Duration::ZERO) {
                 break Err(error);
             }
@@ -378,6 +386,8 @@ impl Recorder {
             let _ = self.place.delete(&format!("{}.part", full.name));
         }
         let tenants = self.end_tenants(series.as_mut(), End::By(Instant::now() + LAST_FULL_TIMEOUT));
+        // The end may have written another file.
+        let outcome = outcome.inspect_err(|error| cutover::note(&self, error));
         outcome.map_err(|error| error.context(INCOMPLETE).with_kind(ErrorKind::Incomplete)).and(tenants)
     }
 
@@ -402,7 +412,7 @@ impl Recorder {
         {
             // The place may be full.
             self.begin_expiry();
-            if series.pending_bytes >= self.bounds.pending_bytes_max || self.obstacle(&series.fingerprint)?.is_some() {
+            if series.pending_bytes >= self.bounds.pending_bytes_max || self.obstacle_to(series)?.is_some() {
                 return Err(error);
             }
             // Collect more changes in memory. The old watch may have ended, or returned events that were not added.
@@ -499,7 +509,10 @@ impl Recorder {
             Ok(catalog) => catalog,
             Err(error) => return self.report(RecorderEvent::UpkeepFailed(error)),
         };
-        series.users.note_files(&catalog);
+        series.has_placeholder = false;
+        if let Err(error) = series.users.note_files(&self.place, &catalog, series.auth_version()) {
+            self.report(RecorderEvent::UpkeepFailed(error));
+        }
         if catalog.number_of(series.id).is_none() {
             series.unwritten_number = Some(catalog.next_number());
         }
@@ -529,21 +542,25 @@ impl Recorder {
                 Ok((fingerprint, _)) => self.obstacle(fingerprint)?,
                 Err(error) => Some(error.to_string()),
             };
+            let mut users = UserSaver::new(id);
             let obstacle = match (obstacle, &last) {
-                (None, Ok((_, position))) => users_obstacle(position, self.auth_version()?),
+                (None, Ok((_, position))) => {
+                    users.note_files(&self.place, &catalog, position.marked_auth_version)?;
+                    users.obstacle(self, position.marked_auth_version)?
+                }
                 (obstacle, _) => obstacle,
             };
             match obstacle {
                 Some(why) => self.report(RecorderEvent::SeriesEnded { series: id, reason: why }),
-                None => continued = Some((id, last?)),
+                None => continued = Some((id, last?, users)),
             }
         }
-        let (id, (fingerprint, mut position)) = match continued {
+        let (id, (fingerprint, mut position), users) = match continued {
             Some(continued) => continued,
             None => {
                 let (id, fingerprint) = (rand::random(), self.runtime.block_on(self.history.fingerprint(0))?);
                 self.report(RecorderEvent::SeriesBegan { series: id, revision: fingerprint.revision });
-                (id, (fingerprint, Position::default()))
+                (id, (fingerprint, Position::default()), UserSaver::new(id))
             }
         };
         position.set_fingerprint(&fingerprint);
@@ -565,7 +582,8 @@ impl Recorder {
             asked_leases: BTreeSet::new(),
             pending_bytes: 0,
             failed_at: None,
-            users: UserSaver::new(id, &catalog),
+            users,
+            has_placeholder: false,
             has_new_access: false,
         })
     }
@@ -608,6 +626,14 @@ impl Recorder {
         })
     }
 
+    /// Like [`Self::obstacle`], for the keys and the users of `series`.
+    fn obstacle_to(&self, series: &Series) -> Result<Option<String>> {
+        match self.obstacle(&series.fingerprint)? {
+            None => series.users.obstacle(self, series.auth_version()),
+            obstacle => Ok(obstacle),
+        }
+    }
+
     fn watch_after(&self, revision: i64) -> Result<Watcher, ClientError> {
         let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
         self.runtime.block_on(self.client.watch().start(KeyRange::All, options))
@@ -620,7 +646,7 @@ impl Recorder {
         let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
         require!(is_same, Conflict, "the endpoints lead to another cluster now");
         let auth_version = self.auth_version()?;
-        if let Some(why) = users_obstacle(&series.pending.position, auth_version) {
+        if let Some(why) = users::if_older(auth_version, series.auth_version()) {
             fail!(Conflict, "the series {:08x} ends: {why}", series.id);
         }
         let auth_version = series.users.follow(self, auth_version);
@@ -672,7 +698,12 @@ impl Recorder {
         let update = self.runtime.block_on(async { tokio::time::timeout(limit, series.watcher.next()).await }).ok();
         let update = update.transpose()?;
         if series.checked_epoch != Some(series.watcher.epoch()) {
-            if let Some(why) = self.obstacle(&series.fingerprint)? {
+            // The users were compared just before the first stream began.
+            let obstacle = match series.checked_epoch {
+                None => self.obstacle(&series.fingerprint)?,
+                Some(_) => self.obstacle_to(series)?,
+            };
+            if let Some(why) = obstacle {
                 fail!(Conflict, "the series {:08x} ends: {why}", series.id);
             }
             series.checked_epoch = Some(series.watcher.epoch());
@@ -739,6 +770,10 @@ impl Recorder {
         let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
         pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX);
         pending.set_roster(self.tenants.as_ref().and_then(Tenants::roster));
+        if pending.has_later_users() && !self.place.is_inner() && !series.has_placeholder {
+            TenantKey::add_placeholder(&self.place)?;
+            series.has_placeholder = true;
+        }
         if self.tenants.is_some() {
             // The roster says how far each tenant is saved.
             self.place.bundles().flush()?;
@@ -849,15 +884,10 @@ impl Recorder {
     }
 }
 
-/// Why a store with `auth_version` cannot continue from `position`, even if it has the same keys.
-fn users_obstacle(position: &Position, auth_version: u64) -> Option<String> {
-    let is_older = auth_version != UNRECORDED && auth_version < position.marked_auth_version;
-    is_older.then(|| "it is of another cluster, or this one was restored since (its users are older)".to_owned())
-}
-
-/// The newest full backup of `series`, if the changes after it reach `revision`.
+/// The newest full backup of `series`, if the changes after it reach `revision` and none of these files is empty.
 fn full_leading_to(catalog: &Catalog, series: u32, revision: i64) -> Option<Entry> {
-    catalog.full_backups(series).pop().filter(|full| catalog.span_of(full).to_revision >= revision)
+    let full = catalog.full_backups(series).pop();
+    full.filter(|full| catalog.span_of(full).to_revision >= revision && catalog.empty_file(full).is_none())
 }
 
 /// The value of the metric, by the names of the files.

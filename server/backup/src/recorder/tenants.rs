@@ -6,6 +6,7 @@
 //! waits for a slow one to end.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -372,8 +373,9 @@ struct Scheduler {
     slots: BTreeMap<TenantKey, Slot>,
     /// The tenants that wait for a step, each once.
     queue: VecDeque<TenantKey>,
-    /// The tenants that wait for a full backup.
-    waiting: BTreeSet<TenantKey>,
+    /// The tenants that wait for a full backup. Those that have none come first, or the routine ones of the others
+    /// could keep them waiting for ever.
+    waiting: BTreeSet<(Reverse<Need>, TenantKey)>,
     /// The tenants whose turn it is; `saving.len() <= FULL_BACKUPS_MAX`.
     saving: BTreeSet<TenantKey>,
     /// The steps under way; `steps <= STEPS_MAX`.
@@ -464,7 +466,7 @@ impl Scheduler {
         let is_over = |slot: &Slot| slot.is_deleted && slot.follower.is_some() && slot.standing.pending_bytes == 0;
         self.slots.retain(|_, slot| !is_over(slot));
         let exists = |key: &TenantKey| self.slots.get(key).is_some_and(|slot| !slot.is_deleted);
-        self.waiting.retain(exists);
+        self.waiting.retain(|(_, key)| exists(key));
         self.saving.retain(exists);
         self.publish();
     }
@@ -498,7 +500,7 @@ impl Scheduler {
         let is_late = matches!(self.end, Some(End::By(deadline)) if Instant::now() >= deadline);
         let is_free = self.is_reachable && !is_late && self.saving.len() < FULL_BACKUPS_MAX;
         let is_ready = |key: &TenantKey| self.slots.get(key).is_some_and(|slot| slot.follower.is_some());
-        is_free.then(|| self.waiting.iter().copied().find(is_ready))?
+        is_free.then(|| self.waiting.iter().map(|(_, key)| *key).find(is_ready))?
     }
 
     /// Begins the next step. Returns false if no tenant waits.
@@ -509,7 +511,7 @@ impl Scheduler {
         slot.is_queued &= turn.is_some();
         let Some(mut follower) = slot.follower.take() else { return true };
         if turn.is_some() {
-            self.waiting.remove(&key);
+            self.waiting.remove(&(Reverse(slot.standing.need), key));
             self.saving.insert(key);
         }
         let (now, fetches) = (Instant::now(), self.is_reachable && !slot.is_deleted && slot.cluster_id != 0);
@@ -555,22 +557,23 @@ impl Scheduler {
         // A tenant without a backup counts from its creation, so that a new one raises no alert at once.
         let earlier = slot.saved_secs.filter(|_| standing.saved_secs > 0).unwrap_or(0);
         slot.saved_secs = Some(standing.saved_secs.max(earlier).max(key.created_unix_secs));
+        self.waiting.remove(&(Reverse(slot.standing.need), key));
         (slot.follower, slot.standing) = (Some(follower), standing);
         slot.failures_in_a_row = if outcome.is_ok() { 0 } else { slot.failures_in_a_row.saturating_add(1) };
         let pause = RETRY_PAUSE_MAX.saturating_mul(slot.failures_in_a_row.saturating_sub(1));
         slot.failure = outcome.err().map(|error| (error, Instant::now() + pause.min(self.cluster.schedule.every)));
         if let Some(record) = self.shared.ledger.lock().current.get_mut(&key).filter(|_| standing.series.is_some()) {
             (record.series, record.saved_revision) = (standing.series, standing.saved_revision);
+            record.full_auth_version = standing.full_auth_version;
         }
         // A tenant that fails might not come to collect its full backup.
         if !standing.is_saving || slot.failure.is_some() {
             self.saving.remove(&key);
         }
         let least = if matches!(self.end, Some(End::By(_))) { Need::ForRestore } else { Need::Routine };
-        match standing.need >= least && !standing.is_saving && !slot.is_deleted {
-            true => self.waiting.insert(key),
-            false => self.waiting.remove(&key),
-        };
+        if standing.need >= least && !standing.is_saving && !slot.is_deleted {
+            self.waiting.insert((Reverse(standing.need), key));
+        }
         if self.end.is_some() && !slot.has_last_step && !std::mem::replace(&mut slot.is_queued, true) {
             self.queue.push_back(key);
         }

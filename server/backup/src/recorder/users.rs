@@ -4,34 +4,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use daymark_admin::source::{self, auth_version_of};
-use daymark_admin::{Context, Error, ErrorKind, Result, require, snapshot};
+use daymark_admin::{Context, Error, ErrorKind, Result, require, users};
 use daymark_api::daymark::v1::{ExportAuthResponse, ListedTenant, TenantAuthStatusResponse};
-use daymark_client::{Client, ClientError, Refusal};
+use daymark_client::{Client, ClientError};
 use futures_util::{StreamExt, stream};
 use prost::Message;
 
-use super::sieve::Sieve;
 use super::{RETRY_PAUSE_MAX, Recorder};
 use crate::event::RecorderEvent;
 use crate::files::catalog::Catalog;
-use crate::files::changes::pack;
-use crate::files::users::{INITIAL, UNRECORDED, UsersFile};
-use crate::time::Time;
+use crate::files::place::Place;
+use crate::files::users::{INITIAL, UNRECORDED, UsersFile, digest_of};
 
 /// A mark waits this long for new users, so that it names a version that is saved even if they change again at once.
 const READ_WAIT: Duration = Duration::from_millis(500);
 /// Concurrent `AuthStatus` calls to a cluster that cannot answer for all its tenants at once.
 const STATUS_CALLS_MAX: usize = 32;
 
+/// A server without `ExportAuth` sends a snapshot whenever a run begins, so that its users can be compared. Above this
+/// size, that would make each incremental backup of a cron job as expensive as a full one.
+const COMPARED_SNAPSHOT_BYTES_MAX: i64 = 64 << 20;
+
+const UNREADABLE: &str = "could not read the users and roles";
+const REPLACED: &str = "it is of another cluster, or this one was restored since";
+
 /// The users of one series. They are read on a thread, because that may take a whole snapshot.
 pub(super) struct UserSaver {
     series: u32,
     /// The auth versions that have a file.
     saved: BTreeSet<u64>,
+    /// The digests of the latest versions.
+    digests: BTreeMap<u64, u64>,
     /// The content of the files that could not be written yet.
-    unwritten: BTreeMap<u64, Vec<u8>>,
+    unwritten: BTreeMap<u64, ExportAuthResponse>,
     reading: Option<mpsc::Receiver<Result<ExportAuthResponse>>>,
     /// Chooses the member that is asked first for a snapshot.
     failures: usize,
@@ -39,26 +45,49 @@ pub(super) struct UserSaver {
 }
 
 impl UserSaver {
-    pub fn new(series: u32, catalog: &Catalog) -> Self {
-        let mut saver = Self {
+    pub fn new(series: u32) -> Self {
+        Self {
             series,
             saved: BTreeSet::new(),
+            digests: BTreeMap::new(),
             unwritten: BTreeMap::new(),
             reading: None,
             failures: 0,
             retry_at: Instant::now(),
-        };
-        saver.note_files(catalog);
-        saver
+        }
     }
 
-    /// Takes in a new listing, so that a lost file is saved again.
-    pub fn note_files(&mut self, catalog: &Catalog) {
-        self.saved = catalog.users(self.series).map(|file| file.auth_version).collect();
+    /// Takes in a new listing, so that a lost file is saved again. So is a damaged file of the `current` version.
+    pub fn note_files(&mut self, place: &Place, catalog: &Catalog, current: u64) -> Result<()> {
+        let mut saved = BTreeSet::new();
+        for file in catalog.users(self.series).rev() {
+            self.digests.entry(file.auth_version).or_insert(file.digest);
+            if file.auth_version != current || (!saved.contains(&current) && file.is_intact(place)?) {
+                saved.insert(file.auth_version);
+            }
+        }
+        self.digests.retain(|version, _| *version >= current);
+        self.saved = saved;
+        Ok(())
     }
 
     pub fn is_saved(&self, version: u64) -> bool {
         version <= INITIAL || self.saved.contains(&version)
+    }
+
+    /// Why the store cannot continue the series after a mark with the auth version `marked`, even if it has the same
+    /// keys. A cluster that was rebuilt or restored may have reached the same version with other passwords.
+    pub fn obstacle(&self, recorder: &Recorder, marked: u64) -> Result<Option<String>> {
+        let version = recorder.auth_version()?;
+        let Some(digest) = self.digests.get(&version).filter(|_| version >= marked) else {
+            return Ok(if_older(version, marked));
+        };
+        let read = users::export_within(&recorder.client, &recorder.endpoints, COMPARED_SNAPSHOT_BYTES_MAX);
+        let table = recorder.runtime.block_on(read).context(UNREADABLE)?;
+        let differs = table.is_some_and(|table| {
+            auth_version_of(table.auth_revision, table.enabled) == version && digest_of(&table) != *digest
+        });
+        Ok(differs.then(|| format!("{REPLACED} (its users differ)")))
     }
 
     /// Works towards saving `version`, which the store has just had. Returns it, or a later one that was read meanwhile.
@@ -93,8 +122,7 @@ impl UserSaver {
     /// Writes the versions that have been read.
     pub fn write(&mut self, recorder: &Recorder) -> Result<()> {
         while let Some(entry) = self.unwritten.last_entry() {
-            let file = UsersFile { series: self.series, auth_version: *entry.key(), time: Time::now() };
-            recorder.place.write(&file.name(), |write| Ok(write(entry.get(), 0)?))?;
+            UsersFile::write(&recorder.place, self.series, entry.get())?;
             self.saved.insert(entry.remove_entry().0);
         }
         Ok(())
@@ -112,7 +140,7 @@ impl UserSaver {
             let client = recorder.client.clone();
             let mut endpoints = recorder.endpoints.clone();
             endpoints.rotate_left(self.failures % recorder.endpoints.len().max(1));
-            let work = move || drop(sender.send(runtime.block_on(export(&client, &endpoints))));
+            let work = move || drop(sender.send(runtime.block_on(users::export(&client, &endpoints))));
             std::thread::Builder::new().name("users".into()).spawn(work)?;
             self.reading = Some(reading);
         }
@@ -127,40 +155,21 @@ impl UserSaver {
         let found = table.as_ref().map_or(UNRECORDED, |table| auth_version_of(table.auth_revision, table.enabled));
         // The snapshot of a member that lags has older users.
         self.failures += usize::from(found < version);
-        let table = table.context("could not read the users and roles")?;
+        let table = table.context(UNREADABLE)?;
         if !self.is_read(found) {
-            while self.unwritten.values().map(Vec::len).sum::<usize>() > recorder.bounds.file_bytes_max {
+            while self.unwritten.values().map(Message::encoded_len).sum::<usize>() > recorder.bounds.file_bytes_max {
                 self.unwritten.pop_first();
             }
-            self.unwritten.insert(found, pack(&ExportAuthResponse { header: None, ..table })?);
+            self.digests.entry(found).or_insert_with(|| digest_of(&table));
+            self.unwritten.insert(found, table);
         }
         Ok(found.max(version))
     }
 }
 
-/// Calls a method of Daymark's Backup service. Returns `None` if the server lacks it.
-async fn call<R: Message + Default>(client: &Client, method: &str) -> Result<Option<R>, ClientError> {
-    match client.raw().read(&format!("/daymark.v1.Backup/{method}"), Bytes::new()).await {
-        Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Ok(None),
-        response => R::decode(response?).map(Some).map_err(|_| ClientError::Protocol("an invalid response")),
-    }
-}
-
-async fn export(client: &Client, endpoints: &[String]) -> Result<ExportAuthResponse> {
-    if let Some(table) = call(client, "ExportAuth").await? {
-        return Ok(table);
-    }
-    let endpoint = source::member_with(client, endpoints, &source::header(client).await?).await?;
-    let mut sieve = Sieve::default();
-    snapshot::receive(client, &endpoint, |piece, _| sieve.add(piece)).await?;
-    let auth = sieve.auth()?;
-    Ok(ExportAuthResponse {
-        header: None,
-        enabled: auth.is_enabled,
-        auth_revision: auth.revision,
-        users: auth.users.values().map(|record| Message::decode(&record[..])).collect::<Result<_, _>>()?,
-        roles: auth.roles.values().map(|record| Message::decode(&record[..])).collect::<Result<_, _>>()?,
-    })
+/// Why a store with the auth version `version` cannot continue after a mark with the version `marked`.
+pub(super) fn if_older(version: u64, marked: u64) -> Option<String> {
+    (version != UNRECORDED && version < marked).then(|| format!("{REPLACED} (its users are older)"))
 }
 
 /// The auth versions of the `listed` tenants, by id. A tenant is left out if the member cannot tell, for example because
@@ -169,7 +178,7 @@ pub(super) async fn of_tenants(root: &Client, listed: &[ListedTenant]) -> Result
     if listed.is_empty() {
         return Ok(BTreeMap::new());
     }
-    if let Some(TenantAuthStatusResponse { tenants, .. }) = call(root, "TenantAuthStatus").await? {
+    if let Some(TenantAuthStatusResponse { tenants, .. }) = source::call_backup(root, "TenantAuthStatus").await? {
         return Ok(tenants.iter().map(|it| (it.id, auth_version_of(it.auth_revision, it.enabled))).collect());
     }
     let ask = async |listed: &ListedTenant| -> Result<Option<(u64, u64)>, ClientError> {

@@ -158,7 +158,9 @@ impl<'a> FleetRestore<'a> {
         });
         let (file, numbering, saved) = source.exported()?;
         let profile = saved.as_ref().map(Profile::of).unwrap_or_default();
-        Ok((Image::new(name, Arc::new(file), numbering, profile), source.departures(saved.as_ref())))
+        let mut image = Image::new(name, Arc::new(file), numbering, profile);
+        image.has_saved_names = saved.is_some();
+        Ok((image, source.departures(saved.as_ref())))
     }
 
     fn source(&self, name: &str) -> Result<Restore> {

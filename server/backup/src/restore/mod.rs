@@ -19,7 +19,7 @@ mod verify;
 use std::collections::BTreeSet;
 
 use daymark_admin::snapshot::{Checksum, EtcdFile, Numbering, PieceWriter, TemporaryFile};
-use daymark_admin::source::SWITCH_ALARM;
+use daymark_admin::source::{HANDED_OVER, SWITCH_ALARM};
 use daymark_admin::tenants::{Destination, Profile, check_not_moved, fill};
 use daymark_admin::{ErrorKind, Progress, Result, fail, require};
 use daymark_client::Client;
@@ -34,7 +34,7 @@ use self::replay::{Checks, Later, REVISION_GAP, raised, replay};
 use self::scratch::Scratch;
 use self::tenants::{CHOOSE_ONE, Options, State, revisions_of_names};
 use crate::error::OrFail;
-use crate::event::{Event, HANDED_OVER};
+use crate::event::Event;
 use crate::location::Location;
 use crate::snapshot::directory::NewMember;
 use crate::snapshot::tenants::TenantImport;
@@ -293,8 +293,10 @@ impl Restore {
                 import.import(1, &file, None, Numbering::Keep).map(|()| 1)?
             }
         };
-        self.check_not_switched(import.tables(id)?.1.contains(&SWITCH_ALARM))?;
+        let tenant = tenants.into_iter().find(|tenant| tenant.id == id);
+        let has_moved = tenant.as_ref().is_some_and(|tenant| fence_state(tenant) == FenceState::Moved);
+        self.check_not_switched(has_moved || import.tables(id)?.1.contains(&SWITCH_ALARM))?;
         import.export(id, write)?;
-        Ok((Numbering::RaiseBy(REVISION_GAP), tenants.into_iter().find(|tenant| tenant.id == id)))
+        Ok((Numbering::RaiseBy(REVISION_GAP), tenant))
     }
 }

@@ -1,7 +1,7 @@
 //! Decides whether a moment can be restored. Restores, `verify`, `list`, `daymark status` and the metric all ask
 //! [`Moment::find`], and then [`Tenants::plan`] for each tenant. They differ only in whether they go on to read the data.
 
-use daymark_admin::Result;
+use daymark_admin::{Error, ErrorKind, Result};
 
 use super::choice::{Choice, Wanted};
 use super::tenants::Tenants;
@@ -20,6 +20,14 @@ impl<'a> Moment<'a> {
     pub fn find(place: &'a Place, choice: &Choice) -> Result<Self> {
         let catalog = Catalog::read(place)?;
         let wanted = choice.find(place, &catalog)?;
+        if !choice.is_given() && catalog.is_handed_over(wanted.series) {
+            let lack = format!(
+                "the source was handed over to another cluster, so these backups lack all later writes: use those of \
+                 that cluster. --series {:08x} selects the last state before the cutover",
+                wanted.series
+            );
+            wanted.accept(place, Error::new(ErrorKind::TenantMoved, lack))?;
+        }
         let tenants = Tenants::find(place, &catalog, wanted, choice.lacks_key)?;
         Ok(Self { catalog, wanted, tenants })
     }

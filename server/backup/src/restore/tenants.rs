@@ -177,7 +177,11 @@ impl<'a> Tenants<'a> {
     /// Fails unless the tenant is known to have had the settings and the users of `record` at the chosen time.
     fn check_record(&self, record: &TenantRecord) -> Result<()> {
         let Some(time) = self.wanted.time.filter(|_| self.roster.is_some()) else { return Ok(()) };
-        let is_same = |next: &TenantRecord| next.is_same_version(record);
+        let is_same = |next: &TenantRecord| match record.auth_version {
+            // Backups of 0.5.0 have only the settings. The restore says how old the users are.
+            UNRECORDED => next.tenant == record.tenant,
+            _ => next.is_same_version(record),
+        };
         if record.since_millis <= time.0 && (!self.is_in_gap() || self.next_records().any(is_same)) {
             return Ok(());
         }

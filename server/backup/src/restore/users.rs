@@ -2,6 +2,7 @@
 //! file of users has that version.
 
 use daymark_admin::snapshot::EtcdFile;
+use daymark_admin::source::is_auth_enabled;
 use daymark_admin::{Error, ErrorKind, Progress, Result};
 use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::auth::StoredAuth;
@@ -13,15 +14,30 @@ use crate::files::place::Place;
 use crate::files::users::{INITIAL, UNRECORDED, UsersFile, version_of};
 use crate::snapshot::tenants::TenantImport;
 
-/// The file with the users of `wanted`, or `None` if there is nothing to save. Fails if it is missing.
-pub fn file_of<'a>(catalog: &'a Catalog, wanted: &Wanted) -> Result<Option<&'a UsersFile>> {
-    let Wanted { series, auth_version, .. } = *wanted;
-    let file = catalog.users(series).rfind(|file| file.auth_version == auth_version);
-    if file.is_some() || auth_version <= INITIAL {
-        return Ok(file);
+/// The files with the users of `wanted`, the newest first. A damaged one is followed by its replacement.
+fn files_of<'a>(catalog: &'a Catalog, wanted: &'a Wanted) -> impl Iterator<Item = &'a UsersFile> {
+    catalog.users(wanted.series).rev().filter(|file| file.auth_version == wanted.auth_version)
+}
+
+fn missing(Wanted { series, auth_version, .. }: &Wanted) -> Error {
+    let lack =
+        format!("the users and roles of this state are missing (the file *-{series:08x}-{auth_version}-*.users)");
+    Error::new(ErrorKind::Incomplete, lack)
+}
+
+/// Fails unless the users of `wanted` have an intact file, or need none. This needs no private key.
+pub fn check(place: &Place, catalog: &Catalog, wanted: &Wanted) -> Result<()> {
+    if wanted.auth_version <= INITIAL {
+        return Ok(());
     }
-    let lack = format!("the users and roles of this state are missing (the file *-{series:08x}-{auth_version}.users)");
-    Err(Error::new(ErrorKind::Incomplete, lack))
+    let mut failure = missing(wanted);
+    for file in files_of(catalog, wanted) {
+        if file.is_intact(place)? {
+            return Ok(());
+        }
+        failure = Error::new(ErrorKind::Corrupt, format!("{} is damaged", file.name()));
+    }
+    Err(failure)
 }
 
 /// The users of `wanted`, which is restored from the full backup `full` with the content `file`.
@@ -33,14 +49,26 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     }
     let full_version = version_of(&of_full);
     // A full backup may be newer than the last mark.
-    if full_version == wanted.auth_version || (full_version > wanted.auth_version && !wanted.is_exact) {
+    if full_version > wanted.auth_version && !wanted.is_exact {
         return Ok(of_full);
     }
-    let none = StoredAuth { is_enabled: false, revision: 1, users: Default::default(), roles: Default::default() };
-    let error = match file_of(catalog, wanted).and_then(|file| file.map_or(Ok(none), |file| file.read(place))) {
-        Err(error) if matches!(error.kind(), ErrorKind::Incomplete | ErrorKind::Corrupt) => error,
-        read => return read,
-    };
+    if wanted.auth_version <= INITIAL && full_version != wanted.auth_version {
+        return Ok(StoredAuth { is_enabled: false, revision: 1, users: Default::default(), roles: Default::default() });
+    }
+    // These come first, because the recorder has compared only them with the store.
+    let mut error = missing(wanted);
+    for file in files_of(catalog, wanted) {
+        match file.read(place) {
+            Err(damage) if damage.kind() == ErrorKind::Corrupt => error = damage,
+            read => return read,
+        }
+    }
+    if full_version == wanted.auth_version {
+        if error.kind() == ErrorKind::Corrupt {
+            place.progress.report(Event::FileSkipped(error.context("the users come from the full backup")));
+        }
+        return Ok(of_full);
+    }
     let earlier =
         catalog.users(wanted.series).rfind(|file| (full_version..wanted.auth_version).contains(&file.auth_version));
     let time = earlier.map_or(full.time, |file| file.time);
@@ -57,8 +85,7 @@ pub fn close_if_unprotected(
     auth_version: u64,
     progress: &Progress<Event>,
 ) -> Result<()> {
-    let was_auth_enabled = auth_version % 2 == 1;
-    if let Some(settings) = tenant.settings.as_mut().filter(|settings| settings.open && was_auth_enabled)
+    if let Some(settings) = tenant.settings.as_mut().filter(|settings| settings.open && is_auth_enabled(auth_version))
         && !import.tables(id)?.0.is_enabled
     {
         settings.open = false;

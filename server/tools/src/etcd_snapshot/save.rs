@@ -4,16 +4,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use daymark_admin::fleet::Fleet;
 use daymark_admin::snapshot::PieceWriter;
-use daymark_admin::{ErrorKind, source};
+use daymark_admin::source;
 use daymark_backup::snapshot::{receive, save_to};
 use daymark_backup::units::plural;
 use daymark_client::Client;
 use daymark_client::tenant::Tenant;
-use daymark_core::error::Error as ServerError;
 
 use super::cli::Form;
 use super::reader::{Checksum, EtcdFile};
@@ -146,18 +145,12 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
         return Ok(());
     }
     // The file is kept as an archive, but a scheduled job has to notice that it saves the wrong cluster.
-    let check =
-        async { tokio::time::timeout(args.reach.answer_timeout(), source::check_not_handed_over(client)).await };
-    match runtime.wait(check) {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) if error.kind() == ErrorKind::TenantMoved => {
-            // A fenced cluster refuses every client, so it cannot be mistaken for the current one. Scripts archive it.
-            let refusal = runtime.wait(source::header(client)).err().map(daymark_admin::Error::from);
-            if refusal.and_then(|refusal| refusal.server_error()) != Some(ServerError::Moved) {
-                return Err(error.into());
-            }
-            errln!("warning: {error}");
-        }
+    let ask = async { tokio::time::timeout(args.reach.answer_timeout(), source::hand_over(client)).await };
+    match runtime.wait(ask) {
+        Ok(Ok(None)) => {}
+        // A fenced cluster refuses every client, so it cannot be mistaken for the current one. Scripts archive it.
+        Ok(Ok(Some(hand_over))) if hand_over.fenced_to.is_some() => errln!("warning: {}", hand_over.error()),
+        Ok(Ok(Some(hand_over))) => bail!("{}, or give --moved-copy to archive this one", hand_over.error()),
         _ => errln!("warning: the member did not say whether it has been handed over to another cluster"),
     }
     Ok(())

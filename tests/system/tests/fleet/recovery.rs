@@ -6,7 +6,7 @@ use std::process::Command;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::{Caller, get, put};
-use daymark_tests::command::Running;
+use daymark_tests::command::{Run, Running, daymark};
 use daymark_tests::process::{Program, Server};
 use rustix::process::Signal;
 
@@ -95,6 +95,48 @@ async fn a_restore_takes_the_newest_state_of_what_is_lost() {
     fleet.run(&remedy.expect("a remedy").replace("PLACE", &format!("{place}/{{cell}}"))).await;
     assert_eq!(big.value("a").await.as_deref(), Some("second"));
     assert_eq!(big.value(POD).await.as_deref(), Some("in no backup"));
+}
+
+#[tokio::test]
+async fn a_lost_tenant_gives_later_client_names_no_earlier_rights() {
+    let (mut fleet, place) = (Fleet::start(2).await, tempfile::tempdir().expect("a directory"));
+    let place = place.path().display();
+    for name in ["plain", "guarded", "file"] {
+        fleet.run(&format!("tenant create {name} --fleet --cell c0 --client-name {name}-old")).await;
+    }
+    for user in ["root", "guarded-new"] {
+        for line in [format!("user add {user}:secret"), format!("user grant-role {user} root")] {
+            fleet.run(&format!("{line} --cell c0 --tenant guarded")).await;
+        }
+    }
+    fleet.run("auth enable --cell c0 --tenant guarded").await;
+    // Only root of the cell enters a tenant that has users.
+    for line in ["user add root:host", "user grant-role root root", "auth enable"] {
+        fleet.run(&format!("{line} --cell c0")).await;
+    }
+    let as_root = format!("--endpoints {} --user root:host", fleet.cells[0].endpoint());
+    for line in [format!("backup run --once --to {place}/c0 {as_root}"), format!("auth disable {as_root}")] {
+        daymark(&Vec::from_iter(line.split(' '))).run().expect(0, &[]);
+    }
+    fleet.run(&format!("tenant save file {place}/file.db --fleet")).await;
+    for name in ["plain", "guarded"] {
+        fleet.run(&format!("tenant update {name} --fleet --client-name {name}-new --client-name {name}-other")).await;
+    }
+    fleet.cells[0].kill();
+    fleet.run("fleet remove-cell c0 --lost").await;
+    for (name, kept) in [("plain", &["plain-old"][..]), ("guarded", &["guarded-old", "guarded-other"])] {
+        let restore = format!("backup restore --fleet --from {place}/{{cell}} --tenant {name} --into-tenant {name}");
+        let said = fleet.run(&restore).await;
+        let shown = fleet.json(&format!("tenant show {name} --fleet")).await.to_string();
+        for client in ["old", "new", "other"].map(|ending| format!("{name}-{ending}")) {
+            assert_eq!(shown.contains(&client), kept.contains(&client.as_str()), "{client}: {shown}");
+        }
+        let remedy = said.split('`').find_map(|text| text.strip_prefix("daymark ")).expect("a remedy");
+        fleet.run(remedy).await;
+    }
+    let said = fleet.run(&format!("tenant restore file {place}/file.db --fleet")).await;
+    assert!(said.contains("keeps its current client names") && said.contains("file-old"), "{said}");
+    fleet.run("fleet status").await;
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use daymark_admin::source::{HANDED_OVER, SWITCH_ALARM};
 use daymark_admin::tenants::Profile;
 use daymark_admin::transfer::{self, NewTenant};
 use daymark_backup::Numbering;
@@ -162,6 +163,9 @@ struct RestoreArgs {
     /// Accept a file without a checksum, such as member/snap/db of a stopped etcd.
     #[arg(long)]
     skip_hash_check: bool,
+    /// Accept a snapshot that was saved after a migration had handed its source over, and so lacks all later writes.
+    #[arg(long)]
+    allow_incomplete: bool,
     #[command(flatten)]
     new: NewFlags,
 }
@@ -471,6 +475,10 @@ impl RestoreArgs {
             "{} has a whole cluster with tenants, which one tenant cannot hold; take one out of it with `daymark backup \
              restore --from FILE --tenant NAME --into-tenant NAME`",
             self.file.display()
+        );
+        ensure!(
+            self.allow_incomplete || !file.alarms()?.contains(&SWITCH_ALARM),
+            "{HANDED_OVER}: use a snapshot of that cluster, or accept this one with --allow-incomplete"
         );
         Ok(Arc::new(file))
     }

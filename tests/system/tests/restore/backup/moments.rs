@@ -1,19 +1,27 @@
 //! What has no revision is restored as of the same moment as the keys: users, alarms, and the settings of tenants.
 
 use std::fs;
+use std::path::Path;
+use std::time::Duration;
 
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::{Client, Config};
-use daymark_tests::command::daymark;
-use daymark_tests::etcd;
-use daymark_tests::process::{Program, Server};
+use daymark_tests::command::{Running, daymark};
+use daymark_tests::process::{Program, Server, http_get};
 use daymark_tests::released::V0_5_0;
 use daymark_tests::wire::runtime;
+use daymark_tests::{etcd, ports};
+use rustix::process::Signal;
+use tokio::time::{sleep, timeout};
 
-use super::{Backups, change};
+use super::{Backups, change, damage, now_as_text};
 use crate::restore::path;
 use crate::restore::running::{client, revision, run};
 use crate::tenant_host::enable_auth;
+
+/// An age key pair for tests. The private key is 32 bytes of 0x42.
+const PUBLIC_KEY: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
+const PRIVATE_KEY: &str = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX";
 
 fn start(program: &Program) -> (Backups, Server) {
     (Backups::in_directory(), Server::start(program, &["--bcrypt-cost=4"]))
@@ -212,15 +220,275 @@ fn no_backup_of_a_migrated_etcd_reports_success() {
         let alarm = AlarmMember { member_id: u64::from_be_bytes(*b"migrated"), alarm: AlarmType::Corrupt.into() };
         client(&server).maintenance().alarm_activate(alarm).await.expect("raised");
         let file = Backups { place: path(&backups.dir.path().join("old.db")).to_owned(), ..Backups::in_directory() };
+        let new = Server::start(&Program::daymark(), &[]);
+        let into_tenant = format!("tenant restore blue {} --allow-unprotected", file.place);
         for said in [
             ask(&server, &format!("backup run --once --to {}", backups.place)).await.err(),
+            run(&mut backups.command(&["verify"])).await.err(),
+            run(&mut backups.command(&["list"])).await.ok(),
+            backups.restore(&[]).await.err(),
             ask(&server, &format!("snapshot save {}", file.place)).await.err(),
             file.restore(&[]).await.err(),
+            ask(&new, &into_tenant).await.err(),
         ] {
             assert!(said.as_ref().is_some_and(|said| said.contains("was handed over")), "{said:?}");
         }
-        let restored = backups.restore(&["--keep-revision"]).await.expect("restored");
+        ask(&server, &format!("snapshot save {} --moved-copy", file.place)).await.expect("archived");
+        ask(&new, &format!("{into_tenant} --allow-incomplete")).await.expect("restored");
+        let series = backups.spans().await[0]["series"].as_str().expect("a name").to_owned();
+        let restored = backups.restore(&["--keep-revision", "--series", &series]).await.expect("restored");
         assert_eq!(revision(&client(&restored)).await, last, "the changes before the cutover are saved");
+
+        client(&server).maintenance().alarm_disarm(alarm).await.expect("rolled back");
+        backups.once(&server, &[]).await;
+        run(&mut backups.command(&["verify"])).await.expect("it is current again");
+        backups.once(&server, &["--full-every=1ms", "--keep=0s"]).await;
+        assert_eq!(backups.files("cutover").len(), 0);
+    });
+}
+
+#[test]
+fn no_backup_of_a_fenced_store_reports_success() {
+    let (cluster, server) = start(&Program::daymark());
+    let (tenant, new) = start(&Program::daymark());
+    runtime().block_on(async {
+        let file = Backups { place: path(&cluster.dir.path().join("old.db")).to_owned(), ..Backups::in_directory() };
+        let to = format!("--to {} --switch --allow-unprotected", new.endpoint());
+        let fails = async |backups: &Backups, flags: &str| {
+            ask(&server, &format!("backup run --once --to {}{flags}", backups.place)).await.expect_err("it has moved");
+            let said = run(&mut backups.command(&["verify"])).await.expect_err("it is outdated");
+            assert!(said.contains("was handed over"), "{said}");
+        };
+        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
+        tenant.once(&server, &["--tenant", "blue"]).await;
+        ask(&server, &format!("tenant move blue {to}")).await.expect("moved");
+        fails(&tenant, " --tenant blue").await;
+
+        ask(&server, &format!("snapshot save {}", file.place)).await.expect("saved");
+        let said = file.restore(&["--tenant", "blue"]).await.err().expect("it is outdated");
+        assert!(said.contains("was handed over"), "{said}");
+
+        ask(&server, "tenant delete blue").await.expect("deleted");
+        cluster.once(&server, &[]).await;
+        ask(&server, &format!("tenant move red --from-cluster {to}")).await.expect("moved");
+        fails(&cluster, "").await;
+    });
+}
+
+async fn rebuilt_cluster_has_its_own_passwords(program: &Program) {
+    for flags in [&[][..], &["--encrypt-to", PUBLIC_KEY]] {
+        let (mut backups, mut server) = start(program);
+        backups.variables.push(("DAYMARK_BACKUP_IDENTITY", PRIVATE_KEY.to_owned()));
+        for (password, series) in [("old", 1), ("new", 2)] {
+            server.kill();
+            fs::remove_dir_all(server.data_dir().join("member")).expect("removed");
+            server.restart();
+            enable_auth(&client(&server), password).await;
+            for _ in 0..2 {
+                backups.once(&server, &[flags, &["--user", &format!("root:{password}")]].concat()).await;
+            }
+            assert_eq!(backups.spans().await.len(), series);
+        }
+        let restored = backups.restore(&[]).await.expect("restored");
+        ask(&restored, "user list --user root:new").await.expect("the new password");
+    }
+}
+
+#[test]
+fn a_rebuilt_cluster_is_restored_with_its_own_passwords() {
+    runtime().block_on(rebuilt_cluster_has_its_own_passwords(&Program::daymark()));
+}
+
+#[test]
+fn a_rebuilt_etcd_is_restored_with_its_own_passwords() {
+    let Some(oracle) = etcd::oracle_or_skip("a_rebuilt_etcd_is_restored_with_its_own_passwords") else { return };
+    runtime().block_on(rebuilt_cluster_has_its_own_passwords(&oracle));
+}
+
+#[test]
+fn a_running_backup_notices_a_rebuild_with_other_users() {
+    let (backups, mut server) = start(&Program::daymark());
+    runtime().block_on(async {
+        ask(&server, "user add ann:old").await.expect("added");
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=300ms", "--endpoints", &server.endpoint()]));
+        recorder.says("saved the full backup", 1).await;
+        // It must not see the lower auth version of the empty cluster.
+        recorder.signal(Signal::STOP);
+        server.kill();
+        fs::remove_dir_all(server.data_dir().join("member")).expect("removed");
+        server.restart();
+        ask(&server, "user add bob:new").await.expect("added");
+        recorder.signal(Signal::CONT);
+        recorder.says("saved the full backup", 2).await;
+        assert!(recorder.said().contains("its users differ"), "{}", recorder.said());
+    });
+}
+
+#[test]
+fn damaged_files_are_reported_and_replaced() {
+    let empty: fn(&Path) = |file| fs::write(file, b"").expect("emptied");
+    let encrypted = &["--encrypt-to", PUBLIC_KEY][..];
+    for (flags, ending, place, harm) in [
+        (&[][..], "users", 1, empty),
+        (&[], "users", 1, damage),
+        (encrypted, "users", 1, damage),
+        (&[], "db", 0, empty),
+        (&[], "changes", 1, empty),
+    ] {
+        let (mut backups, server) = start(&Program::daymark());
+        backups.variables.push(("DAYMARK_BACKUP_IDENTITY", PRIVATE_KEY.to_owned()));
+        runtime().block_on(async {
+            for line in ["user add ann:secret", "put a 1", "user add bob:secret"] {
+                ask(&server, line).await.expect(line);
+                backups.once(&server, flags).await;
+            }
+            harm(&backups.files(ending)[place]);
+            let list = || daymark(&["backup", "list", "--from", &backups.place]);
+            let said = run(&mut list()).await.expect("listed");
+            assert!(said.contains("is damaged"), "{ending}: {said}");
+            backups.once(&server, flags).await;
+            let said = run(&mut list()).await.expect("listed");
+            assert!(!said.contains("is damaged"), "{ending}: {said}");
+            assert_eq!(users(&client(&backups.restore(&[]).await.expect("restored"))).await, ["ann", "bob"]);
+        });
+    }
+}
+
+#[test]
+fn the_metric_is_0_while_a_tenants_users_are_damaged() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        for line in ["tenant create blue --allow-unprotected", "user add ann:secret --tenant blue"] {
+            ask(&server, line).await.expect(line);
+        }
+        let port = ports::free();
+        let mut command = backups.command(&["run", "--every=300ms", "--endpoints", &server.endpoint()]);
+        let mut recorder = Running::start(command.arg(format!("--listen-metrics=127.0.0.1:{port}")));
+        let until_green = async || {
+            while !http_get(port, "/metrics").is_ok_and(|(_, text)| !text.trim_end().ends_with(" 0")) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), until_green()).await.expect("a first backup");
+        let list = |dir: &Path| fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+        for file in list(&Path::new(&backups.place).join("tenants")).flat_map(|tenant| list(&tenant)) {
+            if file.extension().is_some_and(|ending| ending == "users") {
+                damage(&file);
+            }
+        }
+        recorder.says("the newest state cannot be restored: tenant blue", 1).await;
+        timeout(Duration::from_secs(60), until_green()).await.expect("the users are saved again");
+    });
+}
+
+#[test]
+fn one_loss_does_not_hide_that_of_another_tenant() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        for name in ["blue", "red"] {
+            ask(&server, &format!("tenant create {name} --allow-unprotected")).await.expect("created");
+        }
+        backups.once(&server, &[]).await;
+        let places = fs::read_dir(Path::new(&backups.place).join("tenants")).expect("a directory");
+        let mut places = Vec::from_iter(places.map(|entry| entry.expect("an entry").path()));
+        places.sort();
+        // Nothing can be saved for blue, so every check fails.
+        fs::remove_dir_all(&places[0]).expect("removed");
+        fs::write(&places[0], b"").expect("written");
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=2s", "--endpoints", &server.endpoint()]));
+        client(&server).in_tenant("red").expect("a name").kv().put("a", "1").await.expect("put");
+        let is_saved = || {
+            fs::read_dir(&places[1])
+                .expect("a directory")
+                .flatten()
+                .any(|file| file.file_name().to_string_lossy().ends_with("-2.changes"))
+        };
+        while !is_saved() {
+            assert!(!recorder.has_ended(), "{}", recorder.said());
+            sleep(Duration::from_millis(50)).await;
+        }
+        fs::remove_dir_all(&places[1]).expect("removed");
+        // Unprompted, a tenant lists its files after 60 intervals.
+        let replaced = recorder.says("tenant red: saved the full backup", 1);
+        timeout(Duration::from_secs(90), replaced).await.expect("its loss is noticed");
+    });
+}
+
+#[test]
+fn routine_full_backups_do_not_hold_up_a_first_one() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        for number in 0..30 {
+            ask(&server, &format!("tenant create t{number} --allow-unprotected")).await.expect("created");
+        }
+        let flags = ["run", "--every=20ms", "--full-every=1ms", "--endpoints", &server.endpoint()];
+        Running::start(&mut backups.command(&flags)).says("tenant t29: saved the full backup", 1).await;
+    });
+}
+
+#[test]
+fn release_0_5_0_restores_no_earlier_users() {
+    let Some(released) = V0_5_0.program_or_skip("release_0_5_0_restores_no_earlier_users") else { return };
+    for (of_backup, of_restore, of_user) in
+        [("", "", ""), (" --tenant blue", "", " --tenant blue"), ("", " --tenant blue", " --tenant blue")]
+    {
+        let (backups, server) = start(&Program::daymark());
+        runtime().block_on(async {
+            let back_up = format!("backup run --once --to {}{of_backup}", backups.place);
+            let restore = async || {
+                let line = format!("backup restore --from {} --to-snapshot out.db{of_restore}", backups.place);
+                run(released.command().args(line.split(' ')).current_dir(backups.dir.path())).await
+            };
+            if !of_user.is_empty() {
+                ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
+            }
+            for line in
+                [&format!("user add ann:secret{of_user}"), &back_up, &format!("user delete ann{of_user}"), &back_up]
+            {
+                ask(&server, line).await.expect(line);
+            }
+            let said = restore().await.expect_err("it would bring the user back");
+            assert!(said.contains("use a later version of Daymark"), "{said}");
+            let listed = run(&mut backups.command(&["list", "-wjson"])).await.expect("listed");
+            assert!(!listed.contains('?'), "the placeholder is no tenant: {listed}");
+            ask(&server, &format!("{back_up} --full-every=1ms")).await.expect("saved");
+            restore().await.expect("the full backup has these users");
+        });
+    }
+}
+
+#[test]
+fn states_around_an_upgrade_from_0_5_0_are_restored() {
+    let Some(released) = V0_5_0.program_or_skip("states_around_an_upgrade_from_0_5_0_are_restored") else { return };
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        let each = async |line: &str| {
+            for line in [line, &format!("{line} --tenant blue")] {
+                ask(&server, line).await.expect(line);
+            }
+        };
+        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
+        each("user add ann:secret").await;
+        each("put a 2").await;
+        let line = format!("backup run --once --to {} --endpoints {}", backups.place, server.endpoint());
+        run(released.command().args(line.split(' '))).await.expect("saved");
+        // Only the next run confirms a time that is this far from the last one.
+        sleep(Duration::from_secs(6)).await;
+        let time = now_as_text();
+        backups.once(&server, &[]).await;
+        each("put a 3").await;
+        backups.once(&server, &[]).await;
+        for choice in [&["--time", &time][..], &["--revision", "2"], &["--revision", "3"], &[]] {
+            for tenant in [&[][..], &["--tenant", "blue"]] {
+                let verified = run(backups.command(&["verify"]).args(choice).args(tenant)).await;
+                verified.unwrap_or_else(|said| panic!("{choice:?} {tenant:?}: {said}"));
+            }
+        }
+        let restored = backups.restore(&["--time", &time]).await.expect("restored");
+        assert_eq!(users(&client(&restored)).await, ["ann"]);
+        assert_eq!(users(&client(&restored).in_tenant("blue").expect("a name")).await, ["ann"]);
     });
 }
 

@@ -6,11 +6,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use daymark_admin::Result;
-use daymark_admin::snapshot::{Checksum, EtcdFile};
 use daymark_state::apply::state::auth::StoredAuth;
 use daymark_storage::StorageError;
 use daymark_storage::disk::DiskFile;
+
+use crate::Result;
+use crate::snapshot::{Checksum, EtcdFile};
 
 /// The smallest page of bbolt. The first one has the size of all.
 const PAGE_BYTES_MIN: usize = 512;
