@@ -79,7 +79,7 @@ pub(super) fn decide(me: &Status, readiness: Readiness, others: &[Status]) -> St
         let supporters = others.iter().filter(|other| other.may_follow(me) && supports(other)).count();
         me.is_voter() && 2 * (supporters + 1) > me.voters.len()
     };
-    let candidates = others.iter().filter(|other| other.is_candidate() && me.may_follow(other));
+    let candidates = others.iter().filter(|other| other.is_candidate() && other.sees(me.id) && me.may_follow(other));
     let best = candidates.max_by_key(|candidate| candidate.rank());
     let follow = |candidate: Option<&Status>| candidate.map_or(Step::Wait, |candidate| Step::Pledge(candidate.id));
     match me.pledge {
@@ -240,6 +240,13 @@ mod tests {
         // Only member 0 can be reached.
         (0..30).for_each(|turn| model.step(turn % 3, &[0, 99, 99]));
         assert!((0..3).all(|member| model.status(member).pledge.is_none()));
+    }
+
+    #[test]
+    fn a_member_does_not_pledge_to_one_that_cannot_see_it() {
+        let mut model = Model::new(&[1, 1, 1], None);
+        (0..30).for_each(|turn| model.step(turn % 3, &[99, 0, 0]));
+        assert_eq!((model.source, model.status(0).pledge), (Some(2), None));
     }
 
     #[test]

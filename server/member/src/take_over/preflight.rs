@@ -138,10 +138,9 @@ impl Preflight<'_> {
         let tls = self.peer_tls(scratch)?;
         let dialer = Dialer::once(self.config, tls.as_deref());
         let voters = self.data.members.voters();
-        let probes = voters
-            .iter()
-            .filter(|_| voters.len() > 1)
-            .map(async |(id, urls)| (*id, self.probe(dialer, *id, urls).await));
+        let is_alone = voters.keys().eq([&self.data.log.identity.member_id]);
+        let probes =
+            voters.iter().filter(|_| !is_alone).map(async |(id, urls)| (*id, self.probe(dialer, *id, urls).await));
         let mut peers: BTreeMap<_, _> = runtime.block_on(join_all(probes)).into_iter().collect();
         if peers.values().any(|peer| matches!(peer, Peer::Finished)) {
             return Ok("other members have finished their take-over, and this one will fetch their state".into());

@@ -1,11 +1,12 @@
 //! `daymark check --from-etcd`: takes the flags and variables from a running etcd, or from the manifest of its static Pod.
 //! etcd may run in a container, so its paths are translated into those that name the same files here.
 
-use std::ffi::OsString;
+use std::ffi::{CStr, CString, OsString};
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+use std::ptr::null;
 
 use daymark_member::config::flags::RawSettings;
 use daymark_member::config::{file, table};
@@ -29,7 +30,7 @@ pub struct Mounts(Vec<(PathBuf, PathBuf)>);
 
 impl EtcdSettings {
     /// `source` is the ID of a process, the path of a manifest, or empty for the only etcd on this machine. For a process,
-    /// this thread enters its working directory and its network.
+    /// this thread enters its working directory and its network, and resolves names as it does.
     pub fn find(source: &str) -> Result<Self, String> {
         match source.parse() {
             Ok(pid) => Self::of_process(pid),
@@ -66,6 +67,9 @@ impl EtcdSettings {
             let network = File::open(process.join("ns/net")).map_err(failed)?;
             let entered = move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network));
             entered.map_err(|error| failed(error.into()))?;
+        }
+        if has_own_root {
+            resolve_names_as(&root).map_err(|error| format!("cannot resolve names as process {pid} does: {error}"))?;
         }
         std::env::set_current_dir(process.join("cwd")).map_err(failed)?;
         Ok(Self {
@@ -146,6 +150,32 @@ impl Mounts {
         }
         Ok(())
     }
+}
+
+/// Makes the resolver of this thread, and of those that it starts, read the files below `root`. The C library has no
+/// setting for that, so copies are mounted over the originals, in a new namespace that no other process sees.
+fn resolve_names_as(root: &Path) -> std::io::Result<()> {
+    let checked = |result| if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) };
+    let mount = |source: &CStr, target: &CStr, flags| {
+        // SAFETY: both paths are C strings, and these kinds of mount take neither a type nor options.
+        checked(unsafe { libc::mount(source.as_ptr(), target.as_ptr(), null(), flags, null()) })
+    };
+    for name in ["etc/hosts", "etc/resolv.conf"] {
+        let own = Path::new("/").join(name);
+        let (Ok(theirs), Ok(ours)) = (fs::read(root.join(name)), fs::read(&own)) else { continue };
+        if theirs == ours {
+            continue;
+        }
+        // A file cannot be mounted from another namespace.
+        let copy = tempfile::NamedTempFile::new()?;
+        fs::write(&copy, theirs)?;
+        // SAFETY: takes no pointers, and leaves the table of file descriptors shared.
+        checked(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
+        mount(c"none", c"/", libc::MS_REC | libc::MS_SLAVE)?;
+        let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
+        mount(&text(copy.path())?, &text(&own)?, libc::MS_BIND)?;
+    }
+    Ok(())
 }
 
 fn is_etcd(program: &Path) -> bool {
