@@ -346,7 +346,7 @@ def switches(side: Side) -> None:
         before = sum(member.context_switches() for member in cluster)
         run(["perf", "stat", "-e", "raw_syscalls:sys_enter", "-x,", "-o", counted.name,
              "-p", ",".join(str(member.running().pid) for member in cluster), "--",
-             side.options.daymark, "bench", "updates", *map(str, CONTROL_PLANE), "--rate", "1000", "--total", str(total),
+             side.options.daymark, "bench", "updates", "--disposable", *map(str, CONTROL_PLANE), "--rate", "1000", "--total", str(total),
              "--endpoints", ",".join(member.address() for member in cluster)])
         switched = sum(member.context_switches() for member in cluster) - before
         calls = re.search(r"^(\d+),", counted.read(), re.MULTILINE)

@@ -48,7 +48,7 @@ BOUNDS: dict[str, dict[str, tuple[float, float]]] = {
 def updates(daymark: str, at: Server, *flags: object) -> Report:
     """Guarded updates of objects of 512 bytes with one watcher. The report has the CPU of `at`."""
     with tempfile.NamedTemporaryFile(suffix=".json") as out:
-        run([daymark, "bench", "updates", "--val-size=512", "--watchers=1", "--objects=1000", "--call-timeout=30", "--json", out.name,
+        run([daymark, "bench", "updates", "--disposable", "--val-size=512", "--watchers=1", "--objects=1000", "--call-timeout=30", "--json", out.name,
              "--endpoints", at.client_url(), "--pid", str(at.running().pid), *map(str, flags)])
         report: Report = json.load(out)
         return report

@@ -121,7 +121,8 @@ def window(options: argparse.Namespace, load: Load, running: Cluster) -> None:
         if "Error distribution" in report:
             sys.exit(f"etcd's benchmark failed:\n{report}")
     else:
-        run_bounded(in_order(Priority.LONE_CLIENT, [options.daymark, "bench", *arguments]))
+        # Otherwise the survey of the store would be counted, too.
+        run_bounded(in_order(Priority.LONE_CLIENT, [options.daymark, "bench", *arguments, "--disposable"]))
 
 
 def timer_rates(load: Load, running: Cluster) -> dict[str, float]:
@@ -150,7 +151,7 @@ def measure(options: argparse.Namespace, load: Load, kind: type[Member]) -> dict
     load = load._replace(requests=load.requests * SCALES[kind])
     with cluster(kind, load.members, options.daymark) as running:
         if load.before:
-            writer = [options.daymark, "bench", *load.before.split(), "--endpoints", running.leader.address()]
+            writer = [options.daymark, "bench", *load.before.split(), "--disposable", "--endpoints", running.leader.address()]
             run_bounded(in_order(Priority.BUSY_CLIENT, writer))
         window(options, load, running)
         readings = [Reading.of(running)]

@@ -273,7 +273,7 @@ class Cluster:
 def bench(options: argparse.Namespace, members: Sequence[Server], *load: object) -> Report:
     """Loads all members of a cluster with `daymark bench`. Returns the report."""
     with tempfile.NamedTemporaryFile(suffix=".json") as out:
-        run([options.daymark, "bench", *map(str, load), "--json", out.name,
+        run([options.daymark, "bench", *map(str, load), "--disposable", "--json", out.name,
              "--endpoints", ",".join(member.client_url() for member in members),
              "--pid", ",".join(str(member.running().pid) for member in members)])
         return json.load(out)

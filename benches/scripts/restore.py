@@ -54,7 +54,7 @@ def prepare(options: argparse.Namespace, root: str) -> dict[str, str]:
     try:
         server.start()
         endpoints = f"--endpoints={server.address()}"
-        put = [options.daymark, "bench", "put", endpoints, "--clients=100", f"--val-size={VALUE_BYTES}"]
+        put = [options.daymark, "bench", "put", endpoints, "--disposable", "--clients=100", f"--val-size={VALUE_BYTES}"]
         run([*put, f"--total={keys}"])
         for name, flags in zip(PLACES, ([], ["--encrypt-to", public_key]), strict=True):
             place = os.path.join(root, name)

@@ -4,7 +4,8 @@
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use anyhow::{Result, bail};
+use clap::{Args, Subcommand, builder::ArgPredicate};
 use serde::Serialize;
 
 use crate::loads::{
@@ -12,6 +13,13 @@ use crate::loads::{
     watch_resume,
 };
 pub use crate::target::Target;
+use crate::{
+    report::Report,
+    store::{Growth, Scope, Store},
+};
+
+/// The number of operations without --total and --duration.
+pub(crate) const DEFAULT_TOTAL: u64 = 10_000;
 
 /// `daymark bench`: load a server and report throughput, latency and the server's cost per operation.
 #[derive(Args, Clone, Debug)]
@@ -78,6 +86,47 @@ impl Command {
             Self::Floor(_) | Self::Report(_) => return None,
         })
     }
+
+    /// What the load adds to the store; `None` if it only reads.
+    fn growth(&self) -> Option<Growth> {
+        Some(match self {
+            Self::Kubernetes(args) => args.growth(),
+            Self::Put(args) => args.growth(),
+            Self::TxnPut(args) => args.growth(),
+            Self::TxnMixed(args) => args.growth(),
+            Self::Stm(args) => args.growth(),
+            Self::Updates(args) => args.growth(),
+            Self::LeaseGrant(args) => args.growth(),
+            Self::LeaseKeepalive(args) => args.growth(),
+            Self::WatchGet(args) => args.growth(),
+            Self::WatchLatency(args) => args.growth(),
+            Self::WatchResume(args) => args.growth(),
+            Self::Watch(args) => args.growth(),
+            Self::Range(_) | Self::WatchProgress(_) | Self::Floor(_) | Self::Report(_) => return None,
+        })
+    }
+
+    /// Runs the load within the scope that its flags have.
+    fn measure(&self) -> Result<Report> {
+        let report = match self {
+            Self::Kubernetes(args) => kubernetes::run(args),
+            Self::Put(args) => put::run(args),
+            Self::Range(args) => range::run(args),
+            Self::TxnPut(args) => txn_put::run(args),
+            Self::TxnMixed(args) => txn_mixed::run(args),
+            Self::Stm(args) => stm::run(args),
+            Self::Updates(args) => updates::run(args),
+            Self::LeaseGrant(args) => lease::grant(args),
+            Self::LeaseKeepalive(args) => lease::keepalive(args),
+            Self::WatchGet(args) => watch_get::run(args),
+            Self::WatchLatency(args) => watch_latency::run(args),
+            Self::WatchProgress(args) => watch_progress::run(args),
+            Self::WatchResume(args) => watch_resume::run(args),
+            Self::Watch(args) => watch::run(args),
+            Self::Floor(_) | Self::Report(_) => bail!("this command is not a load"),
+        };
+        report.map(Report::judged)
+    }
 }
 
 /// The flags that `bench floor` had.
@@ -112,14 +161,18 @@ pub struct CommonArgs {
     /// [`run`] fills this in.
     #[arg(skip)]
     pub target: Target,
+    /// [`run`] fills this in.
+    #[arg(skip)]
+    pub(crate) scope: Scope,
     /// Number of HTTP/2 connections.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub conns: u32,
-    /// Number of clients, spread over the connections. Each sends one operation at a time.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Number of clients, spread over the connections. Each sends one operation at a time. With --rate, the default is 100.
+    #[arg(long, default_value_t = 1, default_value_ifs([("rate", ArgPredicate::from("0"), "1"), ("rate", ArgPredicate::IsPresent, "100")]),
+          value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: u32,
-    /// Number of operations; 0: as many as fit into --duration.
-    #[arg(long, default_value_t = 10_000)]
+    /// Number of operations; 0, which is the default with --duration: as many as fit into that time.
+    #[arg(long, default_value_t = DEFAULT_TOTAL, default_value_if("duration", ArgPredicate::IsPresent, "0"))]
     pub total: u64,
     /// Stop after this many seconds even if operations are left.
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
@@ -137,7 +190,7 @@ pub struct CommonArgs {
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Process ids of the servers, separated by commas, if they run on this machine. Adds their CPU time, memory, disk
-    /// writes and context switches to the report.
+    /// traffic and context switches to the report.
     #[arg(long, value_delimiter = ',')]
     pub pid: Vec<u32>,
     /// Also write the report, with the throughput of every second, as JSON into this file.
@@ -146,8 +199,21 @@ pub struct CommonArgs {
     /// Exit with success even if operations failed. The report counts them in any case.
     #[arg(long)]
     pub allow_errors: bool,
-    /// Deadline of each unary call, in seconds. Real clients send the remaining time, so that HTTP/2 cannot compress
-    /// this header; so does this one.
+    /// Exit with 1 if the verdict is negative: an operation failed, --rate was missed, or a p99 exceeds its limit.
+    #[arg(long)]
+    pub check: bool,
+    /// The highest p99 latency of operations that passes. The default for `kubernetes` is 0.1, except at full speed.
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    pub max_p99: Option<Duration>,
+    /// The same for watch events. The default for `kubernetes` is 1, except at full speed.
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    pub max_event_p99: Option<Duration>,
+    /// The store holds nothing of value: do not look for other keys. The load may then write anywhere, compact, and
+    /// exhaust the quota.
+    #[arg(long)]
+    pub disposable: bool,
+    /// Deadline of each unary call, in seconds. A later response counts as a failure. Real clients send the remaining
+    /// time, so that HTTP/2 cannot compress this header; so does this one.
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub call_timeout: Option<Duration>,
     /// Give up when no operation has been answered for this many seconds.
@@ -173,39 +239,31 @@ pub struct KeyArgs {
 /// Runs the sub-command that `args` selects against `target`, and prints its report.
 ///
 /// # Errors
-/// Bad flags, no connection, a server that stopped answering, or failed operations without --allow-errors.
-pub fn run(args: &BenchArgs, target: Target) -> anyhow::Result<()> {
+/// Bad flags, no connection, a load that would harm the store, or a run that has failed or ended early.
+pub fn run(args: &BenchArgs, target: Target) -> Result<()> {
     let mut command = args.command.clone();
-    if let Some(common) = command.common() {
-        common.target = target;
-    }
-    match &command {
-        Command::Kubernetes(args) => kubernetes::run(args),
-        Command::Put(args) => put::run(args),
-        Command::Range(args) => range::run(args),
-        Command::TxnPut(args) => txn_put::run(args),
-        Command::TxnMixed(args) => txn_mixed::run(args),
-        Command::Stm(args) => stm::run(args),
-        Command::Updates(args) => updates::run(args),
-        Command::LeaseGrant(args) => lease::grant(args),
-        Command::LeaseKeepalive(args) => lease::keepalive(args),
-        Command::WatchGet(args) => watch_get::run(args),
-        Command::WatchLatency(args) => watch_latency::run(args),
-        Command::WatchProgress(args) => watch_progress::run(args),
-        Command::WatchResume(args) => watch_resume::run(args),
-        Command::Watch(args) => watch::run(args),
-        Command::Floor(_) => {
-            eprintln!(
-                "warning: this command has no effect; in a clone of Daymark, run \
-                 `cargo run --release --example floor -p daymark-benches -- --help`"
-            );
-            Ok(())
+    let growth = command.growth();
+    let Some(common) = command.common() else {
+        let instead = match command {
+            Command::Floor(_) => {
+                "in a clone of Daymark, run `cargo run --release --example floor -p daymark-benches -- --help`"
+            }
+            _ => "benches/scripts/compare.py compares Daymark with etcd",
+        };
+        eprintln!("warning: this command has no effect; {instead}");
+        return Ok(());
+    };
+    common.target = target;
+    let mut product = None;
+    if !common.disposable {
+        let store = Store::survey(common)?;
+        if let Some(growth) = growth {
+            common.scope = store.admit(common, growth)?;
         }
-        Command::Report(_) => {
-            eprintln!("warning: this command has no effect; benches/scripts/compare.py compares Daymark with etcd");
-            Ok(())
-        }
+        product = store.product;
     }
+    let common = common.clone();
+    Report { product, ..command.measure()? }.publish(&common)
 }
 
 /// Parses the value of a flag as a number of seconds, which may have a fraction and must be greater than 0.

@@ -8,7 +8,7 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc,
     },
@@ -27,11 +27,12 @@ use tokio::{
 use crate::{
     cli::CommonArgs,
     grpc::{CallError, Client, Connection},
+    interrupt,
     pacing::{Schedule, Timer},
     proc::Sample,
     progress::{PERIOD, Progress},
     recorder::Recorder,
-    report::Cost,
+    report::{Cost, Meter},
     target,
 };
 
@@ -130,12 +131,16 @@ pub struct Outcome {
     pub cost: Cost,
     /// The resource usage of the servers at the end of each second; empty without `--pid`.
     pub samples: Vec<Sample>,
+    /// Why the run has ended early.
+    pub stopped: Option<String>,
 }
 
 /// What all clients share.
 struct Run {
     load: Arc<dyn AnyLoad>,
     total: u64,
+    /// The operations that fit into the quota.
+    ops_max: u64,
     deadline: Option<Duration>,
     /// In open loop: releases operations when they are due.
     pace: Option<Pace>,
@@ -147,6 +152,9 @@ struct Run {
     ended: AtomicU64,
     /// Operations that the server has answered, with success or an error. If this stops growing, the run is aborted.
     answered: AtomicU64,
+    /// Why no further operation may begin.
+    stopped: OnceLock<String>,
+    /// Whether the operations that are under way are abandoned, too.
     given_up: AtomicBool,
 }
 
@@ -166,7 +174,7 @@ struct LoadClient {
 }
 
 /// Connects the clients, and runs `load` until `--total` or `--duration` is reached, the load ends the run, or the
-/// servers stall. Failed operations are counted in the outcome; they do not make this function fail.
+/// servers stall. Failed operations and an early end are noted in the outcome; they do not make this function fail.
 pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
     ensure!(args.total > 0 || args.duration.is_some(), "--total 0 needs --duration");
     ensure!(args.rate >= 0.0 && args.rate.is_finite(), "--rate must not be negative");
@@ -176,14 +184,15 @@ pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
     );
     let threads = (0..args.threads).map(|thread| {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let clients = runtime.block_on(open_clients(args, thread, &load))?;
+        let clients = runtime.block_on(interrupt::or_fail(open_clients(args, thread, &load)))?;
         Ok((runtime, clients))
     });
     let threads = threads.collect::<Result<Vec<_>>>()?;
-    let cost = Cost::before(&args.pid)?;
+    let mut meter = Meter::start(&args.pid)?;
     let run = Arc::new(Run {
         load: load.clone(),
         total: if args.total == 0 { u64::MAX } else { args.total },
+        ops_max: args.scope.ops_max.unwrap_or(u64::MAX),
         deadline: args.duration,
         pace: (args.rate > 0.0).then(|| Pace::new(args.rate)),
         start: Instant::now(),
@@ -191,6 +200,7 @@ pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
         next: AtomicU64::new(0),
         ended: AtomicU64::new(0),
         answered: AtomicU64::new(0),
+        stopped: OnceLock::new(),
         given_up: AtomicBool::new(false),
     });
     // The threads wait until this is unlocked, because the context switches of an ended thread cannot be counted.
@@ -208,17 +218,18 @@ pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
     }
     // Now only the threads have a sender. If one panics, the channel closes before all of them have reported.
     drop(done);
-    let samples = watch_over(args, &run, &are_done)?;
+    let samples = watch_over(args, &run, &mut meter, &are_done)?;
     let elapsed = run.start.elapsed();
     let mut recorder = std::mem::replace(&mut *run.recorder.lock().expect("no client panicked"), Recorder::new());
     run.count_waiting(&mut recorder, elapsed);
     load.settle();
-    if run.given_up.load(Ordering::Relaxed) {
+    if run.given_up.load(Ordering::Relaxed) && run.stopped.get().is_none() {
         recorder.fail(format!("given up: nothing was answered for {:?}", args.stall_timeout));
     }
-    let cost = cost.after(recorder.succeeded)?;
+    run.read_servers(&mut meter);
+    let cost = meter.finish(recorder.succeeded)?;
     drop(stay);
-    Ok(Outcome { recorder, start: run.start, elapsed, cost, samples })
+    Ok(Outcome { recorder, start: run.start, elapsed, cost, samples, stopped: run.stopped.get().cloned() })
 }
 
 /// Opens the connections of one thread, and then all its clients at once.
@@ -253,11 +264,17 @@ fn share(all: u32, threads: u32, number: u32) -> impl Iterator<Item = u32> {
 }
 
 /// Draws the progress bar and samples the servers each second until all threads have ended. Aborts the run when the
-/// servers have answered nothing for the stall timeout.
-fn watch_over(args: &CommonArgs, run: &Run, done: &mpsc::Receiver<Result<()>>) -> Result<Vec<Sample>> {
+/// servers have answered nothing for the stall timeout, or soon after it was stopped.
+fn watch_over(
+    args: &CommonArgs,
+    run: &Run,
+    meter: &mut Meter,
+    done: &mpsc::Receiver<Result<()>>,
+) -> Result<Vec<Sample>> {
     let mut progress = Progress::new(args.total);
     let (mut threads, mut samples) = (args.threads, Vec::new());
     let (mut answered_last, mut since) = (0, Instant::now());
+    let mut stopped_at = None;
     while threads > 0 {
         match done.recv_timeout(PERIOD) {
             Ok(outcome) => {
@@ -269,7 +286,13 @@ fn watch_over(args: &CommonArgs, run: &Run, done: &mpsc::Receiver<Result<()>>) -
         }
         progress.update(run.ended.load(Ordering::Relaxed));
         if !args.pid.is_empty() && run.start.elapsed().as_secs() > samples.len() as u64 {
-            samples.push(Sample::take(&args.pid, run.start.elapsed())?);
+            samples.extend(run.read_servers(meter));
+        }
+        if interrupt::is_requested() {
+            run.stop("the run was interrupted");
+        }
+        if run.stopped.get().is_some() && stopped_at.get_or_insert_with(Instant::now).elapsed() > interrupt::GRACE {
+            run.given_up.store(true, Ordering::Relaxed);
         }
         let answered = run.answered.load(Ordering::Relaxed);
         if answered != answered_last {
@@ -284,6 +307,16 @@ fn watch_over(args: &CommonArgs, run: &Run, done: &mpsc::Receiver<Result<()>>) -
 }
 
 impl Run {
+    fn stop(&self, why: &str) {
+        self.stopped.get_or_init(|| why.to_owned());
+    }
+
+    /// Samples the servers, and stops the run if one has ended.
+    fn read_servers(&self, meter: &mut Meter) -> Option<Sample> {
+        let servers = meter.read_servers().map_err(|pid| self.stop(&format!("process {pid} has ended")));
+        Some(Sample::sum(servers.ok()?, self.start.elapsed()))
+    }
+
     /// Runs the clients of one thread until all of them have ended or the run is aborted.
     fn drive(self: &Arc<Self>, runtime: &Runtime, clients: Vec<LoadClient>, paces: bool) -> Result<()> {
         runtime.block_on(async {
@@ -329,11 +362,15 @@ impl Run {
             if op >= self.total {
                 return;
             }
+            if op >= self.ops_max {
+                return self.stop("more operations might exhaust the quota of a store that has other keys");
+            }
             let before = client.client.received_bytes;
             let outcome = client.worker.perform(&mut client.client, op).await;
             now = self.start.elapsed();
             let broken = matches!(outcome, Err(CallError::Broken(_) | CallError::Unprocessed { .. }));
-            self.answered.fetch_add(u64::from(!broken), Ordering::Relaxed);
+            let is_answered = !broken && !matches!(outcome, Err(CallError::TimedOut));
+            self.answered.fetch_add(is_answered.into(), Ordering::Relaxed);
             self.record(outcome, client.client.received_bytes - before, due, now);
             if broken {
                 if let Err(error) = self.reopen(&mut client).await {
@@ -373,6 +410,7 @@ impl Run {
     fn is_over(&self, elapsed: Duration) -> bool {
         self.next.load(Ordering::Relaxed) >= self.total
             || self.deadline.is_some_and(|deadline| elapsed >= deadline)
+            || self.stopped.get().is_some()
             || self.load.is_over()
     }
 
@@ -394,8 +432,10 @@ impl Run {
     /// Counts the operations that were due but had not begun when the run ended, because they may have waited longest.
     /// The run ended at its deadline or after `elapsed`.
     fn count_waiting(&self, recorder: &mut Recorder, elapsed: Duration) {
-        // If the load has ended the run by itself, no operation is missing.
-        let Some(pace) = self.pace.as_ref().filter(|_| !self.load.is_over()) else { return };
+        // If the run was ended on purpose, no operation is missing.
+        let Some(pace) = self.pace.as_ref().filter(|_| !self.load.is_over() && self.stopped.get().is_none()) else {
+            return;
+        };
         let end = self.deadline.map_or(elapsed, |deadline| deadline.min(elapsed));
         let left = self.total.saturating_sub(self.next.load(Ordering::Relaxed));
         let waiting = (pace.begun.load(Ordering::Relaxed)..).map(|op| pace.schedule.due(op));

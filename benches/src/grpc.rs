@@ -12,12 +12,13 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::{Buf, Bytes, BytesMut};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::dial::{Dialer, Stream};
+use daymark_core::error::Error as ServerError;
 use h2::{Reason, RecvStream, SendStream, client};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use percent_encoding::percent_decode;
@@ -37,6 +38,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// The most attempts of a call that the server refuses to process.
 const ATTEMPTS_MAX: u32 = 10;
+/// How long a call stays open after its deadline. The server's own error then arrives, which says more than a timeout.
+const LATE_ERROR_WAIT: Duration = Duration::from_millis(100);
 
 /// Bytes before each gRPC message: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -70,12 +73,15 @@ macro_rules! calls {
 calls! {
     AuthenticateRequest -> AuthenticateResponse: "/etcdserverpb.Auth/Authenticate";
     CompactionRequest -> CompactionResponse: "/etcdserverpb.KV/Compact";
+    DeleteRangeRequest -> DeleteRangeResponse: "/etcdserverpb.KV/DeleteRange";
     PutRequest -> PutResponse: "/etcdserverpb.KV/Put";
     RangeRequest -> RangeResponse: "/etcdserverpb.KV/Range";
     TxnRequest -> TxnResponse: "/etcdserverpb.KV/Txn";
     WatchRequest -> WatchResponse: "/etcdserverpb.Watch/Watch";
     LeaseGrantRequest -> LeaseGrantResponse: "/etcdserverpb.Lease/LeaseGrant";
     LeaseKeepAliveRequest -> LeaseKeepAliveResponse: "/etcdserverpb.Lease/LeaseKeepAlive";
+    LeaseRevokeRequest -> LeaseRevokeResponse: "/etcdserverpb.Lease/LeaseRevoke";
+    StatusRequest -> StatusResponse: "/etcdserverpb.Maintenance/Status";
 }
 
 /// Why a call failed.
@@ -93,6 +99,17 @@ pub enum CallError {
     },
     /// The response is not what the protocol or the load expects.
     Protocol(&'static str),
+    /// The response has come after the deadline.
+    Late,
+    /// No response has come.
+    TimedOut,
+}
+
+impl CallError {
+    /// Whether the server has answered with this error.
+    pub fn is(&self, error: &ServerError) -> bool {
+        matches!(self, Self::Status { message, .. } if ServerError::of_text(message).as_ref() == Some(error))
+    }
 }
 
 impl std::fmt::Display for CallError {
@@ -103,6 +120,7 @@ impl std::fmt::Display for CallError {
             Self::Unprocessed { leaves: true } => f.write_str("the server sent GOAWAY"),
             Self::Unprocessed { leaves: false } => f.write_str("the server refuses the stream"),
             Self::Protocol(what) => write!(f, "protocol: {what}"),
+            Self::Late | Self::TimedOut => f.write_str("no response within the deadline"),
         }
     }
 }
@@ -162,8 +180,8 @@ impl Connection {
         Ok(Arc::new(Self { dialer, headers, window_bytes, current }))
     }
 
-    /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`;
-    /// only the server enforces it.
+    /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`,
+    /// and fail if the response takes longer.
     pub async fn client(self: &Arc<Self>, timeout: Option<Duration>) -> Client {
         let sender = self.current.lock().await.clone();
         Client { connection: self.clone(), sender, heads: HashMap::new(), timeout, received_bytes: 0 }
@@ -214,6 +232,8 @@ async fn connect(dialer: &Dialer, window_bytes: u32) -> Result<client::SendReque
             .initial_window_size(window_bytes)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .enable_push(false)
+            // Each late response to a call that was given up would count.
+            .max_local_error_reset_streams(None)
             .handshake(OneBuffer(socket))
             .await?;
         // If it fails, every call that is under way gets the error.
@@ -239,21 +259,33 @@ impl Client {
     /// Makes a unary call, and returns its response. The request is sent again only if the server reports that it has
     /// not processed it.
     pub async fn call<C: Call>(&mut self, request: &C) -> Result<C::Response, CallError> {
-        let framed = frame(request);
+        let (begun, timeout) = (Instant::now(), self.timeout);
+        let attempts = self.attempts(C::PATH, frame(request));
+        let message = match timeout {
+            None => attempts.await?,
+            Some(timeout) => match time::timeout(timeout.saturating_add(LATE_ERROR_WAIT), attempts).await {
+                Ok(Ok(_)) if begun.elapsed() > timeout => return Err(CallError::Late),
+                Ok(outcome) => outcome?,
+                Err(_) => return Err(CallError::TimedOut),
+            },
+        };
+        self.received_bytes += message.len() as u64;
+        decode::<C>(message)
+    }
+
+    async fn attempts(&mut self, path: &'static str, framed: Bytes) -> Result<Bytes, CallError> {
         let mut attempts = 1;
-        let message = loop {
-            match self.unary(C::PATH, framed.clone()).await {
+        loop {
+            match self.unary(path, framed.clone()).await {
                 Err(CallError::Unprocessed { leaves }) if attempts < ATTEMPTS_MAX => {
                     attempts += 1;
                     if leaves {
                         self.reconnect().await?;
                     }
                 }
-                outcome => break outcome?,
+                outcome => return outcome,
             }
-        };
-        self.received_bytes += message.len() as u64;
-        decode::<C>(message)
+        }
     }
 
     async fn unary(&mut self, path: &'static str, framed: Bytes) -> Result<Bytes, CallError> {

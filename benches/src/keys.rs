@@ -13,6 +13,8 @@ const VALUE_POOL_BYTES: usize = 1 << 20;
 /// a run may use.
 #[derive(Clone, Debug)]
 pub struct Keys {
+    /// What each key begins with, in addition to its `size` bytes.
+    prefix: Bytes,
     seed: u64,
     size: usize,
     /// Number of different keys; 0: a new one for every operation.
@@ -22,7 +24,18 @@ pub struct Keys {
 
 impl Keys {
     pub fn new(args: &KeyArgs, seed: u64) -> Self {
-        Self { seed, size: args.key_size as usize, space: args.key_space_size, sequential: args.sequential_keys }
+        Self {
+            prefix: Bytes::new(),
+            seed,
+            size: args.key_size as usize,
+            space: args.key_space_size,
+            sequential: args.sequential_keys,
+        }
+    }
+
+    /// The same keys with `prefix` before each.
+    pub fn under(self, prefix: &str) -> Self {
+        Self { prefix: Bytes::copy_from_slice(prefix.as_bytes()), ..self }
     }
 
     /// The key that operation number `op` uses.
@@ -45,6 +58,11 @@ impl Keys {
     /// Key number `index` of the key space. Different numbers give different keys, provided that the key size is large
     /// enough.
     pub fn at(&self, index: u64) -> Bytes {
+        let key = self.without_prefix(index);
+        if self.prefix.is_empty() { key } else { [&self.prefix[..], &key[..]].concat().into() }
+    }
+
+    fn without_prefix(&self, index: u64) -> Bytes {
         if self.sequential {
             return fit(&index.to_be_bytes(), self.size);
         }

@@ -3,12 +3,13 @@
 //! reports its own cost, too.
 //!
 //! The `daymark` program calls [`cli::run`]. Each sub-command in `loads` defines an operation, `driver` runs that
-//! operation many times, and `report` prints the results.
+//! operation many times, and `report` prints the results. `store` protects a store that is in use.
 
 pub mod cli;
 mod driver;
 mod grpc;
 mod guarded;
+pub mod interrupt;
 mod keys;
 mod loads;
 pub mod pacing;
@@ -16,5 +17,7 @@ mod proc;
 mod progress;
 mod recorder;
 mod report;
+mod store;
 mod target;
+mod verdict;
 mod watchers;

@@ -1,7 +1,7 @@
-//! Reads the CPU time, memory and disk writes of a process from Linux's `/proc`. A benchmark reads the [`Usage`] of the
+//! Reads the CPU time, memory and disk traffic of a process from Linux's `/proc`. A benchmark reads the [`Usage`] of the
 //! servers (`--pid`) and of itself before and after a run, and takes a [`Sample`] of the servers each second.
 
-use std::{fs, time::Duration};
+use std::{collections::HashMap, fs, time::Duration};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
@@ -22,6 +22,8 @@ pub struct Usage {
     pub resident_bytes_peak: u64,
     /// Bytes that the process wrote to disk; 0 if there is no permission to read this.
     pub written_bytes: u64,
+    /// Bytes that it read from disk, and not from the page cache.
+    pub read_bytes: u64,
     /// How often a thread gave up its processor to wait. Threads that have ended are not included.
     pub voluntary_switches: u64,
 }
@@ -52,6 +54,7 @@ impl Usage {
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
             written_bytes: number(&io, "write_bytes").unwrap_or(0),
+            read_bytes: number(&io, "read_bytes").unwrap_or(0),
             user_seconds,
             system_seconds,
             resident_bytes: number(&status, "VmRSS").context("no VmRSS")? * 1024,
@@ -79,17 +82,29 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Reads and sums the usage of the processes `pids`. `at` is the time since the start of the run.
-    pub fn take(pids: &[u32], at: Duration) -> Result<Self> {
+    /// Sums the usage of the servers. `at` is the time since the start of the run.
+    pub fn sum(servers: &[Usage], at: Duration) -> Self {
         let mut sample = Self { at_seconds: at.as_secs_f64(), ..Self::default() };
-        for &pid in pids {
-            let usage = Usage::of(pid)?;
+        for usage in servers {
             sample.cpu_seconds += usage.cpu_seconds();
             sample.resident_bytes += usage.resident_bytes;
             sample.written_bytes += usage.written_bytes;
         }
-        Ok(sample)
+        sample
     }
+}
+
+/// For each thread of this process that sends a load or receives events: the seconds in which it was running or waiting
+/// for a core. The rest of the time it has waited for the servers.
+pub fn busy_seconds_by_thread() -> HashMap<u32, f64> {
+    let busy_seconds = |thread: fs::DirEntry| {
+        let name = fs::read_to_string(thread.path().join("comm")).ok()?;
+        let times = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        let nanos: u64 = times.split(' ').take(2).filter_map(|nanos| nanos.parse::<u64>().ok()).sum();
+        let is_of_load = name.starts_with("load") || name.starts_with("watchers");
+        is_of_load.then_some((thread.file_name().to_str()?.parse().ok()?, nanos as f64 / 1e9))
+    };
+    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(busy_seconds).collect()
 }
 
 /// User and system time in a line of /proc/PID/stat. The command in it may hold spaces and parentheses.

@@ -2,7 +2,13 @@
 //! it as text and, with `--json`, as a file. The names of the fields are the keys in that file. The report includes the
 //! resource use ([`Cost`]) of the servers and of the load generator, which it calls the harness.
 
-use std::{collections::BTreeMap, fmt::Write as _, fs, time::SystemTime};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt::Write as _,
+    fs,
+    io::{self, Write as _},
+    time::{Duration, Instant, SystemTime},
+};
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
@@ -11,18 +17,25 @@ use serde_json::Value;
 use crate::{
     cli::CommonArgs,
     driver::Outcome,
-    proc::{Sample, Usage},
+    proc::{self, Sample, Usage},
     recorder::{KindLatency, Latency},
+    store::Product,
     target::{self, Member},
+    verdict::Verdict,
 };
 
-/// The CPU time, memory and disk writes that a run has cost.
+/// A thread of the load generator that is busy for this share of a run limits the results.
+const BUSY_SHARE_MAX: f64 = 0.9;
+
+/// The CPU time, memory and disk traffic that a run has cost.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Cost {
     /// One entry for each process of `--pid`.
     pub servers: Vec<ProcessCost>,
     /// The cost of the load generator itself.
     pub harness: ProcessCost,
+    /// The share of the time in which its busiest thread was running or waiting for a core.
+    pub harness_busy_share: f64,
 }
 
 /// The resources that one process has used during a run.
@@ -38,16 +51,23 @@ pub struct ProcessCost {
     pub voluntary_switches_per_op: f64,
     /// Bytes that the process wrote to disk.
     pub written_bytes: u64,
+    /// Bytes that it read from disk, and not from the page cache.
+    pub read_bytes: u64,
     pub resident_bytes_before: u64,
     pub resident_bytes_after: u64,
     /// The largest resident memory since the process began, which may have been before the run.
     pub resident_bytes_peak: u64,
 }
 
-/// The resource usage at the start of a run, from which [`Before::after`] computes the [`Cost`].
-pub struct Before {
-    servers: Vec<(u32, Usage)>,
-    harness: Usage,
+/// The resource usage at the start of a run, from which [`Meter::finish`] computes the [`Cost`].
+pub struct Meter {
+    pids: Vec<u32>,
+    servers_before: Vec<Usage>,
+    /// The last reading. It stays if a server ends.
+    servers: Vec<Usage>,
+    harness_before: Usage,
+    busy_seconds_before: HashMap<u32, f64>,
+    begun: Instant,
 }
 
 impl Cost {
@@ -56,20 +76,42 @@ impl Cost {
         // `sum` would return -0.0 if there are no servers.
         self.servers.iter().fold(0.0, |total, server| total + server.user_seconds + server.system_seconds)
     }
-
-    /// Begins a measurement: reads the current usage of the servers `pids` and of this process.
-    pub fn before(pids: &[u32]) -> Result<Before> {
-        let servers = pids.iter().map(|&pid| Ok((pid, Usage::of(pid)?))).collect::<Result<_>>()?;
-        Ok(Before { servers, harness: Usage::of_self()? })
-    }
 }
 
-impl Before {
-    /// Ends the measurement, and returns what was used since it began. `ops` is the number of successful operations.
-    pub fn after(self, ops: u64) -> Result<Cost> {
-        let harness = ProcessCost::between(std::process::id(), self.harness, Usage::of_self()?, ops);
-        let server = |(pid, before)| Ok(ProcessCost::between(pid, before, Usage::of(pid)?, ops));
-        Ok(Cost { servers: self.servers.into_iter().map(server).collect::<Result<_>>()?, harness })
+impl Meter {
+    /// Begins a measurement: reads the current usage of the servers `pids` and of this process.
+    pub fn start(pids: &[u32]) -> Result<Self> {
+        let servers = pids.iter().map(|&pid| Usage::of(pid)).collect::<Result<Vec<_>>>()?;
+        Ok(Self {
+            pids: pids.to_vec(),
+            servers_before: servers.clone(),
+            servers,
+            harness_before: Usage::of_self()?,
+            busy_seconds_before: proc::busy_seconds_by_thread(),
+            begun: Instant::now(),
+        })
+    }
+
+    /// Reads the usage of the servers again. The error is the id of a process that has ended.
+    pub fn read_servers(&mut self) -> Result<&[Usage], u32> {
+        let mut ended = None;
+        for (&pid, last) in self.pids.iter().zip(&mut self.servers) {
+            match Usage::of(pid) {
+                Ok(usage) => *last = usage,
+                Err(_) => ended = Some(pid),
+            }
+        }
+        ended.map_or(Ok(&self.servers), Err)
+    }
+
+    /// Returns what was used up to the last reading of the servers. `ops` is the number of successful operations.
+    pub fn finish(self, ops: u64) -> Result<Cost> {
+        let harness = ProcessCost::between(std::process::id(), self.harness_before, Usage::of_self()?, ops);
+        let server = |at: usize| ProcessCost::between(self.pids[at], self.servers_before[at], self.servers[at], ops);
+        let since_start = |(thread, seconds)| seconds - self.busy_seconds_before.get(&thread).unwrap_or(&0.0);
+        let busiest = proc::busy_seconds_by_thread().into_iter().map(since_start).fold(0.0, f64::max);
+        let harness_busy_share = (busiest / self.begun.elapsed().as_secs_f64()).min(1.0);
+        Ok(Cost { servers: (0..self.pids.len()).map(server).collect(), harness, harness_busy_share })
     }
 }
 
@@ -86,6 +128,7 @@ impl ProcessCost {
             voluntary_switches,
             voluntary_switches_per_op: per_op(voluntary_switches as f64),
             written_bytes: after.written_bytes.saturating_sub(before.written_bytes),
+            read_bytes: after.read_bytes.saturating_sub(before.read_bytes),
             resident_bytes_before: before.resident_bytes,
             resident_bytes_after: after.resident_bytes,
             resident_bytes_peak: after.resident_bytes_peak,
@@ -143,6 +186,20 @@ pub struct Report {
     pub watch: Option<WatchReport>,
     /// The servers after the run; empty if they could not be asked.
     pub members: Vec<Member>,
+    /// The program of the servers, if that is known.
+    pub product: Option<Product>,
+    /// What was put before each key, because the store is in use.
+    pub key_prefix: String,
+    /// Why the run has ended early.
+    pub stopped: Option<String>,
+    /// Whether the results show the speed of the load generator instead of that of the servers.
+    pub generator_limited: bool,
+    #[serde(skip)]
+    pub max_p99: Option<Duration>,
+    #[serde(skip)]
+    pub max_event_p99: Option<Duration>,
+    /// [`Report::judged`] fills this in.
+    pub verdict: Verdict,
 }
 
 /// The results of the watchers that a benchmark runs beside its operations.
@@ -177,7 +234,7 @@ impl Report {
     /// Builds the report of the sub-command `command`, whose own flags are `settings`. This also asks the servers for
     /// their status.
     pub fn new(command: &'static str, args: &CommonArgs, settings: &impl Serialize, outcome: Outcome) -> Self {
-        let Outcome { recorder, elapsed, cost, samples, .. } = outcome;
+        let Outcome { recorder, elapsed, cost, samples, stopped, .. } = outcome;
         Self {
             command,
             unix_seconds: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs()),
@@ -202,22 +259,42 @@ impl Report {
             answer_bytes: recorder.answer_bytes,
             answer_keys: recorder.answer_keys,
             succeeded_by_second: recorder.seconds,
+            generator_limited: cost.harness_busy_share >= BUSY_SHARE_MAX,
             cost,
             watch: None,
             members: target::status(args).unwrap_or_default(),
+            product: None,
+            key_prefix: args.scope.prefix.clone(),
+            stopped,
+            max_p99: args.max_p99,
+            max_event_p99: args.max_event_p99,
+            verdict: Verdict::default(),
         }
     }
 
-    /// Prints the report, and writes it to the file of `--json`. Fails if operations have failed, unless
-    /// `--allow-errors` is set.
+    /// Adds the verdict to a complete report.
+    pub fn judged(self) -> Self {
+        Self { verdict: Verdict::of(&self), ..self }
+    }
+
+    /// Prints the report, and writes it to the file of `--json`. Fails if the run has ended early, if operations
+    /// have failed without `--allow-errors`, or if the verdict is negative with `--check`.
     pub fn publish(&self, args: &CommonArgs) -> Result<()> {
-        print!("{}", self.text());
+        // The terminal may be gone, and the file is still wanted then.
+        let printed = io::stdout().write_all(self.text().as_bytes());
         if let Some(path) = &args.json {
             let json = serde_json::to_vec_pretty(self)?;
             fs::write(path, json).with_context(|| format!("cannot write {}", path.display()))?;
         }
+        printed.context("cannot print the report")?;
+        if let Some(why) = &self.stopped {
+            bail!("the results are partial: {why}");
+        }
         if self.failed > 0 && !args.allow_errors {
             bail!("{} of {} operations failed", self.failed, self.failed + self.succeeded);
+        }
+        if args.check && !self.verdict.passed {
+            bail!("{}", self.verdict.reasons.join("; "));
         }
         Ok(())
     }
@@ -231,9 +308,9 @@ impl Report {
             line(
                 "server",
                 format!(
-                    "{}: version {}, revision {}, database {} ({} in use)",
+                    "{}: {}, revision {}, database {} ({} in use)",
                     m.endpoint,
-                    m.version,
+                    self.product.as_ref().map_or_else(|| format!("API version {}", m.version), Product::to_string),
                     m.revision,
                     mebibytes(m.db_size_bytes.unsigned_abs()),
                     mebibytes(m.db_size_in_use_bytes.unsigned_abs()),
@@ -298,6 +375,17 @@ impl Report {
         if let Some(warning) = self.warning() {
             line("note", warning);
         }
+        if self.generator_limited {
+            line("note", "the load generator was the limit: give it more --threads, or cores of its own".to_owned());
+        }
+        if !self.key_prefix.is_empty() {
+            let prefix = &self.key_prefix;
+            line(
+                "keys",
+                format!("under {prefix}, beside other keys; remove them with `daymark del --prefix {prefix}`"),
+            );
+        }
+        line("verdict", self.verdict.to_string());
         text
     }
 
@@ -315,7 +403,7 @@ impl ProcessCost {
     fn text(&self) -> String {
         format!(
             "pid {}: {:.1} us CPU per operation ({:.2} s user, {:.2} s system), {:.3} voluntary switches per operation, \
-             resident {} -> {}, peak {}, {} written",
+             resident {} -> {}, peak {}, {} written, {} read",
             self.pid,
             self.cpu_micros_per_op,
             self.user_seconds,
@@ -325,6 +413,7 @@ impl ProcessCost {
             mebibytes(self.resident_bytes_after),
             mebibytes(self.resident_bytes_peak),
             mebibytes(self.written_bytes),
+            mebibytes(self.read_bytes),
         )
     }
 }

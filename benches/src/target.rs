@@ -9,7 +9,8 @@ use serde::Serialize;
 
 use crate::{
     cli::CommonArgs,
-    grpc::{Address, CallError, Connection},
+    grpc::{Address, Connection},
+    interrupt,
 };
 
 /// The servers, and who the load is there. Connections go to the endpoints in turn.
@@ -30,7 +31,7 @@ impl Default for Target {
 }
 
 impl Target {
-    fn client(&self) -> Result<Client> {
+    pub(crate) fn client(&self) -> Result<Client> {
         let mut builder = Client::builder(self.config.clone());
         if let Some(token) = &self.token {
             builder = builder.token(token);
@@ -45,14 +46,10 @@ impl Target {
     fn log_in(&self, at: &Address) -> Result<Option<String>> {
         let Some(user) = &self.config.credentials else { return Ok(self.token.clone()) };
         let request = AuthenticateRequest { name: user.user.clone(), password: user.password.clone() };
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        interrupt::block_on(async {
             match Connection::open(at).await?.client(None).await.call(&request).await {
                 Ok(response) => Ok(Some(response.token)),
-                Err(CallError::Status { message, .. })
-                    if ServerError::of_text(&message) == Some(ServerError::AuthNotEnabled) =>
-                {
-                    Ok(None)
-                }
+                Err(error) if error.is(&ServerError::AuthNotEnabled) => Ok(None),
                 Err(error) => Err(error.into()),
             }
         })
@@ -89,6 +86,7 @@ pub fn addresses(args: &CommonArgs) -> Result<Vec<Address>> {
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
     pub endpoint: String,
+    /// The version of etcd's API, also for Daymark.
     pub version: String,
     pub revision: i64,
     pub db_size_bytes: i64,
@@ -98,8 +96,7 @@ pub struct Member {
 /// Asks every server for its status, and fails if one does not answer. It blocks, so it must not be called inside a
 /// tokio runtime.
 pub fn status(args: &CommonArgs) -> Result<Vec<Member>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    interrupt::block_on(async {
         let config = &args.target.config;
         let maintenance = args.target.client()?.maintenance();
         let mut members = Vec::new();

@@ -23,6 +23,7 @@ use crate::{
     cli::CommonArgs,
     driver::Outcome,
     grpc::{Connection, Duplex},
+    interrupt,
     keys::Values,
     recorder::Recorder,
     report::WatchReport,
@@ -90,7 +91,7 @@ impl Watchers {
         };
         let (received, latency) = (Arc::new(Mutex::new(received)), Arc::new(latency));
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let mut following = runtime.block_on(async {
+        let mut following = runtime.block_on(interrupt::or_fail(async {
             let addresses = target::addresses(args)?;
             let mut opened = Vec::new();
             for number in 0..connections as usize {
@@ -110,7 +111,7 @@ impl Watchers {
                 following.spawn(stream.context("a watch stream panicked")??.follow());
             }
             anyhow::Ok(following)
-        })?;
+        }))?;
         let created_in = start.elapsed();
         let (stop, stopped) = oneshot::channel();
         thread::Builder::new().name("watchers".to_owned()).spawn(move || {
@@ -137,7 +138,8 @@ impl Watchers {
         let begin = Instant::now();
         while {
             let received = self.received();
-            received.events < events && received.last.max(begin).elapsed() < timeout
+            let is_cut_short = interrupt::is_requested() && begin.elapsed() > interrupt::GRACE;
+            received.events < events && !is_cut_short && received.last.max(begin).elapsed() < timeout
         } {
             thread::sleep(SETTLE_PERIOD);
         }
@@ -198,7 +200,7 @@ impl Watchers {
 pub fn never_read(args: &CommonArgs, count: u32, create: WatchCreateRequest) -> Result<oneshot::Sender<()>> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let streams = runtime.block_on(async {
+    let streams = runtime.block_on(interrupt::or_fail(async {
         let mut streams = Vec::new();
         for address in target::addresses(args)?.iter().cycle().take(count as usize) {
             let connection = Connection::open_with_window(address, NEVER_READ_WINDOW_BYTES)
@@ -209,7 +211,7 @@ pub fn never_read(args: &CommonArgs, count: u32, create: WatchCreateRequest) -> 
             streams.push((connection, stream));
         }
         anyhow::Ok(streams)
-    })?;
+    }))?;
     let (stop, stopped) = oneshot::channel();
     // The connections still answer pings.
     thread::Builder::new().name("never read".to_owned()).spawn(move || drop((runtime.block_on(stopped), streams)))?;

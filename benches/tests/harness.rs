@@ -377,3 +377,47 @@ fn no_server_is_an_error_that_names_it() {
         assert!(run_words(bad.split_whitespace()).is_err(), "{bad} was accepted");
     }
 }
+
+#[test]
+fn a_duration_replaces_the_default_number_of_operations() {
+    let server = put_server(|_, _, call| async move { call.answer(&put_answer()) });
+    let (outcome, report) = bench(&server, "put --duration 0.5 --rate 50000");
+    outcome.expect("no errors");
+    let [succeeded, left] = ["succeeded", "never_begun"].map(|name| report[name].as_u64().expect("a number"));
+    assert!(succeeded + left > 20_000, "{succeeded} and {left} of 25,000 puts");
+    assert_eq!(report["clients"], 100, "one client cannot keep a rate");
+    let (_, report) = bench(&server, "put --duration 600 --total 7 --rate 0");
+    assert_eq!((&report["succeeded"], &report["clients"]), (&7.into(), &1.into()));
+    assert_eq!(bench(&server, "put --total 7").1["clients"], 1);
+}
+
+#[test]
+fn a_negative_verdict_fails_the_run_only_with_check() {
+    let server = put_server(|_, _, call| async move {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        call.answer(&put_answer());
+    });
+    for (words, reason) in [
+        ("put --rate 1000 --clients 1 --duration 1", "of the 1000/s were reached"),
+        ("put --total 3 --max-p99 0.01", "exceeds 10ms"),
+    ] {
+        let (outcome, report) = bench(&server, words);
+        outcome.expect("no operation has failed");
+        assert_eq!(report["verdict"]["passed"], false);
+        let error = bench(&server, &format!("{words} --check")).0.expect_err(words).to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    bench(&server, "put --total 3 --max-p99 600 --check").0.expect("it passes");
+}
+
+#[test]
+fn a_response_after_the_deadline_is_a_failure() {
+    // The first response is a little late, and the second never comes.
+    let server = put_server(|number, _, call| async move {
+        tokio::time::sleep(Duration::from_millis(if number == 0 { 120 } else { 3_600_000 })).await;
+        call.answer(&put_answer());
+    });
+    let (outcome, report) = bench(&server, "put --total 2 --call-timeout 0.1");
+    outcome.expect_err("both are late");
+    assert_eq!((&report["succeeded"], &report["errors"]["no response within the deadline"]), (&0.into(), &2.into()));
+}

@@ -27,7 +27,7 @@ use crate::{answer_status, bench, header};
 
 /// A server that keeps keys, with the revision of their last change, and answers as etcd does as far as the loads ask.
 #[derive(Clone, Default)]
-struct Store {
+pub struct Store {
     keys: Arc<Mutex<BTreeMap<Bytes, i64>>>,
     revision: Arc<AtomicU64>,
     calls: Arc<Mutex<HashMap<String, u64>>>,
@@ -38,7 +38,11 @@ impl Store {
         self.revision.load(Ordering::Relaxed) as i64
     }
 
-    fn put(&self, key: Bytes) -> i64 {
+    pub fn keys(&self) -> Vec<Bytes> {
+        self.keys.lock().expect("not poisoned").keys().cloned().collect()
+    }
+
+    pub fn put(&self, key: Bytes) -> i64 {
         let revision = self.revision.fetch_add(1, Ordering::Relaxed) as i64 + 1;
         self.keys.lock().expect("not poisoned").insert(key, revision);
         revision
@@ -82,7 +86,7 @@ impl Store {
         TxnResponse { header: header(self.revision()), succeeded, responses }
     }
 
-    async fn serve(self, mut call: Call) {
+    pub async fn serve(self, mut call: Call) {
         *self.calls.lock().expect("not poisoned").entry(call.path.clone()).or_default() += 1;
         match call.path.as_str() {
             "/etcdserverpb.KV/Put" => {
@@ -351,6 +355,9 @@ fn control_plane_store() -> FakeServer {
                 }
                 "/etcdserverpb.KV/Txn" => {
                     let txn: TxnRequest = call.incoming.message().await.expect("a transaction");
+                    if prost::Message::encoded_len(&txn) > 3 << 19 {
+                        return call.refuse(3, "etcdserver: request is too large");
+                    }
                     let [compare] = &txn.compare[..] else { return call.answer(&store.txn(&txn)) };
                     if txns.fetch_add(1, Ordering::Relaxed) % 10 == 0 {
                         store.put(compare.key.clone());
@@ -388,6 +395,13 @@ fn updates_that_conflict_are_repeated_and_all_watched() {
     assert_eq!([count("update"), count("renewal"), count("page")], [989, 10, 1]);
     assert!(report["retries"].as_u64() >= Some(989 / 10), "{}", report["retries"]);
     assert_eq!((&report["watch"]["events"], &report["watch"]["events_missing"]), (&(3 * 989).into(), &0.into()));
+}
+
+#[test]
+fn large_objects_are_written_in_requests_that_fit() {
+    bench(&control_plane_store(), "updates --total 10 --objects 120 --watchers 1 --val-size 20000")
+        .0
+        .expect("no errors");
 }
 
 /// Answers each create with the whole past of the key, `copies` times.

@@ -4,6 +4,7 @@
 mod fake_server;
 mod harness;
 mod loads;
+mod protection;
 
 use clap::Parser;
 use daymark_api::etcdserverpb::{ResponseHeader, StatusResponse};
@@ -25,8 +26,13 @@ fn run_words<'a>(words: impl IntoIterator<Item = &'a str>) -> anyhow::Result<()>
     run(&bench, Target { config: daymark_client::Config::new(endpoints), ..Target::default() })
 }
 
-/// Runs `bench` with these words; returns its outcome and the JSON report.
+/// Runs `bench` with these words, and without a survey of the store; returns its outcome and the JSON report.
 fn bench(server: &FakeServer, words: &str) -> (anyhow::Result<()>, Value) {
+    let (outcome, report) = run_with_report(server, &format!("{words} --disposable"));
+    (outcome, report.expect("a report"))
+}
+
+fn run_with_report(server: &FakeServer, words: &str) -> (anyhow::Result<()>, Option<Value>) {
     let dir = tempfile::tempdir().expect("a directory");
     let report = dir.path().join("report.json");
     let address = server.address();
@@ -34,8 +40,7 @@ fn bench(server: &FakeServer, words: &str) -> (anyhow::Result<()>, Value) {
     // An empty key is written ''.
     let words = words.split_whitespace().map(|word| if word == "''" { "" } else { word });
     let outcome = run_words(words.chain(fixed));
-    let json = std::fs::read(&report).expect("a report");
-    (outcome, serde_json::from_slice(&json).expect("valid JSON"))
+    (outcome, std::fs::read(&report).ok().map(|json| serde_json::from_slice(&json).expect("valid JSON")))
 }
 
 fn header(revision: i64) -> Option<ResponseHeader> {

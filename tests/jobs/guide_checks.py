@@ -290,6 +290,14 @@ def replicas(guide: Guide, reader: Reader) -> None:
 
 
 @check
+def benchmarking(guide: Guide, reader: Reader) -> None:
+    a = alone(reader)
+    put(a, "application", "key")
+    small = {"--rate 5000 --duration 60": "--rate 20 --duration 1", "0.05": "60"}
+    assert "/daymark-bench/" in a.run(guide.take("bench put", small))
+
+
+@check
 def scaling(guide: Guide, reader: Reader) -> None:
     a = reader.machine("a")
     authority, member = reader.page["Create and renew certificates"]

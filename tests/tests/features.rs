@@ -5,6 +5,7 @@
 //! than for a time.
 
 mod backups;
+mod bench;
 mod bookmarks;
 mod client;
 mod clusters;

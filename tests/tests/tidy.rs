@@ -66,7 +66,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("server", &["core", "member", "tools"]),
     ("client", &["api", "tls"]),
-    ("benches", &["client", "core", "api"]),
+    ("benches", &["client", "core", "api", "diagnostics", "admin"]),
     ("testing", &["member", "client"]),
     // They run the program, so a change of the server does not compile them again.
     ("tests", &["api", "tls", "client", "test-support"]),

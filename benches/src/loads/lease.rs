@@ -15,10 +15,13 @@ use crate::{
     grpc::{CallError, Client, Duplex},
     keys::{choose, lease_id},
     report::Report,
+    store::{Growth, Leases},
 };
 
 /// The leases that clients grant for themselves are numbered from here.
 const OWN_LEASES: u64 = 1 << 40;
+/// The most that a lease adds to a store.
+pub const LEASE_BYTES: u64 = 128;
 
 /// Flags of `bench lease-grant`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -29,6 +32,12 @@ pub struct GrantArgs {
     /// Time to live of the leases, in seconds.
     #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(i64).range(1..=9_000_000_000))]
     ttl: i64,
+}
+
+impl GrantArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, 0, LEASE_BYTES)
+    }
 }
 
 /// Flags of `bench lease-keepalive`.
@@ -44,6 +53,12 @@ pub struct KeepaliveArgs {
     /// Time to live of the leases that clients make, in seconds.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(i64).range(1..=9_000_000_000))]
     ttl: i64,
+}
+
+impl KeepaliveArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, u64::from(self.common.clients) * LEASE_BYTES, 0)
+    }
 }
 
 struct Grants {
@@ -72,6 +87,8 @@ pub struct Keepalives {
     pub ttl: i64,
     /// The seed from which lease ids and random choices are derived.
     pub seed: u64,
+    /// Receives the leases that clients grant.
+    pub granted: Leases,
 }
 
 /// The state of one client: its keep-alive stream, and the id of its own lease.
@@ -92,9 +109,8 @@ impl Load for Keepalives {
         if self.leases == 0 {
             match client.call(&LeaseGrantRequest { ttl: self.ttl, id: own }).await {
                 // The lease is from an earlier run, or from this one before the connection broke.
-                Err(CallError::Status { message, .. })
-                    if ServerError::of_text(&message) == Some(ServerError::LeaseExists) => {}
-                outcome => drop(outcome?),
+                Err(error) if error.is(&ServerError::LeaseExists) => {}
+                outcome => self.granted.add(outcome?.id),
             }
         }
         let mut stream = client.stream(&LeaseKeepAliveRequest { id: own }).await?;
@@ -124,16 +140,17 @@ async fn check_renewal(stream: &mut Duplex<LeaseKeepAliveRequest>, id: i64) -> R
     Ok(OpResult::default())
 }
 
-/// Runs `bench lease-grant`, and prints its report.
-pub fn grant(args: &GrantArgs) -> Result<()> {
+/// Runs `bench lease-grant`, and returns its report.
+pub fn grant(args: &GrantArgs) -> Result<Report> {
     let GrantArgs { common, ttl } = args;
     let outcome = driver::run(common, Arc::new(Grants { ttl: *ttl, seed: common.seed }))?;
-    Report::new("lease-grant", common, args, outcome).publish(common)
+    Ok(Report::new("lease-grant", common, args, outcome))
 }
 
-/// Runs `bench lease-keepalive`, and prints its report.
-pub fn keepalive(args: &KeepaliveArgs) -> Result<()> {
+/// Runs `bench lease-keepalive`, and returns its report.
+pub fn keepalive(args: &KeepaliveArgs) -> Result<Report> {
     let KeepaliveArgs { common, leases, ttl } = args;
-    let outcome = driver::run(common, Arc::new(Keepalives { leases: *leases, ttl: *ttl, seed: common.seed }))?;
-    Report::new("lease-keepalive", common, args, outcome).publish(common)
+    let load = Keepalives { leases: *leases, ttl: *ttl, seed: common.seed, granted: common.scope.leases.clone() };
+    let outcome = driver::run(common, Arc::new(load))?;
+    Ok(Report::new("lease-keepalive", common, args, outcome))
 }

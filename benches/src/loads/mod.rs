@@ -1,5 +1,5 @@
 //! The workloads of `daymark bench`. Each file has the flags of a sub-command and the function that `cli::run` calls
-//! for it. Most define their operation as a `driver::Load`, let the driver repeat it, and print a `Report`.
+//! for it. Most define their operation as a `driver::Load`, let the driver repeat it, and return a `Report`.
 
 pub mod kubernetes;
 pub mod lease;

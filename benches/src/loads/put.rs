@@ -14,6 +14,7 @@ use crate::{
     grpc::{CallError, Client},
     keys::{Keys, Values},
     report::Report,
+    store::{Growth, put_bytes},
 };
 
 /// Flags of `bench put`.
@@ -33,6 +34,12 @@ pub struct PutArgs {
     lease: i64,
 }
 
+impl PutArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, 0, put_bytes(self.keys.key_size, self.val_size))
+    }
+}
+
 struct Puts {
     keys: Keys,
     values: Values,
@@ -49,10 +56,11 @@ impl Load for Puts {
     }
 }
 
-/// Runs `bench put`, and prints its report.
-pub fn run(args: &PutArgs) -> Result<()> {
+/// Runs `bench put`, and returns its report.
+pub fn run(args: &PutArgs) -> Result<Report> {
     let PutArgs { common, keys, val_size, lease } = args;
-    let (keys, values) = (Keys::new(keys, common.seed), Values::new(*val_size, common.seed));
+    let (keys, values) =
+        (Keys::new(keys, common.seed).under(&common.scope.prefix), Values::new(*val_size, common.seed));
     let outcome = driver::run(common, Arc::new(Puts { keys, values, lease: *lease }))?;
-    Report::new("put", common, args, outcome).publish(common)
+    Ok(Report::new("put", common, args, outcome))
 }

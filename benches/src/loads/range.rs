@@ -1,9 +1,9 @@
 //! `daymark bench range` measures reads. Without a key on the command line, each operation reads one of the keys that
 //! an earlier `bench put` wrote. Otherwise each operation reads the given key or range, in one call or page by page.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use daymark_api::etcdserverpb::RangeRequest;
@@ -11,12 +11,16 @@ use daymark_client::KeyRange;
 use serde::Serialize;
 
 use crate::{
-    cli::{CommonArgs, KeyArgs},
+    cli::{CommonArgs, DEFAULT_TOTAL, KeyArgs},
     driver::{self, Load, OpResult},
     grpc::{CallError, Client},
+    interrupt,
     keys::Keys,
     report::Report,
+    store, target,
 };
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags of `bench range`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -151,12 +155,31 @@ impl Load for Lists {
     }
 }
 
-/// Runs `bench range`, and prints its report.
-pub fn run(args: &RangeArgs) -> Result<()> {
+/// Whether `bench put` has written the keys into a store that was in use. It has begun with one of two keys.
+fn are_under_prefix(args: &RangeArgs) -> Result<bool> {
+    let keys = Keys::new(&args.keys, args.common.seed).under(store::PREFIX);
+    let address = &target::addresses(&args.common)?[0];
+    interrupt::block_on(async {
+        let mut client = store::connect(address, PROBE_TIMEOUT).await?;
+        for key in [keys.at(0), keys.for_op(0)] {
+            let serializable = args.consistency.is_serializable();
+            let probe = RangeRequest { key, serializable, count_only: true, ..Default::default() };
+            if client.call(&probe).await.is_ok_and(|answer| answer.count > 0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    })
+}
+
+/// Runs `bench range`, and returns its report.
+pub fn run(args: &RangeArgs) -> Result<Report> {
     let mut args = args.clone();
     if args.key.is_none() && args.keys.key_space_size == 0 {
-        ensure!(args.common.total > 0, "random keys need --key-space-size or --total");
-        args.keys.key_space_size = args.common.total;
+        args.keys.key_space_size = if args.common.total > 0 { args.common.total } else { DEFAULT_TOTAL };
+    }
+    if args.key.is_none() && !args.common.disposable && are_under_prefix(&args)? {
+        args.common.scope.prefix = store::PREFIX.to_owned();
     }
     let key = args.key.clone().unwrap_or_default();
     let (key, range_end) = match args.prefix {
@@ -177,8 +200,8 @@ pub fn run(args: &RangeArgs) -> Result<()> {
     let outcome = if args.page_size > 0 {
         driver::run(common, Arc::new(Lists { template, must_exist }))?
     } else {
-        let keys = args.key.is_none().then(|| Keys::new(&args.keys, common.seed));
+        let keys = args.key.is_none().then(|| Keys::new(&args.keys, common.seed).under(&common.scope.prefix));
         driver::run(common, Arc::new(Ranges { keys, template, must_exist }))?
     };
-    Report::new("range", common, &args, outcome).publish(common)
+    Ok(Report::new("range", common, &args, outcome))
 }

@@ -23,6 +23,7 @@ use crate::{
     grpc::{CallError, Client},
     keys::{Values, choose},
     report::Report,
+    store::{Growth, put_bytes},
 };
 
 /// Flags of `bench stm`.
@@ -50,6 +51,13 @@ pub struct StmArgs {
     val_size: u32,
 }
 
+impl StmArgs {
+    pub fn growth(&self) -> Growth {
+        let writes = u64::from(self.keys_per_txn) * u64::from(self.txn_wr_percent) / 100;
+        Growth::new(&self.common, 0, writes * put_bytes(16, self.val_size))
+    }
+}
+
 /// The isolation levels of etcd's clients.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum Isolation {
@@ -71,6 +79,7 @@ impl Isolation {
 }
 
 struct Stm {
+    prefix: String,
     isolation: Isolation,
     keys: u64,
     keys_per_txn: usize,
@@ -94,7 +103,8 @@ impl Load for Stm {
 
     async fn perform(&self, (): &mut (), client: &mut Client, op: u64) -> Result<OpResult, CallError> {
         let keys = choose(self.seed, op, self.keys_per_txn, self.keys);
-        let keys: Vec<_> = keys.into_iter().map(|number| Bytes::from(format!("stm/{number:012}"))).collect();
+        let keys: Vec<_> =
+            keys.into_iter().map(|number| Bytes::from(format!("{}stm/{number:012}", self.prefix))).collect();
         let (mut done, mut attempt) = (OpResult::default(), Attempt::default());
         loop {
             for key in &keys[attempt.reads.len()..] {
@@ -172,11 +182,12 @@ pub fn mod_revision(kvs: &[KeyValue]) -> i64 {
     kvs.first().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Runs `bench stm`, and prints its report.
-pub fn run(args: &StmArgs) -> Result<()> {
+/// Runs `bench stm`, and returns its report.
+pub fn run(args: &StmArgs) -> Result<Report> {
     let common = &args.common;
     ensure!(u64::from(args.keys_per_txn) <= args.keys, "--keys-per-txn must be at most --keys");
     let stm = Stm {
+        prefix: common.scope.prefix.clone(),
         isolation: args.isolation,
         keys: args.keys,
         keys_per_txn: args.keys_per_txn as usize,
@@ -185,7 +196,7 @@ pub fn run(args: &StmArgs) -> Result<()> {
         seed: common.seed,
     };
     let outcome = driver::run(common, Arc::new(stm))?;
-    Report::new("stm", common, args, outcome).publish(common)
+    Ok(Report::new("stm", common, args, outcome))
 }
 
 #[cfg(test)]
@@ -195,7 +206,15 @@ mod tests {
     #[test]
     fn each_isolation_compares_what_it_promises() {
         let compared = |isolation| {
-            let stm = Stm { isolation, keys: 10, keys_per_txn: 2, writes: 1, values: Values::new(8, 1), seed: 1 };
+            let stm = Stm {
+                prefix: String::new(),
+                isolation,
+                keys: 10,
+                keys_per_txn: 2,
+                writes: 1,
+                values: Values::new(8, 1),
+                seed: 1,
+            };
             let txn = stm.commit(&Attempt { revision: 20, reads: vec![("a".into(), 7), ("b".into(), 0)] }, 1);
             assert_eq!(txn.success.len(), 1, "one of two keys is written");
             let compare = |c: Compare| (c.key, c.result == CompareResult::Less as i32, c.target_union);

@@ -9,6 +9,7 @@ use clap::Args;
 use daymark_api::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request, response_op::Response,
 };
+use daymark_client::KeyRange;
 use serde::Serialize;
 
 use crate::{
@@ -18,12 +19,14 @@ use crate::{
     keys::{Keys, Values, fraction},
     loads::range::Consistency,
     report::Report,
+    store::{Growth, put_bytes},
 };
 
 /// Flags of `bench txn-mixed`.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct TxnMixedArgs {
-    /// First key of the range that is read; without it, the range begins at the first key of the store.
+    /// First key of the range that is read; without it, the range begins at the first key of the store. In a store
+    /// with other keys, the default range is that of this load's keys.
     #[arg(id = "first_key", value_name = "KEY")]
     key: Option<String>,
     /// End of the range; without it, the range ends at the last key of the store.
@@ -48,6 +51,17 @@ pub struct TxnMixedArgs {
     /// Number of reads for each write.
     #[arg(long, default_value_t = 1.0)]
     rw_ratio: f64,
+}
+
+impl TxnMixedArgs {
+    pub fn growth(&self) -> Growth {
+        let share_of_writes = 1.0 / (1.0 + self.rw_ratio.max(0.0));
+        Growth::new(
+            &self.common,
+            0,
+            (put_bytes(self.keys.key_size, self.val_size) as f64 * share_of_writes).ceil() as u64,
+        )
+    }
 }
 
 struct MixedTxns {
@@ -82,18 +96,22 @@ impl Load for MixedTxns {
     }
 }
 
-/// Runs `bench txn-mixed`, and prints its report.
-pub fn run(args: &TxnMixedArgs) -> Result<()> {
+/// Runs `bench txn-mixed`, and returns its report.
+pub fn run(args: &TxnMixedArgs) -> Result<Report> {
     let common = &args.common;
     ensure!(args.rw_ratio >= 0.0 && args.rw_ratio.is_finite(), "--rw-ratio must not be negative");
     // In etcd's protocol one zero byte stands for the first key, and as an end for "no end".
     let bound = |key: &Option<String>| key.clone().map_or(Bytes::from_static(&[0]), Bytes::from);
+    let (key, range_end) = match (&args.key, &args.end_key) {
+        (None, None) => KeyRange::prefix(common.scope.prefix.clone()).into_wire(),
+        (key, end) => (bound(key), bound(end)),
+    };
     let load = MixedTxns {
-        keys: Keys::new(&args.keys, common.seed),
+        keys: Keys::new(&args.keys, common.seed).under(&common.scope.prefix),
         values: Values::new(args.val_size, common.seed),
         read: RangeRequest {
-            key: bound(&args.key),
-            range_end: bound(&args.end_key),
+            key,
+            range_end,
             limit: args.limit,
             serializable: args.consistency.is_serializable(),
             ..Default::default()
@@ -102,5 +120,5 @@ pub fn run(args: &TxnMixedArgs) -> Result<()> {
         seed: common.seed,
     };
     let outcome = driver::run(common, Arc::new(load))?;
-    Report::new("txn-mixed", common, args, outcome).publish(common)
+    Ok(Report::new("txn-mixed", common, args, outcome))
 }

@@ -13,6 +13,7 @@ use crate::{
     grpc::{CallError, Client},
     keys::{Keys, Values},
     report::Report,
+    store::{Growth, put_bytes},
 };
 
 /// Flags of `bench txn-put`.
@@ -31,6 +32,12 @@ pub struct TxnPutArgs {
     /// Number of puts in a transaction.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     txn_ops: u64,
+}
+
+impl TxnPutArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, 0, self.txn_ops * put_bytes(self.keys.key_size, self.val_size))
+    }
 }
 
 struct PutTxns {
@@ -52,14 +59,15 @@ impl Load for PutTxns {
     }
 }
 
-/// Runs `bench txn-put`, and prints its report.
-pub fn run(args: &TxnPutArgs) -> Result<()> {
+/// Runs `bench txn-put`, and returns its report.
+pub fn run(args: &TxnPutArgs) -> Result<Report> {
     let TxnPutArgs { common, keys, val_size, txn_ops } = args;
     ensure!(
         keys.key_space_size == 0 || keys.key_space_size >= *txn_ops,
         "--key-space-size must be 0 or at least --txn-ops: a transaction may put a key only once"
     );
-    let (keys, values) = (Keys::new(keys, common.seed), Values::new(*val_size, common.seed));
+    let (keys, values) =
+        (Keys::new(keys, common.seed).under(&common.scope.prefix), Values::new(*val_size, common.seed));
     let outcome = driver::run(common, Arc::new(PutTxns { keys, values, ops: *txn_ops }))?;
-    Report::new("txn-put", common, args, outcome).publish(common)
+    Ok(Report::new("txn-put", common, args, outcome))
 }

@@ -17,23 +17,24 @@ use daymark_api::etcdserverpb::{
 };
 use daymark_client::KeyRange;
 use serde::Serialize;
-use tokio::runtime;
 
 use crate::{
     cli::CommonArgs,
     driver::{self, Load, OpResult},
     grpc::{CallError, Client, Connection},
-    guarded,
+    guarded, interrupt,
     keys::fraction,
-    loads::lease::{Keepalives, Renewing},
+    loads::lease::{Keepalives, LEASE_BYTES, Renewing},
     report::Report,
+    store::{Growth, put_bytes},
     target,
     watchers::{MarkedValues, Watchers},
 };
 
 const PREFIX: &str = "/registry/bench/";
-/// Objects that are written in one transaction before the run: etcd allows 128.
+/// The most that is written in one transaction before the run: etcd allows 128 objects, and 1.5 MiB.
 const FILL_OBJECTS: usize = 100;
+const FILL_BYTES: usize = 1 << 20;
 /// One in this many operations reads a page of a list. API servers answer nearly all lists from their caches.
 const OPS_PER_PAGE: u64 = 1000;
 const PAGE_KEYS: i64 = 500;
@@ -62,7 +63,16 @@ pub struct UpdatesArgs {
     watchers: u32,
 }
 
+impl UpdatesArgs {
+    pub fn growth(&self) -> Growth {
+        let object = put_bytes(24, self.val_size);
+        let before = u64::from(self.objects) * object + u64::from(self.common.clients) * LEASE_BYTES;
+        Growth::new(&self.common, before, object)
+    }
+}
+
 struct Updates {
+    prefix: String,
     /// The last known mod revision of each object, as in the cache of an API server.
     revisions: Vec<AtomicI64>,
     values: Arc<MarkedValues>,
@@ -83,8 +93,13 @@ impl Load for Updates {
         let object = (fraction(self.seed, op) * self.revisions.len() as f64) as usize;
         // The offset keeps these operations apart from those that renew a lease.
         if op % OPS_PER_PAGE == OPS_PER_RENEWAL / 2 {
-            let (_, range_end) = KeyRange::prefix(PREFIX).into_wire();
-            let page = RangeRequest { key: key(object).into(), range_end, limit: PAGE_KEYS, ..Default::default() };
+            let (_, range_end) = KeyRange::prefix(self.prefix.clone()).into_wire();
+            let page = RangeRequest {
+                key: key(&self.prefix, object).into(),
+                range_end,
+                limit: PAGE_KEYS,
+                ..Default::default()
+            };
             let keys = client.call(&page).await?.kvs.len() as u64;
             return Ok(OpResult { keys, kind: Some("page"), ..OpResult::default() });
         }
@@ -92,8 +107,9 @@ impl Load for Updates {
             let done = self.renewals.perform(lease, client, op).await?;
             return Ok(OpResult { kind: Some("renewal"), ..done });
         }
-        let put = || put(object, &self.values, op);
-        let retries = guarded::write(client, &key(object).into(), &self.revisions[object], put).await?.retries;
+        let put = || put(&self.prefix, object, &self.values, op);
+        let retries =
+            guarded::write(client, &key(&self.prefix, object).into(), &self.revisions[object], put).await?.retries;
         self.updated.fetch_add(1, Ordering::Relaxed);
         Ok(OpResult { retries, kind: Some("update"), ..OpResult::default() })
     }
@@ -104,24 +120,25 @@ impl Load for Updates {
     }
 }
 
-fn key(object: usize) -> String {
-    format!("{PREFIX}{object:08}")
+fn key(prefix: &str, object: usize) -> String {
+    format!("{prefix}{object:08}")
 }
 
-fn put(object: usize, values: &MarkedValues, number: u64) -> Request {
-    let put = PutRequest { key: key(object).into(), value: values.mark(number), ..Default::default() };
+fn put(prefix: &str, object: usize, values: &MarkedValues, number: u64) -> Request {
+    let put = PutRequest { key: key(prefix, object).into(), value: values.mark(number), ..Default::default() };
     Request::RequestPut(put)
 }
 
 /// Writes all objects; returns their revisions.
-fn fill(args: &UpdatesArgs, values: &MarkedValues) -> Result<Vec<AtomicI64>> {
-    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+fn fill(args: &UpdatesArgs, prefix: &str, values: &MarkedValues) -> Result<Vec<AtomicI64>> {
+    let batch = (FILL_BYTES / args.val_size as usize).min(FILL_OBJECTS);
+    interrupt::block_on(async {
         let address = &target::addresses(&args.common)?[0];
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
         let (mut client, mut revisions, objects) = (connection.client(None).await, Vec::new(), args.objects as usize);
         while revisions.len() < objects {
             let puts =
-                (revisions.len()..objects).take(FILL_OBJECTS).map(|object| put(object, values, !(object as u64)));
+                (revisions.len()..objects).take(batch).map(|object| put(prefix, object, values, !(object as u64)));
             let puts = puts.map(|put| RequestOp { request: Some(put) });
             let answer = client.call(&TxnRequest { success: puts.collect(), ..Default::default() }).await?;
             let revision = answer.header.map_or(0, |header| header.revision);
@@ -131,12 +148,13 @@ fn fill(args: &UpdatesArgs, values: &MarkedValues) -> Result<Vec<AtomicI64>> {
     })
 }
 
-/// Runs `bench updates`: writes the objects, starts the watchers, runs the operations, and prints the report.
-pub fn run(args: &UpdatesArgs) -> Result<()> {
+/// Runs `bench updates`: writes the objects, starts the watchers, runs the operations, and returns the report.
+pub fn run(args: &UpdatesArgs) -> Result<Report> {
     let UpdatesArgs { common, val_size, watchers, .. } = args;
     let values = Arc::new(MarkedValues::new(*val_size, common.seed));
-    let revisions = fill(args, &values)?;
-    let (key, range_end) = KeyRange::prefix(PREFIX).into_wire();
+    let prefix = format!("{}{PREFIX}", common.scope.prefix);
+    let revisions = fill(args, &prefix, &values)?;
+    let (key, range_end) = KeyRange::prefix(prefix.clone()).into_wire();
     // A watcher may be at a member that has not applied all of the objects yet.
     let last_revision = revisions.iter().map(|revision| revision.load(Ordering::Relaxed)).max();
     let start_revision = last_revision.unwrap_or_default() + 1;
@@ -146,14 +164,20 @@ pub fn run(args: &UpdatesArgs) -> Result<()> {
         move |_: usize, event: &_, _| values.read(event).map(|(latency, _)| Some(latency))
     };
     let load = Arc::new(Updates {
+        prefix,
         revisions,
         values,
         watchers: Watchers::start(common, *watchers, *watchers, &vec![watch; *watchers as usize], latency)?,
-        renewals: Keepalives { leases: 0, ttl: LEASE_TTL_SECS, seed: common.seed },
+        renewals: Keepalives {
+            leases: 0,
+            ttl: LEASE_TTL_SECS,
+            seed: common.seed,
+            granted: common.scope.leases.clone(),
+        },
         updated: AtomicU64::new(0),
         seed: common.seed,
     });
     let mut outcome = driver::run(common, load.clone())?;
     let watch = load.watchers.report(&mut outcome, |_| load.updated.load(Ordering::Relaxed));
-    Report { watch: Some(watch), ..Report::new("updates", common, args, outcome) }.publish(common)
+    Ok(Report { watch: Some(watch), ..Report::new("updates", common, args, outcome) })
 }

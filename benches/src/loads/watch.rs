@@ -20,8 +20,11 @@ use crate::{
     driver::{self, Load, OpResult},
     grpc::{CallError, Client},
     report::{Report, WatchReport},
+    store::{Growth, put_bytes},
     watchers::{self, MarkedValues, Watchers},
 };
+
+const KEY_PREFIX: &str = "bench-watch/";
 
 /// Flags of `bench watch`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -49,7 +52,7 @@ pub struct WatchArgs {
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys_per_prefix: u64,
     /// What all keys begin with. Nobody else may write there during the run.
-    #[arg(long, default_value = "bench-watch/")]
+    #[arg(long, default_value = KEY_PREFIX)]
     pub key_prefix: String,
     /// Further clients that watch all prefixes and never read, each on a connection of its own.
     #[arg(long, default_value_t = 0)]
@@ -67,6 +70,10 @@ pub struct WatchArgs {
 }
 
 impl WatchArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, 0, put_bytes(self.key_prefix.len() as u32 + 16, self.val_size))
+    }
+
     /// The prefix of watcher number `watcher`; every stream has watchers of several.
     fn prefix_of(&self, watcher: usize) -> usize {
         let streams = self.streams as usize;
@@ -112,13 +119,20 @@ impl Load for WatchedPuts {
     }
 }
 
-/// Runs `bench watch`, and prints its report.
-pub fn run(args: &WatchArgs) -> Result<()> {
-    load("watch", args)
+/// Runs `bench watch`, and returns its report.
+pub fn run(args: &WatchArgs) -> Result<Report> {
+    let mut args = args.clone();
+    if args.key_prefix == KEY_PREFIX {
+        args.key_prefix.insert_str(0, &args.common.scope.prefix);
+    } else {
+        // The user has chosen the place.
+        args.common.scope.prefix.clear();
+    }
+    load("watch", &args)
 }
 
-/// Runs the benchmark, and prints its report under the name `command`. `bench watch-latency` uses this, too.
-pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
+/// Runs the benchmark, and returns its report under the name `command`. `bench watch-latency` uses this, too.
+pub fn load(command: &'static str, args: &WatchArgs) -> Result<Report> {
     let watches = (0..args.watchers as usize).map(|watcher| {
         let (key, range_end) = KeyRange::prefix(args.prefix(args.prefix_of(watcher))).into_wire();
         WatchCreateRequest { key, range_end, prev_kv: args.prev_kv, ..Default::default() }
@@ -149,7 +163,7 @@ pub fn load(command: &'static str, args: &WatchArgs) -> Result<()> {
     let mut outcome = driver::run(&args.common, load.clone())?;
     let watch = load.watchers.report(&mut outcome, |watcher| load.expected(watcher));
     let watch = WatchReport { prefixes: args.prefixes, ..watch };
-    Report { watch: Some(watch), ..Report::new(command, &args.common, args, outcome) }.publish(&args.common)
+    Ok(Report { watch: Some(watch), ..Report::new(command, &args.common, args, outcome) })
 }
 
 #[cfg(test)]

@@ -14,17 +14,19 @@ use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use daymark_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use serde::Serialize;
-use tokio::runtime;
 
 use crate::{
     cli::CommonArgs,
     driver::{self, Load, OpResult},
     grpc::{CallError, Client, Connection},
+    interrupt,
     report::Report,
+    store::{Growth, put_bytes},
     target,
     watchers::Watchers,
 };
 
+const WATCHED_KEY: &str = "bench-watch-get";
 /// Longer than any run.
 const ENDLESS: Duration = Duration::from_secs(u32::MAX as u64);
 
@@ -48,8 +50,14 @@ pub struct WatchGetArgs {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
     events: u32,
     /// The key that is watched. Nobody else may write it during the run.
-    #[arg(long, default_value = "bench-watch-get")]
+    #[arg(long, default_value = WATCHED_KEY)]
     watched_key: String,
+}
+
+impl WatchGetArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.common, u64::from(self.events) * put_bytes(self.watched_key.len() as u32, 10), 0)
+    }
 }
 
 /// Serializable reads of a key that is not watched.
@@ -74,8 +82,15 @@ impl Load for Gets {
     }
 }
 
-/// Runs `bench watch-get`: puts the events, starts the reads and then the watchers, and prints the report.
-pub fn run(args: &WatchGetArgs) -> Result<()> {
+/// Runs `bench watch-get`: puts the events, starts the reads and then the watchers, and returns the report.
+pub fn run(args: &WatchGetArgs) -> Result<Report> {
+    let args = &mut args.clone();
+    if args.watched_key == WATCHED_KEY {
+        args.watched_key.insert_str(0, &args.common.scope.prefix);
+    } else {
+        // The user has chosen the place.
+        args.common.scope.prefix.clear();
+    }
     let duration = args.common.duration.or(Some(ENDLESS));
     let common = CommonArgs { total: 0, duration, ..args.common.clone() };
     let start_revision = put_events(args)?;
@@ -99,12 +114,12 @@ pub fn run(args: &WatchGetArgs) -> Result<()> {
     gets.are_over.store(true, Ordering::Relaxed);
     let mut outcome = reads.join().map_err(|_| anyhow!("the reads panicked"))??;
     let watch = watchers?.report_catch_up(&mut outcome, begin, events);
-    Report { watch: Some(watch), ..Report::new("watch-get", &common, args, outcome) }.publish(&common)
+    Ok(Report { watch: Some(watch), ..Report::new("watch-get", &common, args, outcome) })
 }
 
 /// Puts the watched key once for each event; returns the revision of the first put.
 fn put_events(args: &WatchGetArgs) -> Result<i64> {
-    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    interrupt::block_on(async {
         let address = &target::addresses(&args.common)?[0];
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
         let (mut client, mut first) = (connection.client(None).await, None);

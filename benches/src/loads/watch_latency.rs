@@ -4,9 +4,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::Args;
+use clap::{Args, builder::ArgPredicate};
 
-use crate::{cli::CommonArgs, loads::watch};
+use crate::{
+    cli::CommonArgs,
+    loads::watch,
+    report::Report,
+    store::{Growth, put_bytes},
+};
 
 /// Bytes that follow the padding in a key.
 const KEY_SUFFIX_BYTES: u32 = "000000/00000000".len() as u32;
@@ -26,8 +31,8 @@ pub struct WatchLatencyArgs {
     /// Ask for the previous pair with each event.
     #[arg(long)]
     prevkv: bool,
-    /// Puts in all.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Puts in all; 0, which is the default with --duration: as many as fit into that time.
+    #[arg(long, default_value_t = 1000, default_value_if("duration", ArgPredicate::IsPresent, "0"))]
     put_total: u64,
     /// Puts per second.
     #[arg(long, default_value_t = 100.0)]
@@ -40,22 +45,31 @@ pub struct WatchLatencyArgs {
     val_size: u32,
 }
 
-/// Runs `bench watch-latency`, and prints its report.
-pub fn run(args: &WatchLatencyArgs) -> Result<()> {
+impl WatchLatencyArgs {
+    pub fn growth(&self) -> Growth {
+        Growth::new(&self.puts(), 0, put_bytes(self.key_size, self.val_size))
+    }
+
+    fn puts(&self) -> CommonArgs {
+        CommonArgs { conns: 1, total: self.put_total, rate: self.put_rate, ..self.common.clone() }
+    }
+}
+
+/// Runs `bench watch-latency`, and returns its report.
+pub fn run(args: &WatchLatencyArgs) -> Result<Report> {
     ensure!(args.common.rate == 0.0, "--rate is called --put-rate here");
     let watch_conns = args.common.conns;
-    let common = CommonArgs { conns: 1, total: args.put_total, rate: args.put_rate, ..args.common.clone() };
     watch::load(
         "watch-latency",
         &watch::WatchArgs {
-            common,
+            common: args.puts(),
             watchers: args.streams * args.watchers_per_stream,
             streams: args.streams,
             watch_conns,
             watch_endpoints: Vec::new(),
             prefixes: 1,
             keys_per_prefix: 1,
-            key_prefix: "w".repeat((args.key_size - KEY_SUFFIX_BYTES) as usize),
+            key_prefix: args.common.scope.prefix.clone() + &"w".repeat((args.key_size - KEY_SUFFIX_BYTES) as usize),
             never_reading: 0,
             prev_kv: args.prevkv,
             val_size: args.val_size,

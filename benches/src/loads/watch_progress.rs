@@ -46,8 +46,8 @@ impl Load for ProgressRequests {
     }
 }
 
-/// Runs `bench watch-progress`, and prints its report.
-pub fn run(args: &WatchProgressArgs) -> Result<()> {
+/// Runs `bench watch-progress`, and returns its report.
+pub fn run(args: &WatchProgressArgs) -> Result<Report> {
     let outcome = driver::run(&args.common, Arc::new(ProgressRequests))?;
-    Report::new("watch-progress", &args.common, args, outcome).publish(&args.common)
+    Ok(Report::new("watch-progress", &args.common, args, outcome))
 }

@@ -22,6 +22,7 @@ use crate::{
     grpc::{CallError, Client},
     keys::Values,
     report::{Report, WatchReport},
+    store::{Growth, put_bytes},
     watchers::Watchers,
 };
 
@@ -49,6 +50,18 @@ pub struct WatchResumeArgs {
     val_size: u32,
 }
 
+impl WatchResumeArgs {
+    pub fn growth(&self) -> Growth {
+        let put = put_bytes(26, self.val_size);
+        Growth::new(&self.common, self.own_puts().saturating_mul(put), put)
+    }
+
+    /// The puts under the watched prefixes.
+    fn own_puts(&self) -> u64 {
+        if self.start_revision.is_some() { 0 } else { u64::from(self.watchers) * u64::from(self.events) }
+    }
+}
+
 /// Keys of each watched prefix, and other keys.
 const OWN_KEYS: u64 = 20;
 const OTHER_KEYS: u64 = 100_000;
@@ -57,12 +70,13 @@ const OTHER_KEYS: u64 = 100_000;
 /// prefixes would also be neighbours in the history, which would make catching up unrealistically fast.
 const SCATTER: u64 = 2_654_435_761;
 
-fn prefix(watcher: u64) -> String {
-    format!("bench-resume/{watcher:06}/")
+fn prefix(scope: &str, watcher: u64) -> String {
+    format!("{scope}bench-resume/{watcher:06}/")
 }
 
 /// The puts that the watchers miss. Those of the watched prefixes are spread evenly among the others.
 struct Missed {
+    scope: String,
     watchers: u64,
     own: u64,
     total: u64,
@@ -77,9 +91,10 @@ impl Load for Missed {
         let own_before = |op: u64| (u128::from(op) * u128::from(self.own) / u128::from(self.total)) as u64;
         let key = match own_before(op) {
             own if own < own_before(op + 1) => {
-                format!("{}{}", prefix(own % self.watchers * SCATTER % self.watchers), own / self.watchers % OWN_KEYS)
+                let watcher = own % self.watchers * SCATTER % self.watchers;
+                format!("{}{}", prefix(&self.scope, watcher), own / self.watchers % OWN_KEYS)
             }
-            _ => format!("bench-resume-others/{:06}", op % OTHER_KEYS),
+            _ => format!("{}bench-resume-others/{:06}", self.scope, op % OTHER_KEYS),
         };
         let answer =
             client.call(&PutRequest { key: key.into(), value: self.values.for_op(op), ..Default::default() }).await?;
@@ -88,19 +103,29 @@ impl Load for Missed {
     }
 }
 
-/// Runs `bench watch-resume`, and prints its report.
-pub fn run(args: &WatchResumeArgs) -> Result<()> {
+/// Runs `bench watch-resume`, and returns its report.
+pub fn run(args: &WatchResumeArgs) -> Result<Report> {
     ensure!(args.common.duration.is_none(), "this load has no --duration: it makes --total puts of other keys");
     let (watchers, events) = (u64::from(args.watchers), u64::from(args.events));
-    let own = if args.start_revision.is_some() { 0 } else { watchers * events };
+    let own = args.own_puts();
     let common = CommonArgs { total: args.common.total + own, ..args.common.clone() };
     let (values, first_revision) =
         (Values::new(args.val_size, common.seed), AtomicI64::new(args.start_revision.unwrap_or(i64::MAX)));
-    let missed = Arc::new(Missed { watchers, own, total: common.total, values, first_revision });
+    let missed = Arc::new(Missed {
+        scope: common.scope.prefix.clone(),
+        watchers,
+        own,
+        total: common.total,
+        values,
+        first_revision,
+    });
     let mut outcome = driver::run(&common, missed.clone())?;
+    if outcome.stopped.is_some() {
+        return Ok(Report::new("watch-resume", &common, args, outcome));
+    }
     let start_revision = missed.first_revision.load(Ordering::Relaxed);
     let watch = |watcher| {
-        let (key, range_end) = KeyRange::prefix(prefix(watcher)).into_wire();
+        let (key, range_end) = KeyRange::prefix(prefix(&missed.scope, watcher)).into_wire();
         WatchCreateRequest { key, range_end, start_revision, ..Default::default() }
     };
     let (watches, begin) = ((0..watchers).map(watch).collect::<Vec<_>>(), Instant::now());
@@ -109,5 +134,5 @@ pub fn run(args: &WatchResumeArgs) -> Result<()> {
     let resumed = Watchers::start(&common, streams, streams, &watches, latency)?;
     resumed.settle(watchers * events, common.stall_timeout);
     let watch = WatchReport { prefixes: args.watchers, ..resumed.report_catch_up(&mut outcome, begin, events) };
-    Report { watch: Some(watch), ..Report::new("watch-resume", &common, args, outcome) }.publish(&common)
+    Ok(Report { watch: Some(watch), ..Report::new("watch-resume", &common, args, outcome) })
 }

@@ -17,9 +17,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::objects::{PREFIX, Resource};
+use super::objects::Resource;
 use crate::{
     grpc::{Address, CallError, Client, Connection},
+    interrupt,
     keys::fraction,
     recorder::Recorder,
 };
@@ -90,7 +91,7 @@ impl Run {
         let (Plan { cached, seed, .. }, mut earlier) = (&self.plan, self.plan.revision);
         let lists = self.repeat(Some(self.plan.lists), async |client, round| {
             if round % LISTS_PER_NAMESPACE != LISTS_PER_NAMESPACE - 1 {
-                return revision(client).await.map(|_| "revision");
+                return cached[0].store_revision(client).await.map(|_| "revision");
             }
             let pods = &cached[2];
             let pod = (fraction(*seed, round) * pods.revisions.len() as f64) as usize;
@@ -99,7 +100,7 @@ impl Run {
         });
         // As in kube-apiserver, a compaction leaves the history since the one before.
         let compactions = self.repeat(self.plan.compactions, async |client, _| {
-            let revision = std::mem::replace(&mut earlier, revision(client).await?);
+            let revision = std::mem::replace(&mut earlier, cached[0].store_revision(client).await?);
             match client.call(&CompactionRequest { revision, physical: false }).await {
                 // Somebody else has compacted as much.
                 Ok(_) | Err(CallError::Status { code: OUT_OF_RANGE, .. }) => Ok("compaction"),
@@ -118,6 +119,7 @@ impl Run {
         };
         tokio::select! {
             _ = async { tokio::join!(lists, compactions, restarts) } => {}
+            () = interrupt::grace_is_over() => {}
             () = too_late => self.recorder.borrow_mut().fail(format!("a read has not ended {LAST_CHORE_MAX:?} after the run")),
         }
     }
@@ -158,9 +160,3 @@ impl Run {
 
 /// gRPC's code for a revision that is compacted.
 const OUT_OF_RANGE: u32 = 11;
-
-/// The current revision, by a linearizable read that finds no key.
-pub async fn revision(client: &mut Client) -> Result<i64, CallError> {
-    let answer = client.call(&RangeRequest { key: PREFIX.into(), limit: 1, ..Default::default() }).await?;
-    Ok(answer.header.map_or(0, |header| header.revision))
-}

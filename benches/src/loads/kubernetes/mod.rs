@@ -14,21 +14,21 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Arg, Args};
 use daymark_api::{
     etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, WatchCreateRequest, request_op::Request},
     mvccpb::{Event, event::EventType},
 };
 use serde::Serialize;
-use tokio::runtime;
 
 use crate::{
     cli::CommonArgs,
     driver::{self, Load, OpResult},
     grpc::{Address, CallError, Client, Connection},
-    guarded,
+    guarded, interrupt,
     keys::fraction,
     report::Report,
+    store::{Growth, Leases, put_bytes},
     target,
     watchers::Watchers,
 };
@@ -39,7 +39,12 @@ const LEASE_BYTES: u32 = 512;
 const NODE_BYTES: u32 = 10 << 10;
 const POD_BYTES: u32 = 5 << 10;
 const EVENT_BYTES: u32 = 1 << 10;
-const PODS_ON_NODE: usize = 30;
+const KEY_BYTES: u32 = 70;
+pub const PODS_ON_NODE: usize = 30;
+
+/// A store carries a control plane if its latencies stay below these.
+const WRITE_P99_MAX: Duration = Duration::from_millis(100);
+const EVENT_P99_MAX: Duration = Duration::from_secs(1);
 
 /// What is written.
 #[derive(Copy, Clone, PartialEq, Debug)]
@@ -50,6 +55,18 @@ enum Write {
     UpdatePod,
     DeletePod,
     Event,
+}
+
+impl Write {
+    fn value_bytes(self) -> u32 {
+        match self {
+            Self::Lease => LEASE_BYTES,
+            Self::Node => NODE_BYTES,
+            Self::CreatePod | Self::UpdatePod => POD_BYTES,
+            Self::DeletePod => 0,
+            Self::Event => EVENT_BYTES,
+        }
+    }
 }
 
 /// The writes for one node in an hour: its Lease every 10 s, its Node every 5 minutes, and the lives of 5 of its Pods.
@@ -76,7 +93,11 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Args, Clone, Debug, Serialize)]
 #[command(
     mut_arg("conns", |flag| flag.default_value("12")),
-    mut_arg("clients", |flag| flag.default_value("600")),
+    // A new flag, because the default of the shared one depends on --rate.
+    mut_arg("clients", |flag| {
+        let new = Arg::new("clients").long("clients").value_name("CLIENTS").help("Number of clients, spread over the connections");
+        new.value_parser(flag.get_value_parser().clone()).default_value("600")
+    }),
     mut_arg("total", |flag| flag.default_value("0")),
     mut_arg("duration", |flag| flag.default_value("60")),
     mut_arg("rate", |flag| flag.help("Writes per second, in place of those of --nodes").long_help(None))
@@ -110,6 +131,33 @@ pub struct KubernetesArgs {
     only_pods: bool,
 }
 
+impl KubernetesArgs {
+    pub fn growth(&self) -> Growth {
+        let bytes = |value_bytes| put_bytes(KEY_BYTES, value_bytes);
+        let of_stored_node = bytes(NODE_BYTES) + PODS_ON_NODE as u64 * bytes(POD_BYTES);
+        let objects = u64::from(self.nodes) * bytes(LEASE_BYTES)
+            + u64::from(self.stored_nodes.unwrap_or(self.nodes)) * of_stored_node;
+        let in_an_hour = IN_AN_HOUR.iter().map(|(write, count)| count * bytes(write.value_bytes())).sum::<u64>();
+        let per_write = if self.only_pods { bytes(POD_BYTES) } else { in_an_hour.div_ceil(WRITES_IN_AN_HOUR) };
+        Growth::new(&self.writes(), objects, per_write).compacting(self.compact_every > 0)
+    }
+
+    /// The shared flags, with the rate and the latency limits of the model.
+    fn writes(&self) -> CommonArgs {
+        let mut common = self.common.clone();
+        if self.full_speed {
+            return common;
+        }
+        if common.rate == 0.0 {
+            // Rounded for the report.
+            common.rate = (f64::from(self.nodes) * WRITES_IN_AN_HOUR as f64 / 36.0).round() / 100.0;
+        }
+        common.max_p99.get_or_insert(WRITE_P99_MAX);
+        common.max_event_p99.get_or_insert(EVENT_P99_MAX);
+        common
+    }
+}
+
 struct Kubernetes {
     /// Leases, Nodes and Pods.
     watched: [Arc<Resource>; 3],
@@ -122,6 +170,7 @@ struct Kubernetes {
     /// The number of the next Event, and the lease that it gets.
     next_event: AtomicU64,
     event_lease: AtomicI64,
+    leases: Leases,
     watchers: Watchers,
     api_servers: u64,
     only_pods: bool,
@@ -189,7 +238,7 @@ impl Kubernetes {
     async fn write_event(&self, client: &mut Client, op: u64) -> Result<OpResult, CallError> {
         let number = self.next_event.fetch_add(1, Ordering::Relaxed);
         if number.is_multiple_of(EVENTS_PER_LEASE) {
-            self.event_lease.store(grant(client).await?, Ordering::Relaxed);
+            self.event_lease.store(grant(client, &self.leases).await?, Ordering::Relaxed);
         }
         let (event, lease) = (number as usize, self.event_lease.load(Ordering::Relaxed));
         let put = || self.events.put(event, op, lease);
@@ -198,44 +247,38 @@ impl Kubernetes {
     }
 }
 
-async fn grant(client: &mut Client) -> Result<i64, CallError> {
-    Ok(client.call(&LeaseGrantRequest { ttl: EVENT_TTL_SECS, id: 0 }).await?.id)
+async fn grant(client: &mut Client, leases: &Leases) -> Result<i64, CallError> {
+    let id = client.call(&LeaseGrantRequest { ttl: EVENT_TTL_SECS, id: 0 }).await?.id;
+    leases.add(id);
+    Ok(id)
 }
 
 /// Writes the objects. Returns the revision after that, and the first lease for Events.
-fn prepare(address: &Address, resources: &[Arc<Resource>], compacts: bool) -> Result<(i64, i64)> {
-    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+fn prepare(address: &Address, resources: &[Arc<Resource>], leases: &Leases) -> Result<(i64, i64)> {
+    interrupt::block_on(async {
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
         let mut client = connection.client(None).await;
-        ensure!(
-            !compacts || !objects::has_others(&mut client).await?,
-            "the store has other keys, whose history this load would compact: use an empty store, or give --compact-every 0"
-        );
         for resource in resources {
             let hint = "cannot write the objects, which need 160 KB of the quota for each stored node";
             resource.fill(&connection).await.context(hint)?;
         }
-        Ok((chores::revision(&mut client).await?, grant(&mut client).await?))
+        Ok((resources[0].store_revision(&mut client).await?, grant(&mut client, leases).await?))
     })
 }
 
-/// Runs `bench kubernetes`: writes the objects, starts the watchers and the chores, writes, and prints the report.
-pub fn run(args: &KubernetesArgs) -> Result<()> {
-    let (mut common, nodes, api_servers) = (args.common.clone(), args.nodes as usize, args.api_servers);
+/// Runs `bench kubernetes`: writes the objects, starts the watchers and the chores, writes, and returns the report.
+pub fn run(args: &KubernetesArgs) -> Result<Report> {
+    let (common, nodes, api_servers) = (args.writes(), args.nodes as usize, args.api_servers);
     let (stored, seed) = (args.stored_nodes.map_or(nodes, |stored| stored as usize), common.seed);
     ensure!(stored <= nodes, "--stored-nodes must not exceed --nodes");
-    if common.rate == 0.0 && !args.full_speed {
-        // Rounded for the report.
-        common.rate = (nodes as f64 * WRITES_IN_AN_HOUR as f64 / 36.0).round() / 100.0;
-    }
     let watched = [
-        Resource::new("leases", nodes, usize::MAX, LEASE_BYTES, seed),
-        Resource::new("nodes", stored, usize::MAX, NODE_BYTES, seed),
-        Resource::new("pods", stored * PODS_ON_NODE, PODS_IN_NAMESPACE, POD_BYTES, seed),
+        Resource::new("leases", nodes, usize::MAX, LEASE_BYTES, &common),
+        Resource::new("nodes", stored, usize::MAX, NODE_BYTES, &common),
+        Resource::new("pods", stored * PODS_ON_NODE, PODS_IN_NAMESPACE, POD_BYTES, &common),
     ]
     .map(Arc::new);
     let addresses = target::addresses(&common)?;
-    let (revision, event_lease) = prepare(&addresses[0], &watched, args.compact_every > 0)?;
+    let (revision, event_lease) = prepare(&addresses[0], &watched, &common.scope.leases)?;
 
     // The watcher `number` has the resource `number / api_servers`, and the connection `number % api_servers`.
     let resource_of = move |watcher: usize| watcher / api_servers as usize;
@@ -255,10 +298,11 @@ pub fn run(args: &KubernetesArgs) -> Result<()> {
         begun: Default::default(),
         changes: Default::default(),
         deleted: Mutex::default(),
-        events: Resource::new("events", 0, PODS_IN_NAMESPACE, EVENT_BYTES, seed),
+        events: Resource::new("events", 0, PODS_IN_NAMESPACE, EVENT_BYTES, &common),
         // An earlier run has written fewer Events than revisions.
         next_event: AtomicU64::new(revision as u64),
         event_lease: AtomicI64::new(event_lease),
+        leases: common.scope.leases.clone(),
         api_servers: api_servers.into(),
         only_pods: args.only_pods,
         seed,
@@ -279,7 +323,7 @@ pub fn run(args: &KubernetesArgs) -> Result<()> {
     let watch =
         load.watchers.report(&mut outcome, |watcher| load.changes[resource_of(watcher)].load(Ordering::Relaxed));
     let watch = Some(crate::report::WatchReport { prefixes: load.watched.len() as u32, ..watch });
-    Report { watch, ..Report::new("kubernetes", &common, args, outcome) }.publish(&common)
+    Ok(Report { watch, ..Report::new("kubernetes", &common, args, outcome) })
 }
 
 #[cfg(test)]

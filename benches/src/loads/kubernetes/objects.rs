@@ -12,13 +12,14 @@ use daymark_client::KeyRange;
 use tokio::task::JoinSet;
 
 use crate::{
+    cli::CommonArgs,
     grpc::{CallError, Client, Connection},
     keys::Values,
     watchers::MarkedValues,
 };
 
 /// No real object has a key with this prefix.
-pub const PREFIX: &str = "/registry/bench-kubernetes/";
+const PREFIX: &str = "/registry/bench-kubernetes/";
 pub const PODS_IN_NAMESPACE: usize = 100;
 /// The page of an API server that fills its cache.
 const PAGE_KEYS: i64 = 10_000;
@@ -26,19 +27,10 @@ const PAGE_KEYS: i64 = 10_000;
 const FILL_OBJECTS: usize = 100;
 const FILL_CLIENTS: usize = 8;
 
-/// Whether the store has keys that are not of this load.
-pub async fn has_others(client: &mut Client) -> Result<bool, CallError> {
-    let ((start, end), zero) = (KeyRange::prefix(PREFIX).into_wire(), Bytes::from_static(&[0]));
-    for (key, range_end) in [(zero.clone(), start), (end, zero)] {
-        if client.call(&RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count > 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// All objects of one kind.
 pub struct Resource {
+    /// The prefix of the objects of all kinds.
+    root: Bytes,
     prefix: String,
     /// Objects in a namespace.
     group: usize,
@@ -48,10 +40,11 @@ pub struct Resource {
 }
 
 impl Resource {
-    pub fn new(name: &str, count: usize, group: usize, bytes: u32, seed: u64) -> Self {
-        let values = MarkedValues::around(Values::like_objects(bytes - MarkedValues::MARK_BYTES, seed));
+    pub fn new(name: &str, count: usize, group: usize, bytes: u32, args: &CommonArgs) -> Self {
+        let values = MarkedValues::around(Values::like_objects(bytes - MarkedValues::MARK_BYTES, args.seed));
         let revisions = (0..count).map(|_| AtomicI64::new(0)).collect();
-        Self { prefix: format!("{PREFIX}{name}/"), group, values, revisions }
+        let root = format!("{}{PREFIX}", args.scope.prefix);
+        Self { prefix: format!("{root}{name}/"), root: root.into(), group, values, revisions }
     }
 
     pub fn key(&self, object: usize) -> Bytes {
@@ -61,6 +54,12 @@ impl Resource {
     /// The prefix of the namespace of `object`.
     pub fn namespace(&self, object: usize) -> String {
         format!("{}namespace-{:07}/", self.prefix, object / self.group)
+    }
+
+    /// The current revision, by a linearizable read that finds no key.
+    pub async fn store_revision(&self, client: &mut Client) -> Result<i64, CallError> {
+        let answer = client.call(&RangeRequest { key: self.root.clone(), limit: 1, ..Default::default() }).await?;
+        Ok(answer.header.map_or(0, |header| header.revision))
     }
 
     /// The first key and the end of the range of all objects.

@@ -1,11 +1,14 @@
 //! `daymark bench`: gives the loads of the crate `daymark-benches` the connection flags of all commands.
 
 use std::process::ExitCode;
+use std::thread;
+use std::time::Instant;
 
+use anyhow::Context;
 use clap::Args;
 use daymark_benches::cli::{self as loads, Target};
+use daymark_benches::interrupt;
 
-use crate::blocking::Background;
 use crate::client_flags::ClientFlags;
 
 #[derive(Args)]
@@ -24,24 +27,26 @@ pub struct BenchArgs {
 impl BenchArgs {
     /// Runs the load, and prints its report or its error.
     pub fn run(self) -> ExitCode {
-        self.measure().map_or_else(
-            |error| {
-                errln!("daymark bench: {error:#}");
-                ExitCode::FAILURE
-            },
-            |()| ExitCode::SUCCESS,
-        )
+        let outcome = self.measure().inspect_err(|error| errln!("daymark bench: {error:#}"));
+        ExitCode::from(interrupt::exit_code().unwrap_or(outcome.is_err().into()))
     }
 
     fn measure(self) -> anyhow::Result<()> {
         let (config, caller) = self.flags.settings()?;
         let (token, tenant) = (caller.token.map(str::to_owned), caller.tenant.map(str::to_owned));
-        let work = move || loads::run(&self.load, Target { config, token, tenant });
-        if self.flags.command_timeout().is_none() {
-            return work();
+        interrupt::listen()?;
+        let limit = self.flags.command_timeout();
+        let begun = Instant::now();
+        if let Some(limit) = limit {
+            thread::spawn(move || {
+                thread::sleep(limit);
+                interrupt::request();
+            });
         }
-        let (done, outcome) = tokio::sync::oneshot::channel();
-        std::thread::spawn(move || done.send(work()));
-        Background::start()?.wait(self.flags.within_timeout(outcome))??
+        let outcome = loads::run(&self.load, Target { config, token, tenant });
+        match limit.filter(|limit| begun.elapsed() >= *limit) {
+            Some(limit) => outcome.with_context(|| format!("the {limit:?} of --command-timeout have passed")),
+            None => outcome,
+        }
     }
 }

@@ -1,0 +1,278 @@
+//! Keeps loads from harming a store that is in use, which is one with keys that no load is known to have written. There,
+//! all keys go under [`PREFIX`], nothing is compacted, and a load must leave a fifth of the quota to the application.
+//!
+//! Each load states its [`Growth`]. [`Store::survey`] asks the servers, and [`Store::admit`] decides.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use daymark_admin::cluster::http;
+use daymark_api::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, RangeRequest, StatusRequest};
+use daymark_client::{ClientError, KeyRange, Refusal};
+use daymark_core::{error::Error as ServerError, version};
+use daymark_diagnostics::health::{finding::size, metrics::Metrics};
+use serde::Serialize;
+use tokio::{runtime, time::timeout};
+
+use crate::{
+    cli::CommonArgs,
+    grpc::{Address, CallError, Client, Connection},
+    interrupt, target,
+};
+
+/// What all keys begin with in a store that is in use.
+pub const PREFIX: &str = "/daymark-bench/";
+/// The keys that loads leave. The random keys of `bench put` cannot be told from those of an application.
+const OWN_PREFIXES: [&str; 5] =
+    [PREFIX, "/registry/bench-kubernetes/", "/registry/bench/", "bench-resume", "bench-watch"];
+
+/// The share of the quota up to which a load may fill a store that is in use.
+const QUOTA_PERCENT_MAX: u64 = 80;
+/// What a load may add if the servers do not tell their quota or their size.
+const UNKNOWN_ROOM_BYTES: u64 = 64 << 20;
+
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Keys in one delete. A larger one would hold up the writes of the application.
+const DELETED_KEYS_MAX: i64 = 5000;
+
+/// What a load may use of a store.
+#[derive(Clone, Debug, Default)]
+pub struct Scope {
+    /// What its keys begin with.
+    pub prefix: String,
+    /// The run stops after so many operations, because more might not fit into the quota.
+    pub ops_max: Option<u64>,
+    /// The leases that it has granted to its clients or objects.
+    pub leases: Leases,
+}
+
+/// The ids of leases. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Leases(Arc<Mutex<Vec<i64>>>);
+
+impl Leases {
+    pub fn add(&self, id: i64) {
+        self.0.lock().expect("no client panicked").push(id);
+    }
+
+    fn take(&self) -> Vec<i64> {
+        std::mem::take(&mut self.0.lock().expect("no client panicked"))
+    }
+}
+
+/// What a load adds to a store that nobody compacts.
+#[derive(Clone, Copy, Debug)]
+pub struct Growth {
+    /// What it writes before the run.
+    bytes_before: u64,
+    bytes_per_op: u64,
+    /// The most operations that it performs; `None` if only the speed of the store limits them.
+    ops: Option<u64>,
+    /// Whether a slow store makes it perform fewer.
+    may_end_early: bool,
+    compacts: bool,
+}
+
+impl Growth {
+    pub fn new(args: &CommonArgs, bytes_before: u64, bytes_per_op: u64) -> Self {
+        let scheduled = args.duration.filter(|_| args.rate > 0.0).map(|time| (time.as_secs_f64() * args.rate).ceil());
+        let ops = [scheduled.map(|ops| ops as u64), (args.total > 0).then_some(args.total)].into_iter().flatten().min();
+        let may_end_early = args.duration.is_some() && scheduled.is_none();
+        Self { bytes_before, bytes_per_op, ops, may_end_early, compacts: false }
+    }
+
+    /// Marks a load that compacts the whole store.
+    pub fn compacting(self, compacts: bool) -> Self {
+        Self { compacts, ..self }
+    }
+
+    /// The most that it adds; `u64::MAX` if that has no bound.
+    pub fn bytes_max(&self) -> u64 {
+        self.bytes_before.saturating_add(self.bytes_per_op.saturating_mul(self.ops.unwrap_or(u64::MAX)))
+    }
+}
+
+/// The most that a put adds to either server. etcd leaves up to half of a page of 4 KiB unused for each entry.
+pub fn put_bytes(key_bytes: u32, value_bytes: u32) -> u64 {
+    /// The prefix, the revisions and the framing.
+    const OVERHEAD_BYTES: u64 = 128;
+    let entry = u64::from(key_bytes) + u64::from(value_bytes) + OVERHEAD_BYTES;
+    entry + entry.min(2048)
+}
+
+/// The program that serves a store. The version of the API does not tell, because Daymark reports that of etcd.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Product {
+    /// "Daymark" or "etcd".
+    pub name: &'static str,
+    pub version: Option<String>,
+}
+
+impl std::fmt::Display for Product {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)?;
+        self.version.iter().try_for_each(|version| write!(f, " {version}"))
+    }
+}
+
+/// What the servers have told before a run.
+#[derive(Clone, Debug)]
+pub struct Store {
+    pub product: Option<Product>,
+    /// The endpoint of the leader.
+    pub leader: Option<String>,
+    /// What may be added to the fullest member.
+    room_bytes: Option<u64>,
+}
+
+impl Store {
+    /// Asks each endpoint. What a server refuses or fails to tell stays unknown.
+    pub fn survey(args: &CommonArgs) -> Result<Self> {
+        let addresses = target::addresses(args)?;
+        interrupt::block_on(async {
+            let mut store = Self { product: None, leader: None, room_bytes: None };
+            for (endpoint, address) in args.target.config.endpoints.iter().zip(&addresses) {
+                let Ok(mut client) = connect(address, SURVEY_TIMEOUT).await else { continue };
+                let status = match client.call(&StatusRequest {}).await {
+                    Err(CallError::TimedOut) => continue,
+                    status => status.ok(),
+                };
+                // etcd tells its status only to root, and its quota only since 3.6. The metrics are not a tenant's.
+                let metrics = timeout(SURVEY_TIMEOUT, metrics(address)).await.ok().flatten().unwrap_or_default();
+                let metric = |name| metrics.value(name).filter(|_| args.target.tenant.is_none()).map(|it| it as i64);
+                let quota = status.as_ref().map(|status| status.db_size_quota).filter(|quota| *quota != 0);
+                let quota = quota.or_else(|| metric("etcd_server_quota_backend_bytes"));
+                let used = status.as_ref().map(|status| status.db_size);
+                let used = used.or_else(|| metric("etcd_mvcc_db_total_size_in_bytes"));
+                let room = quota.zip(used).map(|(quota, used)| room_bytes(quota, used));
+                store.room_bytes = store.room_bytes.into_iter().chain(room).min();
+                if status.as_ref().is_some_and(|it| it.header.is_some_and(|header| header.member_id == it.leader)) {
+                    store.leader = Some(endpoint.clone());
+                }
+                if store.product.is_none() {
+                    store.product = product(args, &metrics, status.map(|status| status.version)).await;
+                }
+            }
+            Ok(store)
+        })
+    }
+
+    /// Fails unless `bytes` fit into this store, which is in use. Returns the room that is left then.
+    pub fn check_room(&self, bytes: u64) -> Result<u64> {
+        let room = self.room_bytes.unwrap_or(UNKNOWN_ROOM_BYTES);
+        let why = match self.room_bytes {
+            Some(_) => format!("only {} are left below {QUOTA_PERCENT_MAX} % of the quota", size(room)),
+            None => format!("the limit is {} because the servers do not tell this user their quota", size(room)),
+        };
+        ensure!(bytes <= room, "it may add {}, and {why}", size(bytes));
+        Ok(room - bytes)
+    }
+
+    /// Decides what a load may use. Fails if it would harm the store.
+    pub fn admit(&self, args: &CommonArgs, growth: Growth) -> Result<Scope> {
+        let address = &target::addresses(args)?[0];
+        // A store that does not show all its keys may have others.
+        if !interrupt::block_on(async {
+            Ok(has_other_keys(&mut connect(address, SURVEY_TIMEOUT).await?).await.unwrap_or(true))
+        })? {
+            return Ok(Scope::default());
+        }
+        ensure!(
+            !growth.compacts,
+            "the store has other keys, or hides them from this user, and this load would compact their history: use an \
+             empty store, or give --compact-every 0"
+        );
+        let has_known_end = growth.ops.is_some() && !growth.may_end_early;
+        let needed = if has_known_end { growth.bytes_max() } else { growth.bytes_before + growth.bytes_per_op };
+        let left = self.check_room(needed).context("the store has other keys, and this load is too large for it")?;
+        let ops_max = left.checked_div(growth.bytes_per_op).filter(|_| !has_known_end).map(|more| more + 1);
+        Ok(Scope { prefix: PREFIX.to_owned(), ops_max, ..Scope::default() })
+    }
+}
+
+/// A quota that is not positive is disabled.
+fn room_bytes(quota: i64, used: i64) -> u64 {
+    match quota {
+        ..=0 => u64::MAX,
+        _ => (quota.unsigned_abs() / 100 * QUOTA_PERCENT_MAX).saturating_sub(used.unsigned_abs()),
+    }
+}
+
+/// A client on a connection of its own, whose calls fail after `timeout`.
+pub async fn connect(address: &Address, timeout: Duration) -> Result<Client> {
+    let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
+    Ok(connection.client(Some(timeout)).await)
+}
+
+async fn metrics(address: &Address) -> Option<Metrics> {
+    let stream = address.dialer.connect().await.ok()?;
+    let (_, page) = http::get(&address.dialer, stream, "/metrics", "daymark-bench").await.ok()?;
+    Some(Metrics::parse(&page))
+}
+
+async fn product(args: &CommonArgs, metrics: &Metrics, api_version: Option<String>) -> Option<Product> {
+    let label = |name, label| metrics.label(name, label).map(str::to_owned);
+    if let Some(version) = label("daymark_member_info", "version") {
+        return Some(Product { name: version::NAME, version: Some(version) });
+    }
+    let etcd = Product { name: "etcd", version: api_version.or(label("etcd_server_version", "server_version")) };
+    // A proxy, or a member that serves its metrics elsewhere, is known by a call that only Daymark has.
+    match timeout(SURVEY_TIMEOUT, args.target.client().ok()?.bookmarks().list()).await.ok()? {
+        Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Some(etcd),
+        Ok(_) | Err(ClientError::Refused { .. }) => Some(Product { name: version::NAME, version: None }),
+        Err(_) => None,
+    }
+}
+
+/// Whether the store has a key outside [`OWN_PREFIXES`].
+pub async fn has_other_keys(client: &mut Client) -> Result<bool, CallError> {
+    // In etcd's protocol one zero byte stands for the first key, and as an end for "no end".
+    let zero = Bytes::from_static(&[0]);
+    let mut next = RangeRequest { key: zero.clone(), range_end: zero, limit: 1, keys_only: true, ..Default::default() };
+    while let Some(first) = client.call(&next).await?.kvs.first() {
+        let Some(own) = OWN_PREFIXES.into_iter().find(|own| first.key.starts_with(own.as_bytes())) else {
+            return Ok(true);
+        };
+        next.key = KeyRange::prefix(own).into_wire().1;
+    }
+    Ok(false)
+}
+
+/// Deletes the keys and revokes the leases of `args.scope`. An interrupt does not end this.
+pub fn clean_up(args: &CommonArgs) -> Result<()> {
+    let Scope { prefix, leases, .. } = &args.scope;
+    assert!(prefix.starts_with(PREFIX), "{prefix:?} may hold keys of others");
+    let addresses = target::addresses(args)?;
+    let (key, range_end) = KeyRange::prefix(prefix.clone()).into_wire();
+    let page = RangeRequest { key, range_end, limit: DELETED_KEYS_MAX, keys_only: true, ..Default::default() };
+    let mut leases = leases.take();
+    let mut clean_up_at = async |address| {
+        let mut client = connect(address, CLEANUP_TIMEOUT).await?;
+        while let Some(last) = client.call(&page).await?.kvs.last() {
+            let range_end = [&last.key[..], &[0]].concat().into();
+            client.call(&DeleteRangeRequest { key: page.key.clone(), range_end, prev_kv: false }).await?;
+        }
+        while let Some(&id) = leases.last() {
+            match client.call(&LeaseRevokeRequest { id }).await {
+                Err(error) if !error.is(&ServerError::LeaseNotFound) => return Err(error.into()),
+                _ => leases.pop(),
+            };
+        }
+        anyhow::Ok(())
+    };
+    runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut outcome = Ok(());
+        for address in &addresses {
+            outcome = clean_up_at(address).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    })
+}
