@@ -1,5 +1,5 @@
 //! The command line of `daymark bench`: its sub-commands, and the flags that they share. The `daymark` program parses
-//! [`BenchArgs`] and calls [`run`], which starts the chosen benchmark. Flags have the names of etcd's `benchmark` tool
+//! a [`Command`] and calls [`run`], which starts the chosen benchmark. Flags have the names of etcd's `benchmark` tool
 //! where that tool has them. The flags of the connection are those of all commands: the program makes a [`Target`] of them.
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
@@ -21,15 +21,9 @@ use crate::{
 /// The number of operations without --total and --duration.
 pub(crate) const DEFAULT_TOTAL: u64 = 10_000;
 
-/// `daymark bench`: load a server and report throughput, latency and the server's cost per operation.
-#[derive(Args, Clone, Debug)]
-pub struct BenchArgs {
-    #[command(subcommand)]
-    command: Command,
-}
-
+/// A load of `daymark bench`, with its flags.
 #[derive(Subcommand, Clone, Debug)]
-enum Command {
+pub enum Command {
     /// Play the API servers of a Kubernetes cluster with --nodes nodes. Compacts the store.
     Kubernetes(kubernetes::KubernetesArgs),
     /// Put keys.
@@ -67,7 +61,7 @@ enum Command {
 }
 
 impl Command {
-    fn common(&mut self) -> Option<&mut CommonArgs> {
+    pub(crate) fn common(&mut self) -> Option<&mut CommonArgs> {
         Some(match self {
             Self::Kubernetes(args) => &mut args.common,
             Self::Put(args) => &mut args.common,
@@ -88,7 +82,7 @@ impl Command {
     }
 
     /// What the load adds to the store; `None` if it only reads.
-    fn growth(&self) -> Option<Growth> {
+    pub(crate) fn growth(&self) -> Option<Growth> {
         Some(match self {
             Self::Kubernetes(args) => args.growth(),
             Self::Put(args) => args.growth(),
@@ -107,7 +101,7 @@ impl Command {
     }
 
     /// Runs the load within the scope that its flags have.
-    fn measure(&self) -> Result<Report> {
+    pub(crate) fn measure(&self) -> Result<Report> {
         let report = match self {
             Self::Kubernetes(args) => kubernetes::run(args),
             Self::Put(args) => put::run(args),
@@ -131,7 +125,7 @@ impl Command {
 
 /// The flags that `bench floor` had.
 #[derive(Args, Clone, Debug)]
-struct FloorArgs {
+pub struct FloorArgs {
     #[command(flatten)]
     _put: put::PutArgs,
     #[arg(long = "members", value_name = "MEMBERS")]
@@ -146,7 +140,7 @@ struct FloorArgs {
 
 /// The flags that `bench report` had.
 #[derive(Args, Clone, Debug)]
-struct ReportArgs {
+pub struct ReportArgs {
     #[arg(value_name = "FILE")]
     _files: Vec<PathBuf>,
     #[arg(long = "out", value_name = "DIR")]
@@ -236,19 +230,18 @@ pub struct KeyArgs {
     pub sequential_keys: bool,
 }
 
-/// Runs the sub-command that `args` selects against `target`, and prints its report.
+/// Runs a load against `target`, and prints its report.
 ///
 /// # Errors
 /// Bad flags, no connection, a load that would harm the store, or a run that has failed or ended early.
-pub fn run(args: &BenchArgs, target: Target) -> Result<()> {
-    let mut command = args.command.clone();
+pub fn run(mut command: Command, target: Target) -> Result<()> {
     let growth = command.growth();
     let Some(common) = command.common() else {
         let instead = match command {
             Command::Floor(_) => {
                 "in a clone of Daymark, run `cargo run --release --example floor -p daymark-benches -- --help`"
             }
-            _ => "benches/scripts/compare.py compares Daymark with etcd",
+            _ => "`daymark bench compare` compares Daymark with etcd",
         };
         eprintln!("warning: this command has no effect; {instead}");
         return Ok(());
@@ -287,15 +280,13 @@ pub fn size(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> 
 mod tests {
     use std::collections::HashSet;
 
-    use clap::Command;
-
     use super::*;
 
     /// clap checks this in debug builds only. In a release build the later of two equal flags would read the other's
     /// value.
     #[test]
     fn no_command_has_a_flag_twice() {
-        let bench = BenchArgs::augment_args(Command::new("bench"));
+        let bench = Command::augment_subcommands(clap::Command::new("bench"));
         let mut commands = 0;
         for command in bench.get_subcommands() {
             let (mut ids, mut names) = (HashSet::new(), HashSet::new());

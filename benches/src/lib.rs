@@ -4,8 +4,10 @@
 //!
 //! The `daymark` program calls [`cli::run`]. Each sub-command in `loads` defines an operation, `driver` runs that
 //! operation many times, and `report` prints the results. `store` protects a store that is in use.
+//! [`compare`] runs several loads on two stores.
 
 pub mod cli;
+pub mod compare;
 mod driver;
 mod grpc;
 mod guarded;

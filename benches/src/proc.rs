@@ -117,7 +117,7 @@ fn cpu_seconds(stat: &str) -> Option<(f64, f64)> {
 }
 
 /// The number in the line `name:   number ...`.
-fn number(status: &str, name: &str) -> Option<u64> {
+pub fn number(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.split_ascii_whitespace().next()?.parse().ok()
 }

@@ -8,14 +8,14 @@ mod protection;
 
 use clap::Parser;
 use daymark_api::etcdserverpb::{ResponseHeader, StatusResponse};
-use daymark_benches::cli::{BenchArgs, Target, run};
+use daymark_benches::cli::{Command, Target, run};
 use fake_server::{Call, FakeServer};
 use serde_json::Value;
 
 #[derive(Parser)]
 struct Cli {
-    #[command(flatten)]
-    bench: BenchArgs,
+    #[command(subcommand)]
+    bench: Command,
     #[arg(long, global = true, value_delimiter = ',')]
     endpoints: Vec<String>,
 }
@@ -23,7 +23,7 @@ struct Cli {
 /// Runs `bench` with exactly these words.
 fn run_words<'a>(words: impl IntoIterator<Item = &'a str>) -> anyhow::Result<()> {
     let Cli { bench, endpoints } = Cli::try_parse_from(["bench"].into_iter().chain(words))?;
-    run(&bench, Target { config: daymark_client::Config::new(endpoints), ..Target::default() })
+    run(bench, Target { config: daymark_client::Config::new(endpoints), ..Target::default() })
 }
 
 /// Runs `bench` with these words, and without a survey of the store; returns its outcome and the JSON report.

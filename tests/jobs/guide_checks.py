@@ -293,6 +293,10 @@ def replicas(guide: Guide, reader: Reader) -> None:
 def benchmarking(guide: Guide, reader: Reader) -> None:
     a = alone(reader)
     put(a, "application", "key")
+    short = "compare --rounds 1 --seconds 0.2 --loads lone-put"
+    assert "compared with etcd" in a.run(guide.take("--etcd", {"compare": short, "/usr/bin/etcd": f"{TOOLS}/etcd-3.7.1/etcd"}))
+    clusters = {"compare": short, "etcd.example.org": a.address, "daymark.example.org": a.address}
+    assert "Daymark B" in a.run(guide.take("--to", clusters))
     small = {"--rate 5000 --duration 60": "--rate 20 --duration 1", "0.05": "60"}
     assert "/daymark-bench/" in a.run(guide.take("bench put", small))
 

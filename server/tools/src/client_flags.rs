@@ -451,6 +451,11 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
+    /// Whether `--to` is given, in a command that does not require it.
+    pub fn is_given(&self) -> bool {
+        !self.to.is_empty()
+    }
+
     /// Returns the value of `--to-tenant`, if it is given.
     pub fn tenant(&self) -> Option<&str> {
         self.to_tenant.as_deref()

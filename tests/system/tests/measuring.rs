@@ -9,6 +9,7 @@ use std::{
 };
 
 use daymark_tests::{
+    command::{Run, daymark},
     etcd,
     process::{Program, cpu_time},
     wait::eventually,
@@ -115,6 +116,21 @@ fn every_load_runs_beside_etcd() {
         assert!(first(&report, load, "cpu_us", "floor") > 0.0);
     }
     assert!(first(&report, "event-latency", "p50_us", "floor") > 0.0);
+}
+
+#[test]
+fn bench_compare_runs_its_presets_beside_etcd() {
+    let Some(etcd) = etcd::oracle_or_skip("bench_compare_runs_its_presets_beside_etcd") else { return };
+    for (flags, rows) in [("--preset=quick", 15), ("--preset=steady", 8), ("--preset=capacity", 1)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut compare = daymark(&["bench", "compare", flags, "--rounds=1", "--seconds=0.5", "--nodes=10", "--dir=."]);
+        let outcome = compare.arg("--etcd").arg(&etcd.binary).current_dir(&dir).run();
+        outcome.expect(0, &["compared with etcd 3.7.1"]);
+        let json = fs::read(dir.path().join("daymark-compare.json")).expect("a report");
+        let results: Value = serde_json::from_slice(&json).expect("JSON");
+        assert_eq!(results["rows"].as_array().map(Vec::len), Some(rows), "{}", results["rows"]);
+        assert_eq!(fs::read_dir(&dir).expect("readable").count(), 2, "only the reports are left");
+    }
 }
 
 #[test]

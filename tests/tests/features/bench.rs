@@ -2,7 +2,12 @@
 
 use std::{fs, path::Path};
 
-use daymark_tests::{cluster::Cluster, command::Running, wait::eventually};
+use daymark_tests::{
+    cluster::Cluster,
+    command::{Run, Running, daymark},
+    process::Program,
+    wait::eventually,
+};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -50,5 +55,89 @@ async fn a_run_that_ends_early_reports_what_it_has_measured() {
         assert_eq!(bench.end().await.code(), Some(code), "{}", bench.said());
         assert!(bench.said().contains("throughput") && bench.said().contains(words), "{}", bench.said());
         assert!(json(&file)["succeeded"].as_u64() > Some(0));
+    }
+}
+
+/// A comparison that writes its files into `directory`.
+fn compare(directory: &Path, line: &str) -> std::process::Command {
+    let mut command = daymark(&["bench", "compare"]);
+    command.args(line.split(' ')).current_dir(directory);
+    command
+}
+
+fn files(directory: &Path) -> Vec<String> {
+    let names = fs::read_dir(directory).expect("a directory").flatten().map(|file| file.file_name());
+    let mut names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
+    names.sort();
+    names
+}
+
+const REPORTS: [&str; 2] = ["daymark-compare.html", "daymark-compare.json"];
+
+#[tokio::test]
+async fn an_interrupted_comparison_reports_and_leaves_nothing() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let line =
+        format!("--etcd={} --dir=. --loads=lone-put --seconds=0.2 --rounds=1000", Program::daymark().binary.display());
+    // A setting of a real member must not reach the servers.
+    let mut running = Running::start(compare(directory.path(), &line).env("ETCD_CONFIG_FILE", "missing.yaml"));
+    running.says("min left]", 3).await;
+    running.signal(Signal::INT);
+    assert_eq!(running.end().await.code(), Some(130), "{}", running.said());
+    assert!(running.said().contains("The results are partial"), "{}", running.said());
+    assert_eq!(files(directory.path()), REPORTS);
+    let results = json(&directory.path().join(REPORTS[1]));
+    assert!(results["rows"][0]["ratio"]["interval"].is_array(), "{}", results["rows"]);
+    let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
+    assert!(page.contains("<svg") && page.contains("Daymark B") && !page.contains("src="), "{page}");
+}
+
+#[tokio::test]
+async fn a_comparison_leaves_existing_clusters_as_they_were() {
+    let (clusters, directory) = ([(); 2].map(|()| members(1).start()), tempfile::tempdir().expect("a directory"));
+    let both = format!("--endpoints={} --to={}", clusters[0].endpoint(0), clusters[1].endpoint(0));
+    let assert_untouched = || {
+        for cluster in &clusters {
+            assert_eq!(ok(cluster, "get  --prefix"), "application\n2\n");
+            assert_eq!(ok(cluster, "get application --rev=2"), "application\n1\n", "nothing was compacted");
+            cluster.ask(0, "lease list").expect(0, &["found 0 leases"]);
+        }
+    };
+    for cluster in &clusters {
+        ok(cluster, "put application 1");
+        ok(cluster, "put application 2");
+    }
+    compare(directory.path(), &format!("{both} --rounds=1000")).run().expect(1, &["too large", "80 % of the quota"]);
+    assert!(files(directory.path()).is_empty() && revision(&clusters[0]) == 3);
+
+    let small = format!("{both} --nodes=2 --rounds=1 --seconds=0.2 --loads=lone-put,watch,kubernetes");
+    compare(directory.path(), &small).run().expect(0, &["kubernetes", "(too few rounds)"]);
+    assert_untouched();
+
+    let before = revision(&clusters[0]);
+    let mut running =
+        Running::start(&mut compare(directory.path(), &format!("{both} --loads=update --rounds=1 --seconds=300")));
+    eventually("the updates run", || revision(&clusters[0]) > before + 100);
+    running.terminate();
+    assert_eq!(running.end().await.code(), Some(143), "{}", running.said());
+    assert_untouched();
+}
+
+#[test]
+fn a_comparison_rejects_what_it_cannot_do() {
+    let directory = tempfile::tempdir().expect("a directory");
+    for (line, words) in [
+        ("--etcd=./missing --dir=.", "--etcd and --daymark name the programs"),
+        // `ls` refuses the first flag of a member.
+        ("--etcd=ls --dir=.", "--name"),
+        ("--dir=missing", "give --dir a directory"),
+        ("--html=missing/page.html", "cannot write missing/page.html"),
+        ("--loads=puts", "choose from put, lone-put"),
+        ("--endpoints=127.0.0.1:1", "name the second one with --to"),
+        ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --members=3", "do not apply to existing clusters"),
+        ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --preset=steady", "compacts the store"),
+    ] {
+        compare(directory.path(), line).run().expect(1, &[words]);
+        assert!(files(directory.path()).is_empty(), "{line}");
     }
 }

@@ -1,0 +1,325 @@
+//! `daymark bench compare` runs the same loads on two stores in turn, and reports how they differ. The first store is
+//! the baseline, normally etcd, and the second is the candidate, normally Daymark.
+//!
+//! `plan` has the loads, `side` runs one of them on one store, `results` and `stats` compare the runs, and `page` and
+//! `plots` make the HTML report.
+
+mod machine;
+mod page;
+mod plan;
+mod plots;
+mod results;
+mod servers;
+mod side;
+mod stats;
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, value_parser};
+use daymark_core::version;
+
+use crate::{
+    cli::{Target, seconds},
+    interrupt,
+    proc::Usage,
+    store::{self, Product},
+};
+use machine::Machine;
+use plan::{Case, Preset, Settings};
+use results::{Contender, Pair, Results, number};
+use servers::{Program, QUOTA_FLAG};
+use side::Side;
+
+/// Flags of `bench compare`.
+#[derive(Args, Clone, Debug)]
+pub struct CompareArgs {
+    /// Which loads run.
+    #[arg(long, value_enum, default_value_t = Preset::Quick)]
+    preset: Preset,
+    /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes.
+    #[arg(long, value_delimiter = ',')]
+    loads: Vec<String>,
+    /// How often each load runs on each side. Default: 6 for `quick`, otherwise 4.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
+    rounds: Option<u32>,
+    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 30 for `capacity`.
+    #[arg(long, value_parser = seconds)]
+    seconds: Option<Duration>,
+    /// Nodes of the Kubernetes mix. Default: 5000 for `quick`, 2000 for `steady`. For `capacity` it is the most that
+    /// are tried, by default 50000.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=2_000_000))]
+    nodes: Option<u32>,
+    /// Threads of the load generator in the loads at full speed. Default: a quarter of the cores, at most 8.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
+    threads: Option<u32>,
+    /// Where the results of all runs go.
+    #[arg(long, value_name = "FILE", default_value = "daymark-compare.json")]
+    json: PathBuf,
+    /// Where the report goes.
+    #[arg(long, value_name = "FILE", default_value = "daymark-compare.html")]
+    html: PathBuf,
+    #[command(flatten, next_help_heading = "Servers that the command starts")]
+    started: StartedArgs,
+    /// Process ids of the members at --endpoints, if they run on this machine. Adds CPU time, memory and disk traffic.
+    #[arg(long, value_delimiter = ',', requires = "to_pid", help_heading = "Existing clusters")]
+    pid: Vec<u32>,
+    /// The same for the members at --to.
+    #[arg(long, value_name = "PID", value_delimiter = ',', requires = "pid", help_heading = "Existing clusters")]
+    to_pid: Vec<u32>,
+}
+
+#[derive(Args, Clone, Debug, Default, PartialEq)]
+struct StartedArgs {
+    /// The program of the baseline. Default: `etcd` on PATH.
+    #[arg(long, value_name = "PROGRAM")]
+    etcd: Option<PathBuf>,
+    /// The program of the candidate. Default: this one.
+    #[arg(long, value_name = "PROGRAM")]
+    daymark: Option<PathBuf>,
+    /// A further flag for the baseline, as in --etcd-flag=--snapshot-count=10000. May be repeated.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    etcd_flag: Vec<String>,
+    /// The same for the candidate.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
+    daymark_flag: Vec<String>,
+    /// Members of each cluster. Default: 3 for `capacity`, otherwise 1.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=7))]
+    members: Option<u32>,
+    /// A directory on the disk that is to be measured. Default: $TMPDIR, or /var/tmp.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+}
+
+impl CompareArgs {
+    fn settings(&self, has_clusters: bool) -> Result<Settings> {
+        let (rounds, seconds, members, nodes) = match self.preset {
+            Preset::Quick => (6, 3.0, 1, 5000),
+            Preset::Million => (4, 0.0, 1, 0),
+            Preset::Steady => (4, 300.0, 1, 2000),
+            Preset::Capacity => (4, 30.0, 3, 50_000),
+        };
+        if has_clusters {
+            ensure!(
+                self.started == StartedArgs::default(),
+                "--etcd, --daymark, their flags, --members and --dir do not apply to existing clusters"
+            );
+            ensure!(
+                matches!(self.preset, Preset::Quick | Preset::Million),
+                "this preset compacts the store, so it does not run on existing clusters; on an empty one, run \
+                 `daymark bench kubernetes`"
+            );
+        }
+        ensure!(has_clusters || self.pid.is_empty(), "--pid is for existing clusters, which need --to");
+        let is_fixed = self.preset == Preset::Million;
+        ensure!(!is_fixed || (self.seconds, self.nodes) == (None, None), "this preset has no --seconds and no --nodes");
+        ensure!(self.seconds < Some(Duration::from_secs(86_400)), "--seconds must be less than a day");
+        Ok(Settings {
+            preset: self.preset,
+            rounds: self.rounds.unwrap_or(rounds),
+            seconds: self.seconds.map_or(seconds, |seconds| seconds.as_secs_f64()),
+            members: (!has_clusters).then(|| self.started.members.unwrap_or(members)),
+            nodes: self.nodes.unwrap_or(nodes),
+            threads: self.threads.unwrap_or((machine::cores() as u32 / 4).clamp(1, 8)),
+        })
+    }
+
+    fn directory(&self) -> PathBuf {
+        // /tmp is often in memory, where a sync costs nothing.
+        let of_variable = std::env::var_os("TMPDIR").filter(|name| !name.is_empty()).map(PathBuf::from);
+        self.started.dir.clone().or(of_variable).unwrap_or("/var/tmp".into())
+    }
+
+    /// `name` distinguishes the keys and the files from those of other comparisons.
+    fn sides(&self, clusters: Option<[Target; 2]>, settings: &Settings, name: &str) -> Result<[Side; 2]> {
+        if let Some([baseline, candidate]) = clusters {
+            self.pid.iter().chain(&self.to_pid).try_for_each(|pid| Usage::of(*pid).map(drop))?;
+            let prefix = format!("{}{name}/", store::PREFIX);
+            let side = |(target, pids)| Side::Existing { target, pids, prefix: prefix.clone() };
+            return Ok([(baseline, self.pid.clone()), (candidate, self.to_pid.clone())].map(side));
+        }
+        let StartedArgs { etcd, daymark, etcd_flag, daymark_flag, .. } = self.started.clone();
+        let daymark = daymark.map_or_else(std::env::current_exe, Ok).context("cannot find this program")?;
+        let (members, directory) =
+            (settings.members.unwrap_or(1), self.directory().join(format!("daymark-compare-{name}")));
+        let side =
+            |(path, flags)| Side::Started { program: Program { path, flags }, members, directory: directory.clone() };
+        Ok([(etcd.unwrap_or("etcd".into()), etcd_flag), (daymark, daymark_flag)].map(side))
+    }
+
+    fn cases(&self, settings: &Settings, prefix: &str) -> Result<Vec<Case>> {
+        let mut cases = settings.cases(prefix);
+        let names: Vec<_> = cases.iter().map(|case| case.name).collect();
+        if let Some(unknown) = self.loads.iter().find(|load| !names.contains(&load.as_str())) {
+            bail!("this preset has no load {unknown:?}; choose from {}", names.join(", "));
+        }
+        cases.retain(|case| self.loads.is_empty() || self.loads.iter().any(|load| load == case.name));
+        Ok(cases)
+    }
+}
+
+/// Compares `clusters`, of which the first is the baseline, or else servers that it starts. Prints the table, and
+/// writes the files.
+///
+/// # Errors
+/// Bad flags, a server that does not start or has too little room, failed operations, or an early end. The runs until
+/// then are still reported.
+pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
+    let settings = args.settings(clusters.is_some())?;
+    ensure!(args.json != args.html, "--json and --html name the same file");
+    [&args.json, &args.html].into_iter().try_for_each(|path| check_writable(path))?;
+    let now = jiff::Timestamp::now();
+    let machine = Machine::describe(clusters.is_none().then(|| args.directory()).as_deref());
+    let sides = args.sides(clusters, &settings, &format!("{:08x}", now.as_microsecond() as u32))?;
+    let loads = args.cases(&settings, sides[0].prefix())?;
+    let mut bytes = 0;
+    if settings.members.is_none() {
+        bytes = loads.iter().map(side::bytes_max).sum::<Result<u64>>()? * u64::from(settings.rounds);
+    }
+    let products = [sides[0].examine(bytes)?.product, sides[1].examine(bytes)?.product];
+    let mut results = Results {
+        date: now.strftime("%Y-%m-%d %H:%M UTC").to_string(),
+        generator_version: version::VERSION,
+        notes: caveats(&machine, &settings, &products),
+        sides: contenders(&sides, products),
+        machine,
+        settings,
+        loads,
+        stopped: None,
+        rows: Vec::new(),
+        pairs: Vec::new(),
+    };
+    let outcome = take_turns(&sides, &mut results);
+    if results.pairs.is_empty() {
+        return outcome;
+    }
+    if let Err(error) = &outcome {
+        results.stopped = Some(format!("{error:#}"));
+        results.notes.insert(0, format!("The results are partial: {error:#}"));
+    }
+    results.conclude();
+    let published = publish(args, &results);
+    outcome.and(published)?;
+    let failed: u64 = results.pairs.iter().flat_map(|pair| &pair.reports).map(|report| report.failed).sum();
+    ensure!(failed == 0, "{failed} operations failed");
+    Ok(())
+}
+
+/// Fails now instead of after the runs.
+fn check_writable(path: &Path) -> Result<()> {
+    let is_new = !path.exists();
+    File::options().create(true).append(true).open(path).with_context(|| format!("cannot write {}", path.display()))?;
+    if is_new {
+        fs::remove_file(path)?;
+    }
+    Ok(())
+}
+
+fn contenders(sides: &[Side; 2], products: [Option<Product>; 2]) -> [Contender; 2] {
+    let names = products.each_ref().map(|product| product.as_ref().map_or("server", |product| product.name));
+    [0, 1].map(|at| Contender {
+        label: if names[0] == names[1] { format!("{} {}", names[at], ["A", "B"][at]) } else { names[at].to_owned() },
+        product: products[at].clone(),
+        source: match &sides[at] {
+            Side::Started { program, .. } => {
+                format!("{} {QUOTA_FLAG} {}", program.path.display(), program.flags.join(" "))
+            }
+            Side::Existing { target, .. } => target.config.endpoints.join(","),
+        }
+        .trim_end()
+        .to_owned(),
+    })
+}
+
+/// What distorts the results, as far as that is known before the runs.
+fn caveats(machine: &Machine, settings: &Settings, products: &[Option<Product>; 2]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if cfg!(debug_assertions) {
+        notes.push("This build of Daymark is not optimised.".to_owned());
+    }
+    if machine.load_average > machine.cores as f64 / 2.0 {
+        notes.push(format!("The machine was busy before the start, with a load average of {}.", machine.load_average));
+    }
+    if matches!(machine.file_system.as_deref(), Some("tmpfs" | "ramfs")) {
+        notes.push("The data was in memory, where a sync costs nothing. Give --dir a directory on a disk.".to_owned());
+    }
+    for etcd in products.iter().flatten().filter(|product| product.name == "etcd" && settings.members <= Some(1)) {
+        let version: Vec<u32> = etcd.version.iter().flat_map(|it| it.split('.')).flat_map(str::parse).collect();
+        if matches!(version[..], [3, ..=3, _] | [3, 4, ..=20] | [3, 5, ..=4]) {
+            notes.push(format!("With a single member, {etcd} answers a put before the log is synced."));
+        }
+    }
+    notes
+}
+
+/// Runs each load on both sides, in all rounds. The side that begins alternates, so that an advantage of going first
+/// cancels out.
+fn take_turns(sides: &[Side; 2], results: &mut Results) -> Result<()> {
+    let (begun, all) = (Instant::now(), results.settings.rounds as usize * results.loads.len());
+    say(&format!("{}: {all} pairs of runs. Ctrl-C ends early and reports what is known.", results.title()));
+    for round in 1..=results.settings.rounds {
+        for case in &results.loads {
+            let run = |side: usize| {
+                ensure!(!interrupt::is_requested(), "the comparison was interrupted");
+                let place = || format!("{} on {}", case.name, results.sides[side].label);
+                sides[side].measure(case, &results.settings).with_context(place)
+            };
+            let first = usize::from(round.is_multiple_of(2));
+            let mut reports = [run(first)?, run(1 - first)?];
+            reports.rotate_left(first);
+            let done = results.pairs.len() + 1;
+            let minutes_left = (begun.elapsed().as_secs_f64() / 60.0 * (all - done) as f64 / done as f64).ceil();
+            let metric = case.metrics[0];
+            let [baseline, candidate] =
+                [0, 1].map(|side| format!("{} {}", results.sides[side].label, number(metric.of(&reports[side]))));
+            let what = format!("{}, {}", case.name, metric.name());
+            say(&format!("[{done}/{all}, {minutes_left} min left] {what}: {baseline}, {candidate}"));
+            results.pairs.push(Pair { load: case.name, round, reports });
+        }
+    }
+    Ok(())
+}
+
+fn publish(args: &CompareArgs, results: &Results) -> Result<()> {
+    // The terminal may be gone, and the files are still wanted then.
+    let printed = write!(io::stdout(), "\n{}", results.text());
+    let write =
+        |path: &Path, text: String| fs::write(path, text).with_context(|| format!("cannot write {}", path.display()));
+    write(&args.json, serde_json::to_string_pretty(results)?)?;
+    write(&args.html, page::html(results)?)?;
+    say(&format!("The report is in {}, and all runs are in {}.", args.html.display(), args.json.display()));
+    printed.context("cannot print the table")
+}
+
+/// Prints a line of progress. Unlike `eprintln`, it does not panic without a terminal, which would skip the cleanup.
+fn say(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loads_parse_and_are_bounded_on_existing_clusters() {
+        for preset in [Preset::Quick, Preset::Million, Preset::Steady] {
+            for members in [Some(1), None] {
+                let settings = Settings { preset, rounds: 6, seconds: 3.0, members, nodes: 5000, threads: 64 };
+                for case in settings.cases("") {
+                    for line in case.prepare.iter().chain([&case.command]) {
+                        side::parse(line).expect(line);
+                    }
+                }
+            }
+        }
+        let settings =
+            Settings { preset: Preset::Quick, rounds: 6, seconds: 3.0, members: None, nodes: 5000, threads: 1 };
+        let bytes: u64 = settings.cases("p/").iter().map(|case| side::bytes_max(case).expect("it parses")).sum();
+        assert!(6 * bytes < 1 << 30, "six rounds of {bytes} bytes fit into half of the default quota");
+    }
+}

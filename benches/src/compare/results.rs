@@ -1,0 +1,296 @@
+//! The results of a comparison: its runs, the rows that are computed from them, and their form as text. The names of
+//! the fields are the keys of the JSON file.
+
+use std::fmt::Write as _;
+
+use serde::Serialize;
+
+use super::{
+    machine::Machine,
+    plan::{Case, Metric, Settings},
+    stats::{self, CONFIDENCE_PERCENT, PAIRS_MIN, Ratio},
+};
+use crate::{report::Report, store::Product};
+
+/// A smaller difference names no winner, however certain it is: two clusters of one program differ by that much.
+const DIFFERENCE_MIN: f64 = 1.05;
+
+/// Everything that a comparison has found. Arrays of two hold the baseline first, and the candidate second.
+#[derive(Serialize)]
+pub struct Results {
+    /// When it began, in UTC.
+    pub date: String,
+    pub generator_version: &'static str,
+    pub machine: Machine,
+    pub settings: Settings,
+    pub sides: [Contender; 2],
+    pub loads: Vec<Case>,
+    /// Why it has ended early.
+    pub stopped: Option<String>,
+    pub rows: Vec<Row>,
+    /// What a reader has to know to trust the rows.
+    pub notes: Vec<String>,
+    pub pairs: Vec<Pair>,
+}
+
+/// What was compared.
+#[derive(Serialize)]
+pub struct Contender {
+    /// A short name that the other side does not have.
+    pub label: String,
+    pub product: Option<Product>,
+    /// Its program and flags, or its endpoints.
+    pub source: String,
+}
+
+/// The runs of one load on both sides in one round.
+#[derive(Serialize)]
+pub struct Pair {
+    pub load: &'static str,
+    pub round: u32,
+    pub reports: [Report; 2],
+}
+
+/// One figure of one load.
+#[derive(Serialize)]
+pub struct Row {
+    pub load: &'static str,
+    pub metric: Metric,
+    /// The values of the rounds in which both sides have one.
+    pub values: Vec<[f64; 2]>,
+    pub means: [Option<f64>; 2],
+    pub ratio: Option<Ratio>,
+    /// Whether the load generator was the limit in at least half of the rounds.
+    pub generator_limited: [bool; 2],
+    pub finding: Finding,
+}
+
+/// What a row shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Finding {
+    BaselineIsBetter,
+    CandidateIsBetter,
+    Noise,
+    Negligible,
+    /// The load generator has held back the side that does not look better.
+    GeneratorLimited,
+    OperationsFailed,
+    TooFewRounds,
+    /// A value is 0 or missing.
+    NoRatio,
+}
+
+impl Finding {
+    fn of(metric: Metric, ratio: Option<Ratio>, generator_limited: [bool; 2]) -> Self {
+        let Some(ratio) = ratio else { return Self::NoRatio };
+        let winner = usize::from((ratio.estimate > 1.0) == metric.is_higher_better());
+        let is_large = ratio.estimate.max(ratio.estimate.recip()) >= DIFFERENCE_MIN;
+        if ratio.interval.is_none() {
+            Self::TooFewRounds
+        } else if ratio.is_significant() && is_large && !generator_limited[1 - winner] {
+            [Self::BaselineIsBetter, Self::CandidateIsBetter][winner]
+        } else if generator_limited.contains(&true) {
+            Self::GeneratorLimited
+        } else if ratio.is_significant() {
+            Self::Negligible
+        } else {
+            Self::Noise
+        }
+    }
+
+    /// The side that is better.
+    pub fn winner(self) -> Option<usize> {
+        [Self::BaselineIsBetter, Self::CandidateIsBetter].iter().position(|finding| *finding == self)
+    }
+}
+
+impl Results {
+    pub fn pairs_of(&self, load: &str) -> impl Iterator<Item = &Pair> {
+        self.pairs.iter().filter(move |pair| pair.load == load)
+    }
+
+    /// The values of one side in all rounds.
+    pub fn values(&self, load: &str, side: usize, of: impl Fn(&Report) -> Option<f64>) -> Vec<f64> {
+        self.pairs_of(load).filter_map(|pair| of(&pair.reports[side])).collect()
+    }
+
+    fn count(&self, load: &str, side: usize, holds: fn(&Report) -> bool) -> usize {
+        self.pairs_of(load).filter(|pair| holds(&pair.reports[side])).count()
+    }
+
+    /// Computes the rows from the runs, and adds notes about those.
+    pub fn conclude(&mut self) {
+        let cases = self.loads.iter().flat_map(|case| case.metrics.iter().map(|metric| (case.name, *metric)));
+        self.rows = cases.filter_map(|(load, metric)| self.row(load, metric)).collect();
+        for load in self.loads.iter().map(|case| case.name) {
+            for (side, Contender { label, .. }) in self.sides.iter().enumerate() {
+                let rounds = self.pairs_of(load).count();
+                let reports = self.pairs_of(load).map(|pair| &pair.reports[side]);
+                let failed: Vec<_> = reports.filter(|report| !report.verdict.passed).collect();
+                if let Some(worst) = failed.iter().max_by_key(|report| report.failed) {
+                    let (count, mut reasons) = (failed.len(), worst.verdict.reasons.clone());
+                    reasons.extend(worst.errors.keys().next().cloned());
+                    let reasons = reasons.join("; ");
+                    self.notes.push(format!("{label} did not carry {load} in {count} of {rounds} rounds: {reasons}."));
+                }
+                let is_at_end = |row: &Row| row.values.iter().any(|nodes| nodes[side] >= self.settings.nodes.into());
+                if self.rows.iter().any(|row| row.metric == Metric::Nodes && is_at_end(row)) {
+                    self.notes.push(format!("{label} carried the most nodes that were tried. Raise --nodes."));
+                }
+            }
+        }
+        for (side, Contender { label, .. }) in self.sides.iter().enumerate() {
+            let mut loads: Vec<_> =
+                self.rows.iter().filter(|row| row.generator_limited[side]).map(|row| row.load).collect();
+            loads.dedup();
+            if !loads.is_empty() {
+                self.notes.push(format!(
+                    "The load generator was the limit for {label} in {}, so the figures with * understate it. Give the \
+                     load generator idle cores, or more --threads.",
+                    loads.join(", ")
+                ));
+            }
+        }
+    }
+
+    fn row(&self, load: &'static str, metric: Metric) -> Option<Row> {
+        let both = |pair: &Pair| Some([metric.of(&pair.reports[0])?, metric.of(&pair.reports[1])?]);
+        let (values, rounds) = (self.pairs_of(load).filter_map(both).collect::<Vec<_>>(), self.pairs_of(load).count());
+        if rounds == 0 || (values.is_empty() && metric.is_of_processes()) {
+            return None;
+        }
+        let generator_limited = [0, 1].map(|side| {
+            !metric.is_of_processes() && 2 * self.count(load, side, |report| report.generator_limited) >= rounds
+        });
+        let ratio = Ratio::of(&values);
+        let has_failures = [0, 1].iter().any(|side| self.count(load, *side, |report| report.failed > 0) > 0);
+        let finding =
+            if has_failures { Finding::OperationsFailed } else { Finding::of(metric, ratio, generator_limited) };
+        let means = [0, 1].map(|side| stats::mean(&self.values(load, side, |report| metric.of(report))));
+        Some(Row { load, metric, values, means, ratio, generator_limited, finding })
+    }
+
+    pub fn title(&self) -> String {
+        let [baseline, candidate] = self.sides.each_ref().map(Contender::name);
+        format!("{candidate} compared with {baseline}")
+    }
+
+    /// The head of the table and its rows.
+    pub fn cells(&self) -> Vec<[String; 7]> {
+        let [baseline, candidate] = self.sides.each_ref().map(|side| side.label.as_str());
+        let interval = format!("{CONFIDENCE_PERCENT} % interval");
+        let head = ["load", "measurement", baseline, candidate, "ratio", &interval, "better"].map(str::to_owned);
+        let cells = |row: &Row| {
+            let mean = |side: usize| number(row.means[side]) + if row.generator_limited[side] { "*" } else { "" };
+            let interval = row.ratio.and_then(|ratio| ratio.interval);
+            let finding = match row.finding {
+                Finding::BaselineIsBetter => baseline,
+                Finding::CandidateIsBetter => candidate,
+                Finding::Noise => "(noise)",
+                Finding::Negligible => "(within 5 %)",
+                Finding::GeneratorLimited => "(generator limit)",
+                Finding::OperationsFailed => "(calls failed)",
+                Finding::TooFewRounds => "(too few rounds)",
+                Finding::NoRatio => "(no ratio)",
+            };
+            [
+                row.load.to_owned(),
+                row.metric.name().to_owned(),
+                mean(0),
+                mean(1),
+                row.ratio.map_or("-".to_owned(), |ratio| factor(ratio.estimate)),
+                interval.map_or("-".to_owned(), |[low, high]| format!("{} to {}", factor(low), factor(high))),
+                finding.to_owned(),
+            ]
+        };
+        [head].into_iter().chain(self.rows.iter().map(cells)).collect()
+    }
+
+    /// How many rows each side has won.
+    pub fn conclusion(&self) -> String {
+        let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
+        let [lost, won] = [0, 1].map(|side| self.rows.iter().filter(|row| row.finding.winner() == Some(side)).count());
+        let (all, open) = (self.rows.len(), self.rows.len() - won - lost);
+        format!(
+            "{candidate} is better in {won} of {all} measurements, {baseline} in {lost}, and {open} name no winner."
+        )
+    }
+
+    /// How to read the table.
+    pub fn legend(&self) -> String {
+        let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
+        format!(
+            "The ratio is {candidate} divided by {baseline}. A difference is noise if its interval includes 1. An \
+             interval needs {PAIRS_MIN} rounds, and more --rounds narrow it."
+        )
+    }
+
+    pub fn text(&self) -> String {
+        let mut text = format!("{}\n{}\n\n", self.title(), self.machine);
+        let cells = self.cells();
+        let widths: [usize; 7] =
+            std::array::from_fn(|column| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+        for row in &cells {
+            for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
+                match column {
+                    0 | 1 => write!(text, "{cell:<width$}  "),
+                    6 => writeln!(text, "{cell}"),
+                    _ => write!(text, "{cell:>width$}  "),
+                }
+                .expect("a String takes all");
+            }
+        }
+        text += &format!("\n{}\n{}\n", self.conclusion(), self.legend());
+        self.notes.iter().fold(text, |text, note| format!("{text}Note: {note}\n"))
+    }
+}
+
+impl Contender {
+    /// The label and the version.
+    pub fn name(&self) -> String {
+        let version = self.product.as_ref().and_then(|product| product.version.as_ref());
+        version.map_or(self.label.clone(), |version| format!("{} {version}", self.label))
+    }
+}
+
+/// Three significant digits, or all before the point.
+pub fn number(value: Option<f64>) -> String {
+    match value {
+        None => "-".to_owned(),
+        Some(0.0) => "0".to_owned(),
+        Some(value) => format!("{value:.*}", (2.0 - value.log10().floor()).clamp(0.0, 4.0) as usize),
+    }
+}
+
+fn factor(value: f64) -> String {
+    if (0.1..1.0).contains(&value) { format!("{value:.2}") } else { number(Some(value)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_winner_needs_a_certain_and_real_difference() {
+        let finding = |metric, [low, estimate, high]: [f64; 3], limited| {
+            Finding::of(metric, Some(Ratio { estimate, interval: Some([low, high]) }), limited)
+        };
+        let (free, double) = ([false; 2], [1.5, 2.0, 2.7]);
+        assert_eq!(finding(Metric::PerSecond, double, free), Finding::CandidateIsBetter);
+        assert_eq!(finding(Metric::P99Millis, double, free), Finding::BaselineIsBetter);
+        assert_eq!(finding(Metric::P99Millis, [0.4, 0.5, 0.6], free), Finding::CandidateIsBetter);
+        assert_eq!(finding(Metric::PerSecond, [0.9, 2.0, 4.4], free), Finding::Noise);
+        assert_eq!(finding(Metric::PerSecond, [1.01, 1.02, 1.03], free), Finding::Negligible);
+        // A side that wins although it was held back has won. One that loses may not have lost.
+        assert_eq!(finding(Metric::PerSecond, double, [false, true]), Finding::CandidateIsBetter);
+        assert_eq!(finding(Metric::PerSecond, double, [true, false]), Finding::GeneratorLimited);
+        assert_eq!(finding(Metric::PerSecond, [0.9, 1.0, 1.1], [true; 2]), Finding::GeneratorLimited);
+    }
+
+    #[test]
+    fn numbers_have_three_digits() {
+        let texts = [12345.6, 123.4, 1.234, 0.012_34, 0.0].map(|value| number(Some(value)));
+        assert_eq!(texts, ["12346", "123", "1.23", "0.0123", "0"]);
+    }
+}

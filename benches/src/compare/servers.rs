@@ -1,0 +1,176 @@
+//! The servers that a comparison starts itself: new clusters on free loopback ports, in a scratch directory. Dropping
+//! them kills the processes and removes the files.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io::ErrorKind,
+    net::{Ipv4Addr, TcpListener},
+    os::unix::{ffi::OsStrExt, fs::DirBuilderExt, process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use daymark_client::dial::Dialer;
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal};
+
+use crate::{grpc::Address, interrupt, proc::Usage, store};
+
+/// Large enough for every preset. It is the only setting that differs from the defaults.
+pub const QUOTA_FLAG: &str = "--quota-backend-bytes=34359738368";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_PAUSE: Duration = Duration::from_millis(20);
+/// Another process may take a port between the moment at which it is found and the start of the member.
+const START_ATTEMPTS: u32 = 2;
+const LOG_LINES_SHOWN: usize = 10;
+
+/// Members are at rest if each uses less than this share of a core during this time.
+const REST_CPU_SHARE: f64 = 0.1;
+const REST_PERIOD: Duration = Duration::from_millis(250);
+
+/// How to start a member.
+#[derive(Clone, Debug)]
+pub struct Program {
+    pub path: PathBuf,
+    pub flags: Vec<String>,
+}
+
+/// A running cluster.
+pub struct Servers {
+    directory: PathBuf,
+    processes: Vec<Child>,
+    pub endpoints: Vec<String>,
+}
+
+impl Servers {
+    /// Starts a cluster in `directory`, which must not exist, and waits until each member serves linearizable reads.
+    pub fn start(program: &Program, members: u32, directory: &Path) -> Result<Self> {
+        let mut attempts = 1;
+        loop {
+            let mut servers = Self::spawn(program, members, directory)?;
+            match servers.wait_until_ready() {
+                Ok(()) => return Ok(servers),
+                Err(_) if attempts < START_ATTEMPTS && !interrupt::is_requested() => attempts += 1,
+                Err(error) => return Err(error.context(format!("{} does not start", program.path.display()))),
+            }
+        }
+    }
+
+    fn spawn(program: &Program, members: u32, directory: &Path) -> Result<Self> {
+        DirBuilder::new().mode(0o700).create(directory).with_context(|| {
+            format!("cannot create {}; give --dir a directory that you can write to", directory.display())
+        })?;
+        let mut servers = Self { directory: directory.to_owned(), processes: Vec::new(), endpoints: Vec::new() };
+        let urls = free_urls(2 * members)?;
+        let (client_urls, peer_urls) = urls.split_at(members as usize);
+        let founders: Vec<_> = peer_urls.iter().enumerate().map(|(place, url)| format!("m{place}={url}")).collect();
+        for (place, (client_url, peer_url)) in client_urls.iter().zip(peer_urls).enumerate() {
+            let mut command = Command::new(&program.path);
+            command.args(["--name", &format!("m{place}"), "--data-dir"]).arg(directory.join(format!("m{place}")));
+            command.args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url]);
+            command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
+            command.args(["--initial-cluster", &founders.join(","), QUOTA_FLAG]).args(&program.flags);
+            // They may describe a real member on this machine, with its data directory.
+            let settings =
+                std::env::vars_os().map(|(name, _)| name).filter(|name| name.as_bytes().starts_with(b"ETCD_"));
+            settings.filter(|name| name != "ETCD_UNSUPPORTED_ARCH").for_each(|name| _ = command.env_remove(name));
+            let log = File::create(servers.log(place))?;
+            // In a group of its own, it gets no Ctrl-C from the terminal.
+            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
+            let parent = getpid();
+            let die_with_parent = move || {
+                set_parent_process_death_signal(Some(Signal::KILL))?;
+                if getppid() == Some(parent) { Ok(()) } else { Err(ErrorKind::Interrupted.into()) }
+            };
+            // SAFETY: between fork and exec, the closure makes two system calls, and neither allocates nor locks.
+            unsafe { command.pre_exec(die_with_parent) };
+            let process = command.spawn().with_context(|| {
+                format!("cannot run {}; --etcd and --daymark name the programs", program.path.display())
+            })?;
+            servers.processes.push(process);
+            servers.endpoints.push(client_url.clone());
+        }
+        Ok(servers)
+    }
+
+    fn log(&self, place: usize) -> PathBuf {
+        self.directory.join(format!("m{place}.log"))
+    }
+
+    fn log_tail(&self, place: usize) -> String {
+        let log = fs::read(self.log(place)).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let lines: Vec<_> = log.lines().collect();
+        lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
+    }
+
+    /// Fails with the end of its log if a member has exited.
+    pub fn check_running(&mut self) -> Result<()> {
+        for place in 0..self.processes.len() {
+            if let Some(status) = self.processes[place].try_wait()? {
+                bail!("a member has ended with {status}. Its log ends with:\n{}", self.log_tail(place));
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_until_ready(&mut self) -> Result<()> {
+        let begun = Instant::now();
+        for place in 0..self.endpoints.len() {
+            let address = Address { dialer: Dialer::new(&self.endpoints[place], None)?, headers: Default::default() };
+            let probe = async || Ok(store::has_other_keys(&mut store::connect(&address, PROBE_TIMEOUT).await?).await?);
+            loop {
+                let outcome = interrupt::block_on(probe());
+                self.check_running()?;
+                ensure!(!interrupt::is_requested(), "interrupted");
+                match outcome {
+                    Ok(false) => break,
+                    Ok(true) => bail!("the new member at {address} already has keys"),
+                    Err(_) if begun.elapsed() < START_TIMEOUT => thread::sleep(PROBE_PAUSE),
+                    Err(error) => bail!("{error:#}. The log ends with:\n{}", self.log_tail(place)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn pids(&self) -> Vec<u32> {
+        self.processes.iter().map(Child::id).collect()
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        // The data is thrown away, so there is no reason for an orderly stop.
+        for process in &mut self.processes {
+            if matches!(process.try_wait(), Ok(None)) {
+                let _ = kill_process_group(Pid::from_child(process), Signal::KILL);
+                let _ = process.wait();
+            }
+        }
+        if let Err(error) = fs::remove_dir_all(&self.directory) {
+            super::say(&format!("warning: cannot remove {}: {error}", self.directory.display()));
+        }
+    }
+}
+
+fn free_urls(count: u32) -> Result<Vec<String>> {
+    let listeners = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
+    listeners.iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect()
+}
+
+/// Waits for the background work that earlier writes have caused in these processes, for at most `limit`.
+pub fn wait_for_rest(pids: &[u32], limit: Duration) {
+    let cpu_seconds = || pids.iter().flat_map(|pid| Usage::of(*pid)).map(|usage| usage.cpu_seconds()).sum::<f64>();
+    let begun = Instant::now();
+    while begun.elapsed() < limit && !interrupt::is_requested() {
+        let before = cpu_seconds();
+        thread::sleep(REST_PERIOD);
+        if cpu_seconds() - before <= REST_CPU_SHARE * REST_PERIOD.as_secs_f64() * pids.len() as f64 {
+            return;
+        }
+    }
+}
