@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Checks the code of every language, tests included, and builds the documentation. Fails on any finding. Installs the
 # tools, pinned.
-#   scripts/lint.sh [CHECK...]    of: shell python javascript go manifests suites rust documentation
+#   scripts/lint.sh [CHECK...]    of: shell python javascript go workflows manifests dependencies suites rust documentation
+#   scripts/lint.sh advisories    known vulnerabilities of crates; runs only if named, because it needs github.com
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/common.sh
@@ -64,6 +65,29 @@ check_go() {
     diff -r {"$lint_dir/stubs",consumers/go}/daymarkpb || fail "the Go stubs are stale: run consumers/go/generate.sh"
 }
 
+check_workflows() {
+    local dir=$tools_dir/actionlint-1.7.12
+    install_packages shellcheck
+    install_conda "$dir" 'take bin/actionlint' \
+        actionlint=1.7.12=h8bc977c_0@1fff5ee0d83045ef90104ca83f52b4c44feb4ab2036fc7903fe9733f50721209
+    "$dir/bin/actionlint" .github/workflows/*.yml
+}
+
+cargo_deny() {
+    local dir=$tools_dir/cargo-deny-0.19.0
+    install_conda "$dir" 'take bin/cargo-deny' \
+        cargo-deny=0.19.0=hb17b654_0@2fde7b941f0dbffabd1bbf73bd28bc7f68b122b3aa096fb8da26feca76000ce8
+    "$dir/bin/cargo-deny" --locked "$@"
+}
+
+check_dependencies() {
+    cargo_deny check licenses sources
+    # Tests may use any crate.
+    cargo_deny --exclude-dev check --hide-inclusion-graph bans
+}
+
+check_advisories() { cargo_deny check advisories; }
+
 # Each crate that may be published can be packaged, with its metadata, its README and its licence.
 check_manifests() {
     local log crate file
@@ -98,7 +122,7 @@ check_documentation() {
     RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps
 }
 
-[ $# -gt 0 ] || set -- shell python javascript go manifests suites rust documentation
+[ $# -gt 0 ] || set -- shell python javascript go workflows manifests dependencies suites rust documentation
 for check; do
     declare -F "check_$check" >/dev/null || fail "there is no check $check: the head of $0 lists them"
     stage "lints: $check" "check_$check"

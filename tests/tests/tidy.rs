@@ -20,60 +20,8 @@ const GENERATED: &str = "api/src/generated";
 /// Most methods of a type, in all of its files together. A type with more has several tasks.
 const METHODS_MAX: usize = 40;
 
-/// Crates, and which of ours each may depend on outside its tests.
-const CRATES: &[(&str, &[&str])] = &[
-    ("storage", &[]),
-    ("raft", &["storage"]),
-    ("api", &[]),
-    ("tls", &[]),
-    ("server/core", &["api", "raft", "storage"]),
-    ("server/net", &["api", "tls", "core"]),
-    ("server/state", &["api", "raft", "storage", "tls", "core"]),
-    ("server/etcd-files", &["api", "raft", "storage", "state"]),
-    ("server/diagnostics", &["api", "tls", "core"]),
-    ("server/config", &["client", "core", "net", "state"]),
-    (
-        "server/member",
-        &["api", "raft", "storage", "tls", "client", "core", "net", "state", "diagnostics", "config", "etcd-files"],
-    ),
-    ("server/proxy", &["api", "client", "core", "net"]),
-    ("server/admin", &["api", "storage", "tls", "client", "core", "state", "diagnostics", "proxy", "etcd-files"]),
-    (
-        "server/backup",
-        &["api", "raft", "storage", "tls", "client", "core", "state", "member", "proxy", "admin", "etcd-files"],
-    ),
-    ("server/undo", &["api", "storage", "client", "core", "diagnostics", "proxy", "admin", "backup"]),
-    (
-        "server/tools",
-        &[
-            "api",
-            "raft",
-            "storage",
-            "tls",
-            "client",
-            "benches",
-            "core",
-            "net",
-            "state",
-            "diagnostics",
-            "member",
-            "proxy",
-            "admin",
-            "backup",
-            "undo",
-            "etcd-files",
-        ],
-    ),
-    ("server", &["core", "member", "tools"]),
-    ("client", &["api", "tls"]),
-    ("benches", &["client", "core", "api", "diagnostics", "admin"]),
-    ("testing", &["member", "client"]),
-    // They run the program, so a change of the server does not compile them again.
-    ("tests", &["api", "tls", "client", "test-support"]),
-];
-
 /// Parts of the server, and what each may not use outside its tests: other parts, and crates of ours. What a
-/// whole crate may not use follows from [`CRATES`].
+/// whole crate may not use is in `deny.toml`.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("member/services", &["daymark_net"]),
     ("member/background", &["daymark_net", "member/services"]),
@@ -129,26 +77,6 @@ fn every_source_file_begins_with_what_it_is() {
     let empty: Vec<_> =
         files(".rs").into_iter().filter(|(_, text)| text.starts_with("//! Placeholder")).map(|f| f.0).collect();
     assert_none("placeholders", &empty);
-}
-
-#[test]
-fn crates_depend_in_one_direction() {
-    let mut wrong = Vec::new();
-    for (name, allowed) in CRATES {
-        let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).expect("a manifest");
-        let mut section = "";
-        for line in manifest.lines() {
-            if line.starts_with('[') {
-                section = line;
-            }
-            let Some(dependency) = line.strip_prefix("daymark-") else { continue };
-            let dependency = dependency.split(['.', ' ', '=']).next().unwrap_or_default();
-            if section == "[dependencies]" && !allowed.contains(&dependency) {
-                wrong.push(format!("{name} depends on {dependency}"));
-            }
-        }
-    }
-    assert_none("dependencies against the direction", &wrong);
 }
 
 /// Other programs embed these crates. Clippy keeps them from printing.
