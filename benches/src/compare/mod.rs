@@ -36,6 +36,8 @@ use results::{Contender, Pair, Results, number};
 use servers::{Program, QUOTA_FLAG};
 use side::Side;
 
+const INTERRUPTED: &str = "the comparison was interrupted";
+
 /// Flags of `bench compare`.
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
@@ -199,8 +201,9 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         return outcome;
     }
     if let Err(error) = &outcome {
-        results.stopped = Some(format!("{error:#}"));
-        results.notes.insert(0, format!("The results are partial: {error:#}"));
+        let why = if interrupt::is_requested() { INTERRUPTED.to_owned() } else { format!("{error:#}") };
+        results.notes.insert(0, format!("The results are partial: {why}."));
+        results.stopped = Some(why);
     }
     results.conclude();
     let published = publish(args, &results);
@@ -265,7 +268,7 @@ fn take_turns(sides: &[Side; 2], results: &mut Results) -> Result<()> {
     for round in 1..=results.settings.rounds {
         for case in &results.loads {
             let run = |side: usize| {
-                ensure!(!interrupt::is_requested(), "the comparison was interrupted");
+                ensure!(!interrupt::is_requested(), INTERRUPTED);
                 let place = || format!("{} on {}", case.name, results.sides[side].label);
                 sides[side].measure(case, &results.settings).with_context(place)
             };

@@ -212,17 +212,15 @@ impl Results {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
         let [lost, won] = [0, 1].map(|side| self.rows.iter().filter(|row| row.finding.winner() == Some(side)).count());
         let (all, open) = (self.rows.len(), self.rows.len() - won - lost);
-        format!(
-            "{candidate} is better in {won} of {all} measurements, {baseline} in {lost}, and {open} name no winner."
-        )
+        format!("{candidate} is better in {won} of {all} measurements, {baseline} in {lost}, and neither in {open}.")
     }
 
     /// How to read the table.
     pub fn legend(&self) -> String {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
         format!(
-            "The ratio is {candidate} divided by {baseline}. A difference is noise if its interval includes 1. An \
-             interval needs {PAIRS_MIN} rounds, and more --rounds narrow it."
+            "The ratio is {candidate} divided by {baseline}. A difference is noise if its interval includes 1.\n\
+             An interval needs {PAIRS_MIN} rounds, and more rounds narrow it."
         )
     }
 

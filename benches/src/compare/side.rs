@@ -27,6 +27,7 @@ const FIRST_NODES: u32 = 500;
 const NODES_STEP: f64 = 1.25;
 
 /// A store that is compared.
+#[allow(clippy::large_enum_variant, reason = "a comparison has two")]
 pub enum Side {
     Started { program: Program, members: u32, directory: PathBuf },
     Existing { target: Target, pids: Vec<u32>, prefix: String },

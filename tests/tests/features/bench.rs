@@ -87,7 +87,7 @@ async fn an_interrupted_comparison_reports_and_leaves_nothing() {
     assert!(running.said().contains("The results are partial"), "{}", running.said());
     assert_eq!(files(directory.path()), REPORTS);
     let results = json(&directory.path().join(REPORTS[1]));
-    assert!(results["rows"][0]["ratio"]["interval"].is_array(), "{}", results["rows"]);
+    assert!(results["rows"][0]["values"][2].is_array(), "{}", results["rows"]);
     let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
     assert!(page.contains("<svg") && page.contains("Daymark B") && !page.contains("src="), "{page}");
 }
