@@ -74,7 +74,7 @@ class Watcher:
 
 
 @contextlib.contextmanager
-def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
+def under_writes(cluster: Cluster, label: str, pause_seconds_max: float = PAUSE_SECONDS_MAX) -> Iterator[None]:
     """Creates ConfigMaps and watches them through each API server. A pause is a time in which none acknowledges a write."""
     servers = [Api(node) for node in cluster.nodes if node.is_up()]
     collection = "/api/v1/namespaces/default/configmaps"
@@ -115,6 +115,6 @@ def under_writes(cluster: Cluster, label: str) -> Iterator[None]:
     lost = {each for api in servers for each in acknowledged.keys() - map(identity, api.call(selected)["items"])}
     missed = {each for watcher in watchers for each in acknowledged.keys() - watcher.events - watcher.listed}
     pause = max(later - earlier for earlier, later in itertools.pairwise(sorted(acknowledged.values())))
-    say(f"{len(acknowledged)} writes, {len(lost)} lost, {len(missed)} events missed, longest pause {pause:.1f} s; "
+    say(f"{label}: {len(acknowledged)} writes, {len(lost)} lost, {len(missed)} events missed, longest pause {pause:.1f} s; "
         f"objects that each watcher got by relisting: {[len(watcher.listed) for watcher in watchers]}")
-    assert not lost and not missed and pause <= PAUSE_SECONDS_MAX, (lost, missed, pause)
+    assert not lost and not missed and pause <= pause_seconds_max, (lost, missed, pause)

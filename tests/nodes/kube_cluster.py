@@ -19,7 +19,14 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from node_images import KUBERNETES, KUBERNETES_VERSION, REGISTRY, REPOSITORY, TOOLS
+from node_images import (
+    KUBERNETES,
+    KUBERNETES_VERSION,
+    REGISTRY,
+    REPOSITORY,
+    STOCK_ETCD,
+    TOOLS,
+)
 
 Manifest = dict[str, Any]
 DEADLINE_SECONDS = 600
@@ -39,6 +46,9 @@ SYSTEMCTL = """systemctl() {
     *) return 1 ;;
     esac
 }
+"""
+# There is no registry either. A pull succeeds if the node has imported the image.
+CRICTL = """crictl() { [ "$1" = pull ] && ctr -n k8s.io images list -q | grep -Fx "$2"; }
 """
 
 
@@ -97,7 +107,7 @@ class Node:
         self.address = f"10.77.0.{number}"
         self.directory = work / self.name
         path = [self.files / "release", KUBERNETES, RUNTIME / "bin", RUNTIME / "sbin", TOOLS / "helm-4.2.0/bin",
-                TOOLS / "etcd-3.7.1", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
+                STOCK_ETCD, TOOLS / "etcd-3.7.1", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
         self.variables = {"PATH": ":".join(map(str, path)), "HOME": "/run", "KUBECONFIG": str(work / "admin.conf")}
 
     def boot(self) -> None:
@@ -153,7 +163,7 @@ class Node:
     def attempt(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a script as the node's root, in the directory that has the chart."""
         command = ["nsenter", f"--target={self.pid()}", "--mount", "--net", "--uts", "--ipc", "--pid",
-                   "env", f"--chdir={self.files / 'release'}", "bash", "-euo", "pipefail", "-c", SYSTEMCTL + script]
+                   "env", f"--chdir={self.files / 'release'}", "bash", "-euo", "pipefail", "-c", SYSTEMCTL + CRICTL + script]
         return subprocess.run(command, env=self.variables, input=stdin, capture_output=True, text=True, check=False,
                               timeout=2 * DEADLINE_SECONDS)
 

@@ -1,23 +1,27 @@
-"""The procedures of docs/guides/kubernetes.md, on three control plane nodes."""
+"""The procedures of docs/guides/kubernetes.md, on up to three control plane nodes."""
 import json
 import shutil
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import yaml
-from api_load import under_writes
-from kube_cluster import Cluster, Manifest, Node, eventually, say
+from api_load import PAUSE_SECONDS_MAX, under_writes
+from kube_cluster import DEADLINE_SECONDS, Cluster, Manifest, Node, eventually, say
 from manual_blocks import blocks, given
-from node_images import PAUSE, REGISTRY, REPOSITORY, STOCK_ETCD_TAG
+from node_images import PAUSE, REGISTRY, REPOSITORY, STOCK_ETCD_TAG, STOCK_ETCD_VERSION
 
 (CONNECTION,) = blocks("kubernetes", "Kubernetes")
 (ON_DAYMARK,) = map(yaml.safe_load, blocks("kubernetes", "Create a cluster"))
-SAVE, CHANGE_IMAGE, WAIT_FOR_DAYMARK, EDIT_CONFIGURATION = blocks("kubernetes", "Migrate an existing cluster")
+PREPARE, CHANGE_IMAGE, WAIT_FOR_DAYMARK, EDIT_CONFIGURATION, REMOVE_UID = blocks("kubernetes", "Migrate an existing cluster")
 UPGRADE_FIRST, UPGRADE_OTHER = blocks("kubernetes", "Upgrade")
 STOP_API_SERVER, STOP_STORE, RESTORE, START = blocks("kubernetes", "Back up and restore")
 TAG = ON_DAYMARK["etcd"]["local"]["imageTag"]
 ON_ETCD = {"etcd": {"local": {"imageTag": STOCK_ETCD_TAG}}}
 STOCK_IMAGE = f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}"
+# Step 2 of the migration runs in the terminal of step 1, whose first line sets IMAGE.
+TO_DAYMARK = PREPARE.splitlines(keepends=True)[0] + CHANGE_IMAGE
 
 
 def start_control_plane(cluster: Cluster, store: Manifest) -> None:
@@ -83,11 +87,12 @@ def copy_backups(cluster: Cluster) -> None:
         shutil.copytree(cluster.first.directory / "var/backups", node.directory / "var/backups", dirs_exist_ok=True)
 
 
-def upgrade(cluster: Cluster) -> None:
+def upgrade(cluster: Cluster, pause_seconds_max: float = PAUSE_SECONDS_MAX) -> None:
     say("kubeadm upgrade")
+    nodes = list(filter(Node.is_up, cluster.nodes))
     # The same program, with the tag of a later patch release.
     tag = TAG.rsplit(".", 1)[0] + ".100"
-    for node in cluster.nodes[:3]:
+    for node in nodes:
         node.tag(f"{REGISTRY}/etcd:{TAG}", f"{REGISTRY}/etcd:{tag}")
     configure(cluster, {"etcd": {"local": {"imageRepository": REGISTRY, "imageTag": tag}}})
 
@@ -97,9 +102,9 @@ def upgrade(cluster: Cluster) -> None:
         assert done.returncode == 0 or "[ERROR CreateJob]" in done.stderr, done.stdout + done.stderr
         return done.returncode == 0
 
-    with under_writes(cluster, "upgrade"):
+    with under_writes(cluster, "upgrade", pause_seconds_max):
         eventually("kubeadm's health check passes", first_is_upgraded)
-        for node in cluster.nodes[1:3]:
+        for node in nodes[1:]:
             node.run(UPGRADE_OTHER)
     runs_image(cluster, f"{REGISTRY}/etcd:{tag}")
 
@@ -138,55 +143,103 @@ def kubeadm(cluster: Cluster) -> None:
     reset(cluster)
 
 
+def runs_stock_etcd(node: Node) -> None:
+    node.succeeds_eventually("curl -fs http://127.0.0.1:2381/readyz")
+    metrics = node.run("curl -fs http://127.0.0.1:2381/metrics")
+    assert f'etcd_server_version{{server_version="{STOCK_ETCD_VERSION}"}} 1' in metrics, f"{node.name} runs another version"
+
+
+@contextmanager
+def counting_restarts(cluster: Cluster, label: str) -> Iterator[None]:
+    """Only reports them, because on a busy machine any pause can outlast a controller's lease."""
+    def processes() -> list[str]:
+        return [found for name in ["kube-controller-manager", "kube-scheduler"] for found in on_all(cluster, f"pidof {name} || true")]
+
+    eventually("all controllers run", lambda: all(processes()))
+    before = processes()
+    yield
+    # This needs both controllers, so one that has lost its lease has exited by then.
+    works(cluster)
+    restarted = sum(old != new for old, new in zip(before, processes(), strict=True))
+    say(f"{label}: {restarted} of {len(before)} controllers restarted")
+
+
 def change_one_image_and_back(cluster: Cluster) -> None:
     say("one node gets Daymark's image, and then etcd's again")
     node = cluster.nodes[2]
-    node.run(CHANGE_IMAGE)
+    node.run(TO_DAYMARK)
     node.succeeds_eventually('test -e "/proc/$(pidof etcd)/root/usr/bin/daymark"; curl -fs http://127.0.0.1:2381/livez')
     assert node.attempt("curl -fs http://127.0.0.1:2381/readyz").returncode != 0
-    node.run(CHANGE_IMAGE.replace(f"{REGISTRY}/etcd:{TAG}", STOCK_IMAGE))
-    node.succeeds_eventually("curl -fs http://127.0.0.1:2381/readyz")
+    node.run(given(IMAGE=STOCK_IMAGE) + CHANGE_IMAGE)
+    runs_stock_etcd(node)
     works(cluster)
 
 
 def migrate(cluster: Cluster) -> None:
-    say("all nodes get Daymark's image")
-    unchanged = "pidof kube-apiserver; etcdctl member list"
+    say("the preflight, and then all nodes get Daymark's image")
+    # If the kubelet had replaced a Pod, its mirror Pod would have a new UID.
+    unchanged = """pidof kube-apiserver; etcdctl member list
+        kubectl -n kube-system get pod "etcd-$NAME" -o jsonpath={.metadata.uid}
+        find /etc/kubernetes/manifests -type f -printf '%f %m\\n' | sort"""
     before = on_all(cluster, unchanged)
-    cluster.run(CONNECTION + SAVE)
-    with under_writes(cluster, "take-over"):
-        on_all(cluster, CHANGE_IMAGE)
+    with counting_restarts(cluster, "take-over"), under_writes(cluster, "take-over"):
+        print(on_all(cluster, "exec 2>&1\n" + PREPARE)[0], flush=True)
+        on_all(cluster, TO_DAYMARK)
         on_all(cluster, WAIT_FOR_DAYMARK)
-    # Repeating the step is harmless.
-    on_all(cluster, CHANGE_IMAGE)
-    assert not any("tcp-reset" in rules for rules in on_all(cluster, "iptables -w -S OUTPUT")), "a firewall rule is left"
+    member = "pidof etcd; cat /etc/kubernetes/manifests/etcd.yaml"
+    switched = on_all(cluster, member)
+    on_all(cluster, TO_DAYMARK)
     configure(cluster, ON_DAYMARK)
-    runs_image(cluster, f"{REGISTRY}/etcd:{TAG}")
-    works(cluster)
+    assert on_all(cluster, member) == switched, "repeating the step has changed something"
     after = on_all(cluster, unchanged)
     # An API server fails its liveness probe after about 70 s without a store, which includes gRPC's backoff. If it has
     # restarted, compare the member's log with StopContainer in containerd.log to see whether Daymark was late.
-    assert after == before, f"an API server has restarted, or the members have changed: {before}, {after}"
+    assert after == before, f"API servers, members, Pods or the manifests' files have changed: {before}, {after}"
+
+
+def remove_one_uid(cluster: Cluster) -> None:
+    """The others keep theirs, so that the way back meets both kinds of manifest."""
+    say("the first node's manifest loses its UID")
+    member = cluster.run("pidof etcd")
+    with counting_restarts(cluster, "without-uid"), under_writes(cluster, "without-uid"):
+        cluster.run(CONNECTION + given(NAME=cluster.first.name) + REMOVE_UID)
+        assert cluster.run("pidof etcd") != member, "the step has not waited for the restart"
 
 
 def go_back(cluster: Cluster) -> None:
     say("back to etcd")
     save, restore_for_etcd = blocks("kubernetes", "Go back to etcd")
-    before = cluster.run("kubectl get configmaps -o json")
+    earlier_writes = "kubectl get configmaps -l '!back' -o json"
+    before = cluster.run(earlier_writes)
     configure(cluster, ON_ETCD)
-    on_all(cluster, STOP_API_SERVER)
-    cluster.run(CONNECTION + save)
-    copy_backups(cluster)
-    for step in [STOP_STORE, given(IMAGE=STOCK_IMAGE) + restore_for_etcd, START]:
-        on_all(cluster, step)
+    with under_writes(cluster, "back", DEADLINE_SECONDS):
+        on_all(cluster, STOP_API_SERVER)
+        cluster.run(CONNECTION + save)
+        copy_backups(cluster)
+        for step in [STOP_STORE, given(IMAGE=STOCK_IMAGE) + restore_for_etcd, START]:
+            on_all(cluster, step)
     works(cluster)
     runs_image(cluster, STOCK_IMAGE)
-    assert cluster.run("kubectl get configmaps -o json") == before
+    for node in cluster.nodes[:3]:
+        runs_stock_etcd(node)
+    assert cluster.run(earlier_writes) == before, "going back has lost or changed earlier writes"
 
 
 def take_over(cluster: Cluster) -> None:
-    """three nodes on etcd get Daymark's image under writes; both ways back"""
+    """three nodes on etcd 3.6 get Daymark's image under writes; a rollback, and the way back"""
     start_control_plane(cluster, ON_ETCD)
     change_one_image_and_back(cluster)
     migrate(cluster)
+    remove_one_uid(cluster)
     go_back(cluster)
+
+
+def take_over_alone(cluster: Cluster) -> None:
+    """a single node on etcd 3.6 gets Daymark's image under writes, and then an upgrade"""
+    cluster.init(ON_ETCD)
+    works(cluster)
+    migrate(cluster)
+    # Nothing serves while the kubelet replaces the only member's Pod.
+    upgrade(cluster, DEADLINE_SECONDS)
+    assert "uid:" not in cluster.run("cat /etc/kubernetes/manifests/etcd.yaml"), "the upgrade has kept the UID"
+    works(cluster)

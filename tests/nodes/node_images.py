@@ -22,7 +22,10 @@ REPOSITORY = "localhost/k8s"
 # Where the manual's reader has pushed Daymark's images.
 REGISTRY = "registry.example.org"
 PAUSE = f"{REPOSITORY}/pause:3.10.1"
-STOCK_ETCD_TAG = "3.7.1-0"
+# The version that this kubeadm installs.
+STOCK_ETCD_VERSION = "3.6.5"
+STOCK_ETCD = TOOLS / f"etcd-{STOCK_ETCD_VERSION}"
+STOCK_ETCD_TAG = f"{STOCK_ETCD_VERSION}-0"
 # Before an upgrade, kubeadm runs `pause -v` as a Job, which has to end.
 PAUSE_SOURCE = """
 #include <signal.h>
@@ -55,7 +58,7 @@ def write_kubernetes(files: Path) -> None:
     subprocess.run(["cc", "-static", "-x", "c", "-o", files / "pause", "-"], input=PAUSE_SOURCE, text=True, check=True)
     write_image(files / "node", PAUSE, files / "pause")
     write_image(files / "node", f"{REPOSITORY}/coredns:v1.8.4", KUBERNETES / "coredns")
-    write_image(files / "control-plane", f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}", TOOLS / "etcd-3.7.1/etcd")
+    write_image(files / "control-plane", f"{REPOSITORY}/etcd:{STOCK_ETCD_TAG}", STOCK_ETCD / "etcd")
     for name in ["kube-apiserver", "kube-controller-manager", "kube-scheduler"]:
         write_image(files / "control-plane", f"{REPOSITORY}/{name}:v{KUBERNETES_VERSION}", KUBERNETES / name)
 

@@ -32,6 +32,7 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
     "chart-fleet": chart_scenarios.chart_fleet,
     "chart-on-one-node": chart_scenarios.chart_on_one_node,
     "chart-tenants": chart_scenarios.chart_tenants,
+    "take-over-alone": kubeadm_scenarios.take_over_alone,
 }
 
 
@@ -75,7 +76,7 @@ def run_isolated(names: list[str]) -> int:
     """All processes, mounts and interfaces end with the namespaces. Only files and cgroups have to be removed."""
     if os.getuid() != 0 or len(kube_cluster.own_cgroups()) != len(kube_cluster.CONTROLLERS):
         sys.exit("error: real nodes need root, and cgroups v1 with one hierarchy for each controller")
-    if not node_images.KUBERNETES.exists():
+    if not node_images.KUBERNETES.exists() or not node_images.STOCK_ETCD.exists():
         sys.exit("error: run tests/tools/install.sh nodes first")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="daymark-nodes-") as files:

@@ -18,7 +18,7 @@
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
-#   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO and etcd, for tests/nodes
+#   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for tests/nodes
 #   0.4.0          that release of Daymark; also 0.2.0 and 0.3.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -454,7 +454,7 @@ for group; do
         ;;
     packaging) install_packaging_tools ;;
     control-plane) install_go; install_control_plane ;;
-    nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_7 ;;
+    nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_6; install_etcd_3_7 ;;
     0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
     0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
     0.4.0) install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5 ;;
