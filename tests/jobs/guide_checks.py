@@ -231,10 +231,16 @@ def migration(guide: Guide, reader: Reader) -> None:
     a, _, _ = old = reader.members()
     cluster = ",".join(f"{member.name}=http://{member.address}:2380" for member in old)
     for member in old:
-        Terminal(member, f"""{TOOLS}/etcd-3.7.1/etcd --name {member.name} --initial-cluster {cluster} 2>etcd.log \
+        Terminal(member, f"""sh -c 'echo $$ >etcd.pid; exec "$@"' - \
+            {TOOLS}/etcd-3.7.1/etcd --name {member.name} --initial-cluster {cluster} 2>etcd.log \
             --listen-peer-urls http://0.0.0.0:2380 --initial-advertise-peer-urls http://{member.address}:2380 \
             --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://{member.address}:2379""")
     put(a, "config/early", "before")
+    # The machines of a site see each other's processes.
+    own = {"--from-etcd": "--from-etcd=$(cat etcd.pid)"}
+    assert "Writes will pause" in a.run(guide.take("daymark check", own))
+    for words in ["snapshot save", "etcdutl", "originals"]:
+        guide.skip(words, "tests/models/ways-back.py runs it with each version of etcd")
     migrate = Terminal(a, guide.take("daymark migrate"))
     eventually("the snapshot", lambda: a.succeeds("test -e etcd.db"))
     put(a, "config/late", "meanwhile")

@@ -13,251 +13,68 @@ Daymark is killed at the steps of its take-over. All the while, clients write th
 
 Old versions of etcd can lose a write when they are killed. A missing write counts as such a loss only if etcd has acknowledged
 it, and also lacks it when it is started on the copies. These rounds are reported. The files of failed rounds are kept."""
-import argparse
-import collections
-import concurrent.futures
 import contextlib
 import functools
-import glob
-import itertools
 import json
 import os
 import random
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
-import threading
 import time
-import traceback
 import urllib.request
 from collections.abc import Callable, Sequence
 
 sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../../benches/scripts"))
 
-from gateway import Failed, decoded, encoded
-from members import TOOLS, Server, clean_up_at_sigterm, default_daymark, run
-from take_over_clients import (
-    DEADLINE_SECS,
-    EVERYTHING,
-    Client,
-    dump,
-    eventually,
-    random_call,
-    repeated,
+from gateway import Failed, encoded
+from members import TOOLS, run
+from take_over_clients import DEADLINE_SECS, eventually, repeated
+from take_over_cluster import (
+    RESTORERS,
+    VERSIONS,
+    Cluster,
+    Member,
+    new_parser,
+    play_rounds,
 )
 
-VERSIONS = ("3.4", "3.5.1", "3.6.5", "3.7.1")
-FAILURES_MAX = 10
 WAITS = "waiting for a majority"
 # Daymark is killed just after it has logged one of these.
 STEPS = ("found etcd's", "converting the", "converted etcd's", "locked etcd out", "majority chose", "fetching the state",
          "took over", "opened log")
-# A key, and the revision at which it was put.
-Write = tuple[str, str]
 
 
-def copy(source: str, target: str) -> None:
-    """Replaces the directory `target`. Most of a log is unused space, which is not copied."""
-    shutil.rmtree(target, ignore_errors=True)
-    os.makedirs(target)
-    run(["cp", "-aT", "--sparse=always", source, target])
-
-
-class Member(Server):
-    """A member that runs either program on the same directory."""
-
-    def __init__(self, root: str, name: str, flags: Sequence[str], variants: Sequence[str]) -> None:
-        super().__init__("member", "", root, name, flags=flags)
-        # Ports are free between two programs, so each of the rounds that run at a time has its own loopback address.
-        self.host = f"127.{1 + (os.getpid() >> 16)}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
-        self.copies = f"{self.dir}-as-etcd-left-it"
-        # Held during a write, so that it is known which program has acknowledged it.
-        self.same_program = threading.Lock()
-        self.has_tls = "TLS" in variants
-        self.wal_dir = f"{self.dir}-wal" if "--wal-dir" in variants else f"{self.dir}/member/wal"
-        self.place = [f"--wal-dir={self.wal_dir}"] if "--wal-dir" in variants else []
-        self.flags += self.place
-        if self.has_tls:
-            self.flags += [f"--peer-cert-file={root}/peer.crt", f"--peer-key-file={root}/peer.key",
-                           f"--peer-trusted-ca-file={root}/peer.crt", "--peer-client-cert-auth"]
-
-    def peer_url(self) -> str:
-        return f"{'https' if self.has_tls else 'http'}://{self.host}:{self.peer}"
-
-    def address(self) -> str:
-        return f"{self.host}:{self.client}"
-
-    def said(self) -> str:
-        with open(f"{self.dir}.log", errors="replace") as log:
-            return log.read()
-
-    def last_logged(self, field: str) -> str:
-        return next(json.loads(line)[field] for line in reversed(self.said().splitlines()) if f'"{field}":' in line)
-
-    def wait(self) -> None:
-        eventually(lambda: Client(self, "", 30).call("kv/range", key=encoded("none")))
-
-    def files(self) -> dict[str, int]:
-        paths = glob.glob(f"{self.dir}/**", recursive=True) + glob.glob(f"{self.wal_dir}/*")
-        return {path: os.stat(path).st_mtime_ns for path in paths}
-
-    def locks_etcd_out(self) -> bool:
-        return os.path.isfile(f"{self.dir}/proxy") or os.path.isfile(f"{self.dir}/member/snap")
-
-    def copy_files_of_etcd(self) -> None:
-        copy(f"{self.dir}/member/snap", f"{self.copies}/snap")
-        copy(self.wal_dir, f"{self.copies}/wal")
-
-    def put_originals_back(self) -> None:
-        """Daymark's files and the copies remain, as evidence."""
-        run(["diff", "-rq", f"{self.copies}/snap", f"{self.dir}/member/etcd-snap"])
-        for path in glob.glob(f"{self.copies}/wal/*.wal"):
-            run(["cmp", path, f"{self.wal_dir}/etcd-wal/{os.path.basename(path)}"])
-        for path in filter(os.path.exists, (self.dir, self.wal_dir)):
-            os.rename(path, f"{path}-as-daymark-left-it")
-        copy(f"{self.copies}/snap", f"{self.dir}/member/snap")
-        copy(f"{self.copies}/wal", self.wal_dir)
-
-
-class Round:
-    def __init__(self, program: str, root: str, seed: int, mishap: str) -> None:
-        self.random, self.root = random.Random(seed), root
-        size, version = 3 if mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
-        if mishap == "v2_keys":
+class Round(Cluster):
+    def __init__(self, has_mishaps: bool, program: str, root: str, seed: int) -> None:
+        self.mishap: Callable[[Round], None] | None = MISHAPS[seed % len(MISHAPS)] if has_mishaps else None
+        size, version = 3 if self.mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
+        if self.mishap is v2_keys:
             version = VERSIONS[seed // len(MISHAPS) % 2]
-        self.etcd, self.daymark = f"{TOOLS}/etcd-{version}/etcd", f"{root}/etcd"
-        os.symlink(program, self.daymark)
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
                    "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version >= "3.6")}
-        if mishap:
-            chances = {mishap: 1}
-        self.variants = [f"etcd {version}", f"size {size}", *(name for name, it in chances.items() if self.random.random() < it)]
-        flags = ["--bcrypt-cost=4", "--logger=zap", "--strict-reconfig-check=false"]
-        flags += ["--snapshot-count=40"] * ("snapshots" in self.variants)
-        flags += ["--snapshot-catchup-entries=5"] * (version >= "3.6")
-        flags += ["--backend-batch-interval=1h"] * ("long tail" in self.variants)
-        flags += ["--enable-v2=true", "--snapshot-count=40"] * (mishap == "v2_keys")
+        if self.mishap:
+            chances = {self.mishap.__name__: 1}
+        flags = ["--enable-v2=true", "--snapshot-count=40"] * (self.mishap is v2_keys)
         # A leader without followers has to stay in office until it has got a call.
-        flags += ["--election-timeout=5000"] * ("uncommitted_change" in self.variants)
-        self.members = [Member(root, name, flags, self.variants) for name in "abcde"[:size]]
-        run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=peer",
-             "-addext", f"subjectAltName=IP:127.0.0.1,IP:{self.members[0].host}", "-keyout", f"{root}/peer.key", "-out", f"{root}/peer.crt"])
-        self.majority = size // 2 + 1
-        # The program that has acknowledged each write.
-        self.acknowledged: dict[Write, str] = {}
-        self.lost_by_etcd: set[Write] = set()
+        flags += ["--election-timeout=5000"] * (self.mishap is uncommitted_change)
+        super().__init__(program, root, random.Random(seed), version, size, chances, flags)
 
-    def client(self, member: Member, user: str = "root", timeout: float = 30) -> Client:
-        return Client(member, user if "users" in self.variants else "", timeout)
-
-    def start(self, member: Member, program: str) -> None:
-        member.kill()
-        is_locked_out = program == self.etcd and member.locks_etcd_out()
-        if (member.binary, program) == (self.etcd, self.daymark) and os.path.exists(member.dir) and not member.locks_etcd_out():
-            member.copy_files_of_etcd()
-        with member.same_program:
-            member.binary = program
-        member.spawn(self.members)
-        if is_locked_out:
-            assert member.running().wait(DEADLINE_SECS) != 0, f"etcd has run on the directory of {member.name}"
-            self.variants.append("etcd locked out" + " early" * os.path.exists(f"{member.dir}/proxy"))
-
-    def wait_serving(self, members: Sequence[Member]) -> None:
-        def read() -> None:
-            for member in members:
-                assert member.running().poll() is None, f"{member.name} has exited"
-            for member in members:
-                self.client(member).call("kv/range", key=encoded("none"))
-
-        eventually(read)
-
-    def found(self) -> None:
-        founders = self.members[:-1] if "learner" in self.variants else self.members
-        for member in founders:
-            member.binary = self.etcd
-            member.spawn(founders)
-        for member in founders:
-            member.wait()
-        call = Client(founders[0], "", 60).call
-        if "learner" in self.variants:
-            gone = call("cluster/member/add", peerURLs=[f"http://{founders[0].host}:1"], isLearner=True)["member"]["ID"]
-            eventually(lambda: call("cluster/member/remove", ID=gone))
-            last = self.members[-1]
-            added = eventually(lambda: call("cluster/member/add", peerURLs=[last.peer_url()], isLearner=True))["member"]["ID"]
-            for member in founders:
-                member.wait()
-            last.flags.append("--initial-cluster-state=existing")
-            self.start(last, self.etcd)
-            eventually(lambda: call("cluster/member/promote", ID=added))
-            last.wait()
-        call("kv/put", key=encoded("first"))
-        if "users" in self.variants:
-            for name in ("root", "guest"):
-                call("auth/role/add", name=name)
-                call("auth/user/add", name=name, password=name)
-                call("auth/user/grant", user=name, role=name)
-            call("auth/role/grant", name="guest", perm={"permType": "READWRITE", "key": encoded("k0"), "range_end": encoded("k5")})
-            call("auth/enable")
-
-    def under_load(self, action: Callable[[], object]) -> None:
-        """Does something while etcd serves all kinds of calls. No member may change to Daymark meanwhile."""
-        targets = [member for member in self.members if member.process and member.binary == self.etcd]
-        wanted = self.random.randrange(10, 150)
-        counter = itertools.count()
-        has_enough = threading.Event()
-
-        def counted(call: Callable[[], object]) -> None:
-            if next(counter) >= wanted:
-                has_enough.set()
-            call()
-
-        with contextlib.ExitStack() as stack:
-            for user in ("root", "root", "guest") if targets else ():
-                client = self.client(self.random.choice(targets), user, timeout=2)
-                one_call = random_call(client, random.Random(self.random.random()), "etcd 3.4" in self.variants)
-                stack.enter_context(repeated(functools.partial(counted, one_call), 0.002))
-            # A slow machine gets about as many calls as a fast one. But etcd may have no quorum.
-            has_enough.wait(3 if len(targets) >= self.majority else 0.2)
-            action()
-
-    def writer(self, member: Member) -> Callable[[], None]:
-        client = self.client(member, timeout=2)
-
-        def write() -> None:
-            key = f"unique/{member.name}/{time.monotonic_ns()}"
-            with member.same_program:
-                self.acknowledged[key, client.call("kv/put", key=encoded(key))["header"]["revision"]] = member.binary
-
-        return write
-
-    def kill_all(self) -> None:
-        for member in self.members:
-            member.kill()
-
-    def save_snapshot(self) -> None:
-        file = f"{self.root}/snapshot.db"
-        run([f"{TOOLS}/etcd-3.7.1/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
-             *["--user=root:root"] * ("users" in self.variants)])
+    def save_snapshot(self, name: str = "snapshot") -> str:
+        file = super().save_snapshot(name)
         # The hashkv of etcd 3.6 panics at a key with a lease.
         hashers = ([self.daymark, "etcdutl"], [f"{TOOLS}/etcd-3.7.1/etcdutl"])
         hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in hashers}
         assert len(hashes) == 1, hashes
+        return file
 
     def restore(self, members: Sequence[Member]) -> None:
-        file = f"{self.root}/snapshot.db"
-        tools = f"{TOOLS}/etcd-3.6.5" if "etcd 3.6.5" in self.variants else f"{TOOLS}/etcd-3.7.1"
+        restorer = RESTORERS["3.6.5" if self.version == "3.6.5" else "3.7.1"]
         self.kill_all()
         bump = self.random.choice([[], ["--bump-revision=1000", "--mark-compacted"]])
         for member in members:
-            shutil.rmtree(member.wal_dir)
-            shutil.rmtree(f"{member.dir}/member")
             # etcdutl's hashkv has changed the file.
-            run([f"{tools}/etcdutl", "snapshot", "restore", file, "--skip-hash-check", "--data-dir", f"{member.dir}.new",
-                 "--name", member.name, "--initial-cluster", self.members[-1].cluster,
-                 "--initial-advertise-peer-urls", member.peer_url(), *member.place, *bump])
-            os.rename(f"{member.dir}.new/member", f"{member.dir}/member")
+            self.restore_member(member, restorer, f"{self.root}/snapshot.db", "--skip-hash-check", *bump)
 
     def start_minority(self, minority: Sequence[Member]) -> None:
         for member in minority:
@@ -348,11 +165,9 @@ class Round:
             self.variants.append("entries from the log")
         return source
 
-    def missing_writes(self, member: Member) -> set[Write]:
-        pairs = eventually(lambda: self.client(member).call("kv/range", **EVERYTHING)).get("kvs", [])
-        return self.acknowledged.keys() - {(decoded(pair["key"]), pair["mod_revision"]) for pair in pairs}
-
     def play(self) -> None:
+        if self.mishap:
+            return self.mishap(self)
         if "restored" in self.variants:
             self.under_load(lambda: None)
             self.save_snapshot()
@@ -363,12 +178,12 @@ class Round:
             self.take_over()
         self.roll_back_by_mistake()
         missing = {member.name: self.missing_writes(member) for member in self.members}
-        ours = eventually(lambda: dump(self.client(self.random.choice(self.members))))
+        ours = self.state_of(self.random.choice(self.members))
         etcd = self.return_to_etcd()
         self.lost_by_etcd = {write for write in self.missing_writes(etcd) if self.acknowledged[write] == self.etcd}
         for name, writes in missing.items():
             assert writes <= self.lost_by_etcd, f"{name} has lost {sorted(writes - self.lost_by_etcd)}"
-        theirs = eventually(lambda: dump(self.client(etcd)))
+        theirs = self.state_of(etcd)
         # Only a log that etcdutl has just written ends in term 1.
         if etcd.last_logged("last-entry").startswith("1-"):
             assert ours.tables.pop("cluster") != theirs.tables.pop("cluster"), "old members could join the restored cluster"
@@ -517,73 +332,11 @@ MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgott
            v2_keys, mounted_database)
 
 
-def play(program: str, has_mishaps: bool, seed: int, foundings: int = 3) -> set[str] | None:
-    """Returns the variants of the round, or None if it has failed."""
-    clean_up_at_sigterm()
-    mishap = MISHAPS[seed % len(MISHAPS)] if has_mishaps else None
-    with tempfile.TemporaryDirectory(prefix="take-overs-") as root:
-        played = Round(program, root, seed, mishap.__name__ if mishap else "")
-        try:
-            try:
-                played.found()
-            except Failed as error:
-                if foundings == 1:
-                    raise
-                # On a busy machine etcd times out. Daymark has not run yet, so this hides none of its faults.
-                print(f"Seed {seed}: etcd could not be set up, so the round begins again: {error}", flush=True)
-                played.kill_all()
-                return play(program, has_mishaps, seed, foundings - 1)
-            (mishap or Round.play)(played)
-        except (Exception, SystemExit) as error:
-            # A failed command exits with a message, and SIGTERM with a number.
-            if isinstance(error, SystemExit) and isinstance(error.code, int):
-                raise
-            played.kill_all()
-            kept = tempfile.mkdtemp(prefix=f"take-over-{seed}-")
-            copy(root, kept)
-            with open(f"{kept}/acknowledged.txt", "w") as file:
-                file.writelines(f"{key} {revision} {'etcd' if by == played.etcd else 'Daymark'}\n"
-                                for (key, revision), by in played.acknowledged.items())
-            print(f"{traceback.format_exc()}Seed {seed} has failed ({', '.join(played.variants)}). Its files are in {kept}.", flush=True)
-            return None
-        finally:
-            played.kill_all()
-        if played.lost_by_etcd:
-            print(f"Seed {seed} ({', '.join(played.variants)}): etcd itself has lost {sorted(played.lost_by_etcd)}.", flush=True)
-            played.variants.append("etcd itself lost a write")
-        return set(played.variants)
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
-    parser.add_argument("--rounds", type=int, default=12, help="twelve pair each size with each version. Default: %(default)s")
-    parser.add_argument("--seed", type=int, default=1, help="of the first round; the others count up. Default: %(default)s")
-    parser.add_argument("--jobs", type=int, default=4, help="rounds at a time, each with up to 1 GB of files. Default: %(default)s")
+    parser = new_parser(__doc__, 12, "twelve pair each size with each version")
     parser.add_argument("--mishaps", action="store_true", help="play eight fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
-    for name in [name for name in os.environ if name.startswith(("ETCD", "DAYMARK_TENANT"))]:
-        del os.environ[name]
-    clean_up_at_sigterm()
-    counts: collections.Counter[str] = collections.Counter()
-    seeds = range(options.seed, options.seed + options.rounds)
-    passed = 0
-    failed: list[int] = []
-    with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
-        for seed, variants in zip(seeds, pool.map(functools.partial(play, options.program, options.mishaps), seeds), strict=True):
-            if variants is None:
-                failed.append(seed)
-                if len(failed) == FAILURES_MAX:
-                    pool.shutdown(cancel_futures=True)
-                    break
-            else:
-                counts.update(variants)
-                passed += 1
-                if passed % 20 == 0:
-                    print(f"{passed} have passed so far.", flush=True)
-    print(f"{passed} of {options.rounds} take-overs have passed:", ", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
-    if failed:
-        sys.exit(f"These seeds have failed: {failed}")
+    play_rounds(functools.partial(Round, options.mishaps), options)
 
 
 if __name__ == "__main__":

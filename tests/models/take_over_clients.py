@@ -1,4 +1,4 @@
-"""The clients of take-overs.py: they make random calls, and read the whole state of etcd or Daymark."""
+"""The clients of the generated take-overs: they make random calls, and read the whole state of etcd or Daymark."""
 import bisect
 import contextlib
 import dataclasses
