@@ -61,6 +61,9 @@ class Defect:
     def before_take_over(self) -> None:
         """Runs after the preflights."""
 
+    def after_completion(self) -> None:
+        """Runs once Daymark serves."""
+
     def after_refusal(self) -> None:
         """Runs before etcd is started again."""
 
@@ -150,6 +153,8 @@ class MissingKeys(OtherValue):
 class BestLog(MissingKeys):
     """The diverged member is the last leader, and has an entry that the others lack."""
     name = "diverged, best log"
+    # The others are stopped, too, so there is nothing to compare.
+    shows_when_stopped = False
 
     def choose_victims(self) -> list[Member]:
         return self.some_voters(1)
@@ -177,6 +182,12 @@ class BestLog(MissingKeys):
         with contextlib.suppress(Failed):
             call("kv/put", key=encoded("unique/uncommitted"))
         victim.kill()
+
+    def after_completion(self) -> None:
+        ends = {member: [*map(int, member.last_logged("last-entry").split("-"))] for member in self.it.voters}
+        # On a busy machine, the victim may have lost its office or have been killed too early.
+        if all(ends[self.victims[0]] > ends[member] for member in self.intact()):
+            self.it.variants.append("the longest log was a diverged one")
 
 
 class V2Keys(Defect):

@@ -172,6 +172,7 @@ class Round(Cluster):
         self.assert_have(state, voters)
         for learner in set(serving) - set(voters):
             self.assert_learner_follows(learner, voters[0])
+        self.defect.after_completion()
         return "completed"
 
     def assert_learner_follows(self, learner: Member, voter: Member) -> None:
