@@ -452,6 +452,7 @@ mod tests {
             page_bytes: 4096,
             pages: 4,
             root: 3,
+            transaction: 0,
         };
         let read_inline = |inline: &[u8]| {
             let bucket = Bucket { name: b"b".to_vec(), place: BucketRoot::Inline(inline[16..].to_vec()) };

@@ -43,6 +43,21 @@ struct Response {
 }
 
 impl Response {
+    fn parse(text: &str) -> Self {
+        let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
+        Self { head: head.into(), json: serde_json::from_str(body).unwrap_or_default() }
+    }
+
+    /// Whether `text` is a whole response. etcd may keep the connection open for five seconds after it, and gives no
+    /// length for a long one.
+    fn is_whole(text: &str) -> bool {
+        let response = Self::parse(text);
+        match response.header("Content-Length").and_then(|length| length.parse::<usize>().ok()) {
+            Some(length) => text.len() - response.head.len() - "\r\n\r\n".len() >= length,
+            None => response.json.is_array() || response.json.is_object() || text == BAD_REQUEST_OF_GO,
+        }
+    }
+
     fn has_code(&self, code: &str) -> bool {
         self.head.split(' ').nth(1) == Some(code)
     }
@@ -107,9 +122,7 @@ impl EtcdPeer<'_> {
         let length = body.len();
         // A response in this version of HTTP has no chunks.
         let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n{headers}Content-Length: {length}\r\n\r\n{body}");
-        let response = self.exchange(&request, limit).await?;
-        let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-        Ok(Response { head: head.into(), json: serde_json::from_str(body).unwrap_or_default() })
+        Ok(Response::parse(&self.exchange(&request, limit).await?))
     }
 
     async fn exchange(self, request: &str, limit: Duration) -> Result<String, String> {
@@ -118,13 +131,34 @@ impl EtcdPeer<'_> {
         let exchange = async {
             stream.write_all(request.as_bytes()).await?;
             stream.flush().await?;
-            stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await
+            let mut stream = stream.take(RESPONSE_BYTES_MAX);
+            while stream.read_buf(&mut response).await? > 0 && !Response::is_whole(&String::from_utf8_lossy(&response))
+            {
+            }
+            std::io::Result::Ok(())
         };
         match timeout(limit, exchange).await {
             Err(_) => Err(format!("{}: it does not answer", self.url)),
             // Some servers reset the connection after their response.
             Ok(Err(error)) if response.is_empty() => Err(format!("{}: {error}", self.url)),
             Ok(_) => Ok(String::from_utf8_lossy(&response).into_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_is_whole_at_its_last_byte() {
+        for text in [
+            "HTTP/1.0 200 OK\r\ncontent-length: 3\r\n\r\n{}\n",
+            "HTTP/1.0 412 Precondition Failed\r\nContent-Length: 0\r\n\r\n",
+            "HTTP/1.0 200 OK\r\n\r\n[{\"id\":1},{\"id\":2}]",
+            BAD_REQUEST_OF_GO,
+        ] {
+            assert_eq!((0..=text.len()).find(|length| Response::is_whole(&text[..*length])), Some(text.len()));
         }
     }
 }
