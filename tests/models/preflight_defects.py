@@ -323,7 +323,7 @@ class FormerMembers(Healthy):
 
 class WrongDirectory(Defect):
     name = "wrong --data-dir"
-    chances: ClassVar[dict[str, float]] = {"--wal-dir": 0}
+    chances: ClassVar[dict[str, float]] = {"--wal-dir": 0, "lasting learner": 0}
     words = ("already been bootstrapped", "has no data of etcd")
 
     def choose_victims(self) -> list[Member]:

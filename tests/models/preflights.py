@@ -10,6 +10,9 @@ change to Daymark, whatever it has said. The model demands:
 - If it has passed on a majority, the take-over completes. These members then have etcd's state and each acknowledged write.
 - Otherwise each member exits or waits. None has locked etcd out, and etcd serves its state and each acknowledged write again.
 
+There is one exception, which is counted as "empty store". A single member cannot tell a wrong directory from that of a new
+cluster, so it serves without data. Its preflight has to fail, and etcd has to serve its state again.
+
 The mounts are made in a namespace of the script's own. The files of failed rounds are kept."""
 import argparse
 import concurrent.futures
@@ -28,7 +31,14 @@ sys.path.append(os.path.join(os.path.dirname(os.path.realpath(__file__)), "../..
 
 from gateway import Failed, encoded
 from preflight_defects import DEFECTS, PRECIOUS, Healthy
-from take_over_clients import DEADLINE_SECS, EVERYTHING, Dump, eventually, repeated
+from take_over_clients import (
+    DEADLINE_SECS,
+    EVERYTHING,
+    Client,
+    Dump,
+    eventually,
+    repeated,
+)
 from take_over_cluster import QUICK_ELECTIONS, Cluster, Member, new_parser, play_rounds
 
 # Members that wait get this long to do something wrong. They survey each other every 200 ms.
@@ -65,9 +75,13 @@ class Round(Cluster):
             if "all calls during the preflight" not in self.variants:
                 self.check_all()
         self.defect.before_take_over()
-        with self.writers():
+        if self.defect.mistakes and len(self.members) == 1:
             self.change_programs()
-            outcome = self.expect_completion(state) if len(self.defect.intact()) >= self.majority else self.expect_refusal(state)
+            outcome = self.expect_empty_store(state)
+        else:
+            with self.writers():
+                self.change_programs()
+                outcome = self.expect_completion(state) if len(self.defect.intact()) >= self.majority else self.expect_refusal(state)
         self.variants.remove(f"{self.defect.name}, unfinished")
         self.variants.append(f"{self.defect.name} -> {outcome}")
 
@@ -145,7 +159,7 @@ class Round(Cluster):
             self.stop(member)
             member.flags_of[program] = ["--daymark-take-over"] * (program == self.program) + self.defect.mistakes.get(member, [])
             self.start(member, program)
-            if member in self.defect.mistakes:
+            if member in self.defect.mistakes and len(self.members) > 1:
                 self.wait_refused(member)
 
     def wait_refused(self, member: Member) -> None:
@@ -191,13 +205,21 @@ class Round(Cluster):
             self.wait_refused(member)
         if any(member.running().poll() is None for member in self.members):
             time.sleep(WAITING_SECS)
+        self.assert_etcd_serves_again(state)
+        return "refused"
+
+    def expect_empty_store(self, state: Dump) -> str:
+        assert "kvs" not in eventually(lambda: Client(self.members[0], "", 30).call("kv/range", **EVERYTHING))
+        self.assert_etcd_serves_again(state)
+        return "empty store"
+
+    def assert_etcd_serves_again(self, state: Dump) -> None:
         self.kill_all()
         assert not any(member.locks_etcd_out() for member in self.members), "etcd is locked out"
         self.defect.after_refusal()
         self.start_all(self.etcd)
         self.assert_have(state, self.voters[:1] if self.defect.is_repaired else self.voters)
         self.defect.check_etcd()
-        return "refused"
 
     def assert_have(self, state: Dump, members: Sequence[Member]) -> None:
         for member in members:
