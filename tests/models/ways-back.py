@@ -42,9 +42,10 @@ def printed(words: str) -> str:
 class Round(Cluster):
     def __init__(self, program: str, root: str, seed: int) -> None:
         self.way, size, version = WAYS[seed % 2], SIZES[seed // 2 % 2], VERSIONS[seed // 4 % len(VERSIONS)]
-        is_mixed = size > 1 and self.way == "from the originals"
+        has_originals = self.way == "from the originals"
+        is_mixed = size > 1 and has_originals
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.3, "snapshots": 0.5, "long tail": 0.5, "one never changed": 0.5 * is_mixed,
-                   "one interrupted": 0.5 * is_mixed}
+                   "one interrupted": 0.5 * is_mixed, "symbolic links": 0.4 * has_originals}
         super().__init__(program, root, random.Random(seed), version, size, chances, QUICK_ELECTIONS)
         self.variants.append(f"{version} {self.way}")
 
@@ -60,6 +61,8 @@ class Round(Cluster):
         changed = self.members[:-1] if "one never changed" in self.variants else self.members
         self.stop_all()
         for member in changed:
+            if "symbolic links" in self.variants:
+                self.link(member)
             self.start(member, self.daymark)
         self.wait_serving(changed)
         eventually(lambda: self.client(changed[0]).call("kv/put", key=encoded("of-daymark")))
@@ -81,6 +84,12 @@ class Round(Cluster):
         # A single member of an old etcd may lose a write when it is killed.
         self.members[0].stop()
         self.kill_all()
+
+    def link(self, member: Member) -> None:
+        """Moves the log and the database elsewhere, as to other disks."""
+        for name, path in [("log", member.wal_dir), ("database", f"{member.dir}/member/snap")]:
+            os.rename(path, f"{member.dir}-{name}")
+            os.symlink(f"{member.dir}-{name}", path)
 
     def by_snapshot(self) -> Dump:
         """Returns the state that etcd has to have, without the IDs."""
@@ -107,7 +116,11 @@ class Round(Cluster):
         if "one interrupted" in self.variants:
             self.interrupt(self.members[0])
         for member in self.members:
-            self.shell(printed("daymark-member"), {"/var/lib/etcd": member.dir} | ({"member/wal": member.wal_dir} if member.place else {}))
+            before = member.files()
+            log = {"$old/member/wal": member.wal_dir} if member.place else {}
+            self.shell(printed("etcd-originals"), {"/var/lib/etcd": member.dir} | log)
+            assert member.files() == before, f"the old directory of {member.name} has changed"
+            member.dir += "-originals"
             member.flags = [flag for flag in member.flags if flag not in member.place]
             member.wal_dir, member.place = f"{member.dir}/member/wal", []
         return state
