@@ -60,6 +60,12 @@ class Round(Cluster):
         flags += ["--election-timeout=5000"] * (self.mishap is uncommitted_change)
         super().__init__(program, root, random.Random(seed), version, size, chances, flags)
 
+    def start(self, member: Member, program: str) -> None:
+        member.kill()
+        if (member.binary, program) == (self.etcd, self.daymark) and os.path.exists(member.dir) and not member.locks_etcd_out():
+            member.copy_files_of_etcd()
+        super().start(member, program)
+
     def save_snapshot(self, name: str = "snapshot") -> str:
         file = super().save_snapshot(name)
         # The hashkv of etcd 3.6 panics at a key with a lease.

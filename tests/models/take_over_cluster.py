@@ -157,8 +157,6 @@ class Cluster(abc.ABC):
     def start(self, member: Member, program: str) -> None:
         member.kill()
         is_locked_out = program == self.etcd and member.locks_etcd_out()
-        if (member.binary, program) == (self.etcd, self.daymark) and os.path.exists(member.dir) and not member.locks_etcd_out():
-            member.copy_files_of_etcd()
         with member.same_program:
             member.binary = program
         member.spawn(self.members)
