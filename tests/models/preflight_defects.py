@@ -30,7 +30,7 @@ class Defect:
     chances: ClassVar[dict[str, float]] = {}
     # The preflight of each victim has to fail with one of these, and a victim that exits has to log one.
     words: Sequence[str] = ()
-    # What a victim does unless a majority takes over: it waits and logs this, or else it exits.
+    # Unless a majority takes over, the victims wait, and one of them logs this. If it is empty, they exit.
     waits_with = ""
     # Whether a victim has to serve the data of a majority that has taken over.
     is_repaired = False

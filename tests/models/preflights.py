@@ -165,7 +165,7 @@ class Round(Cluster):
     def wait_refused(self, member: Member) -> None:
         """Waits until the member has exited for the right reason, or says that it waits."""
         is_victim = member in self.victims
-        waits_with = self.defect.waits_with if is_victim else "waiting for a majority"
+        waits_with = self.defect.waits_with if is_victim else "waiting for"
 
         def expect() -> None:
             assert not member.locks_etcd_out(), f"{member.name} has locked etcd out"
@@ -173,7 +173,8 @@ class Round(Cluster):
             assert "ready to serve client requests" not in said, f"{member.name} serves"
             if code is not None:
                 assert is_victim and code != 0 and any(words in said for words in self.defect.words), f"{member.name} has exited: {said}"
-            elif not waits_with or waits_with not in said:
+            # A member with a short log does not compare its data, so another one has to give the reason.
+            elif not waits_with or "waiting for" not in said or not any(waits_with in it.said_since_start() for it in self.members):
                 raise Failed(f"{member.name} neither exits nor waits")
 
         eventually(expect)
