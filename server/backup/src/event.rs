@@ -67,6 +67,8 @@ pub enum Event {
     TenantMissing { name: String },
     /// A tenant is not restored as open, because the users that protected it are missing.
     TenantClosed { name: String },
+    /// A tenant loses these client names, because its restored users are older than its settings.
+    ClientNamesWithheld { name: String, client_names: Vec<String> },
     /// The recorder has excluded the changes of tenants.
     TenantsNotFollowed,
     /// The recorder could not list the tenants after this time.
@@ -154,6 +156,13 @@ impl fmt::Display for Event {
             Self::TenantClosed { name } => {
                 write!(f, "warning: tenant {name}: its restored state has no authentication, so it is not opened")
             }
+            Self::ClientNamesWithheld { name, client_names } => write!(
+                f,
+                "warning: tenant {name}: its restored users are older than its settings, and could give these client \
+                 names more access, so they are removed: {}; check the users, and add the names with `daymark tenant \
+                 update`",
+                client_names.join(", ")
+            ),
             Self::TenantsNotFollowed => write!(
                 f,
                 "warning: this backup did not follow tenants, so those created after its full backup are missing"

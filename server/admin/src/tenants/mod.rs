@@ -12,4 +12,4 @@ pub use daymark_core::tenant_settings::with_access_of;
 pub use fill::{Destination, Event, Staged, fill, stage};
 pub(crate) use profile::no_users;
 pub use profile::{Aspect, Profile};
-pub(crate) use replacement::gives_access;
+pub use replacement::gives_access;

@@ -86,7 +86,7 @@ impl Replacement {
 }
 
 /// Whether a certificate with `client_name` may do anything in a tenant with the users `auth`.
-pub(crate) fn gives_access(auth: &StoredAuth, client_name: &str) -> Result<bool> {
+pub fn gives_access(auth: &StoredAuth, client_name: &str) -> Result<bool> {
     Ok(!auth.is_enabled || !grants(auth, client_name)?.is_empty())
 }
 

@@ -53,8 +53,8 @@ pub struct Bundles {
 
 #[derive(Default)]
 struct Known {
-    /// Name and time of each bundle that was ever seen. The name is `None` once it is gone.
-    bundles: Vec<(Option<String>, Time)>,
+    /// Name, time and size of each bundle that was ever seen. The name is `None` once it is gone or has another size.
+    bundles: Vec<(Option<String>, Time, u64)>,
     /// For each file of a tenant, as varints: the number of its bundle, its offset, and its entry. So a week of a
     /// thousand tenants takes 200 MB, and not thrice that.
     files: BTreeMap<TenantKey, Vec<u8>>,
@@ -75,8 +75,8 @@ struct Located {
 }
 
 impl Known {
-    fn add(&mut self, name: String, time: Time, files: Vec<(TenantKey, Entry, u64)>) {
-        self.bundles.push((Some(name), time));
+    fn add(&mut self, name: String, time: Time, bytes: u64, files: Vec<(TenantKey, Entry, u64)>) {
+        self.bundles.push((Some(name), time, bytes));
         let bundle = self.bundles.len() - 1;
         files.into_iter().for_each(|(key, entry, offset)| self.put(key, Located { entry, bundle, offset }));
     }
@@ -174,8 +174,8 @@ impl Bundles {
         }
         let name = format!("{}-{:08x}.bundle", time.in_name(), rand::random::<u32>());
         let head = bundle::head(staged.keys().copied(), time);
-        let mut left: u64 = head.len() as u64 + staged.keys().map(|(_, entry)| entry.bytes).sum::<u64>();
-        let files = bundle::files(&head, time, left)?;
+        let size = head.len() as u64 + staged.keys().map(|(_, entry)| entry.bytes).sum::<u64>();
+        let (files, mut left) = (bundle::files(&head, time, size)?, size);
         let written = self.storage.create(true).and_then(|()| {
             self.storage.write(&name, |write| {
                 for piece in [&head[..]].into_iter().chain(staged.values().map(|bytes| &bytes[..])) {
@@ -189,7 +189,7 @@ impl Bundles {
         let mut known = self.known.lock();
         known.staged.retain(|file, _| !staged.contains_key(file));
         known.staged_bytes = known.staged.keys().map(|(_, entry)| entry.bytes).sum();
-        known.add(name, time, files);
+        known.add(name, time, size, files);
         Ok(())
     }
 
@@ -219,7 +219,8 @@ impl Bundles {
         let mut old: BTreeMap<usize, Vec<(TenantKey, Entry)>> = BTreeMap::new();
         {
             let known = self.known.lock();
-            let is_old = |(_, (name, time)): &(usize, &(Option<String>, Time))| name.is_some() && *time < expired_at;
+            let is_old =
+                |(_, (name, time, _)): &(usize, &(Option<String>, Time, u64))| name.is_some() && *time < expired_at;
             old.extend(known.bundles.iter().enumerate().filter(is_old).map(|(bundle, _)| (bundle, Vec::new())));
             for (key, file) in keys.iter().flat_map(|key| known.files_of(*key).map(move |file| (*key, file))) {
                 if let Some(survivors) = old.get_mut(&file.bundle).filter(|it| it.len() <= SURVIVORS_MAX) {
@@ -254,8 +255,9 @@ impl Bundles {
             let mut new: BTreeMap<_, _> = listed.into_iter().collect();
             let mut known = self.known.lock();
             known.faults.retain(|name, _| new.contains_key(name));
-            for (name, _) in &mut known.bundles {
-                name.take_if(|name| new.remove(name).is_none());
+            for (name, _, bytes) in &mut known.bundles {
+                name.take_if(|name| new.get(name) != Some(bytes));
+                name.iter().for_each(|name| _ = new.remove(name));
             }
             known.unread =
                 new.into_iter().filter_map(|(name, bytes)| time_of(&name).map(|time| (name, (time, bytes)))).collect();
@@ -309,7 +311,7 @@ impl Bundles {
         let is_whole = |(_, entry, offset): &(TenantKey, Entry, u64)| offset.saturating_add(entry.bytes) <= bytes;
         let mut known = self.known.lock();
         known.unread.remove(name);
-        known.add(name.to_owned(), time, all.iter().flatten().copied().filter(is_whole).collect());
+        known.add(name.to_owned(), time, bytes, all.iter().flatten().copied().filter(is_whole).collect());
         require!(all?.iter().all(is_whole), Corrupt, "it is cut short");
         Ok(())
     }

@@ -164,8 +164,10 @@ impl Follower {
             series.note_users(last.auth_version);
             series.asked_leases.clear();
         }
-        series.has_new_access |= series.pending.position.tenant_version != step.version;
-        series.pending.position.tenant_version = step.version;
+        let known = series.pending.position.tenant_version;
+        let version = if is_opened { step.version } else { step.version.max(known) };
+        series.has_new_access |= known != version;
+        series.pending.position.tenant_version = version;
         self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
 
         if step.may_begin_full {
@@ -197,6 +199,9 @@ impl Follower {
         let is_urgent = series.has_new_access && series.full.is_some();
         if has_full_ended || is_urgent || (step.ends_file && has_news) {
             recorder.catch_up(series, true)?;
+            // The list may be minutes old, and a restore must not combine these keys and users with its settings.
+            let current = cluster.runtime.block_on(cluster.client.tenants().get(&step.name))?;
+            series.pending.position.tenant_version = current.and_then(|it| it.tenant).map_or(version, |it| it.version);
             self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
             recorder.write_or_keep(series)?;
         }
@@ -214,6 +219,11 @@ impl Follower {
         }
         if step.end.is_some() {
             recorder.finish_users(series, deadline)?;
+            require!(
+                !has_full_ended || series.pending.position.tenant_version == step.version,
+                Incomplete,
+                "its settings have changed during this run, so only the next one completes its full backup"
+            );
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod audit;
 mod cutover;
 mod expiry;
 mod follower;
+mod full;
 mod tenants;
 mod users;
 
@@ -22,8 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use daymark_admin::source;
-use daymark_admin::{Access, Context, Error, ErrorKind, Result, fail, require};
-use daymark_api::etcdserverpb::ResponseHeader;
+use daymark_admin::{Access, Context, ErrorKind, Result, fail, require};
 use daymark_api::mvccpb;
 use daymark_client::history::{Fingerprint, Hash, History, Verdict};
 use daymark_client::watch::{Update, WatchOptions, Watcher};
@@ -34,17 +34,18 @@ use tokio::runtime::Handle;
 
 use self::audit::Audit;
 use self::follower::End;
+use self::full::{FullBackup, Need};
 use self::tenants::Tenants;
 use self::users::UserSaver;
 use crate::error::OrFail;
 use crate::event::{Event, RecorderEvent};
 use crate::files::catalog::{Catalog, Content, Entry, SeriesNumber};
 use crate::files::changes::{Changes, Mark, Position};
+use crate::files::encryption::Unreadable;
 use crate::files::place::Place;
 use crate::files::roster::TenantKey;
 use crate::files::users::UNRECORDED;
 use crate::location::Location;
-use crate::snapshot::output::receive;
 use crate::time::Time;
 
 /// How often the recorder notes the cluster's revision with the time (a `Mark`). This is the precision of a restore to
@@ -55,9 +56,6 @@ const FILE_BYTES_MAX: usize = 32 << 20;
 /// The maximum size of the events that are buffered while writes to the place fail. Later events are fetched from the
 /// cluster's history once writes succeed again.
 const PENDING_BYTES_MAX: usize = 512 << 20;
-/// A restore reads all changes since a full backup. So the next full backup is due when the changes reach half the size
-/// of the last full backup, but not before they reach this size.
-const BYTES_BETWEEN_FULL_MIN: u64 = 256 << 20;
 /// How long a watch may stay silent although it has not reached the cluster's revision.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause after a failure.
@@ -132,17 +130,6 @@ struct Bounds {
     pending_bytes_max: usize,
 }
 
-/// Whether a series needs a full backup, and why.
-#[derive(Copy, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Need {
-    #[default]
-    None,
-    /// The last one is old, or many changes follow it.
-    Routine,
-    /// There is none.
-    ForRestore,
-}
-
 /// Backs up one cluster, or one of its tenants, to one directory or bucket.
 pub struct Recorder {
     runtime: Handle,
@@ -173,16 +160,6 @@ pub struct Recorder {
     expiry: Option<JoinHandle<()>>,
     /// The name of the last file of changes of this run, and its position. An encrypted file shows only a part of that.
     last_written: RefCell<Option<(String, Position)>>,
-}
-
-/// A full backup under way.
-struct FullBackup {
-    name: String,
-    thread: JoinHandle<Result<Entry>>,
-    /// The auth version of the cluster when the full backup began.
-    auth_version: u64,
-    /// The value of `Position::bytes_since_full` when the full backup began.
-    bytes_since_full: u64,
 }
 
 /// The series that is being recorded: its watch, and the changes that are not written yet.
@@ -491,17 +468,6 @@ impl Recorder {
         fail!(Incomplete, "users and roles change faster than they can be read")
     }
 
-    /// Waits until no full backup is under way. Returns false if `deadline` passes first.
-    fn wait_for_full(&self, deadline: Option<Instant>) -> bool {
-        while self.full.as_ref().is_some_and(|full| !full.thread.is_finished()) {
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return false;
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        true
-    }
-
     /// Makes a full backup due if the files of `series` have gone, for example with their volume. The pending changes
     /// must have been written.
     fn check_place(&self, series: &mut Series) {
@@ -516,7 +482,15 @@ impl Recorder {
         if catalog.number_of(series.id).is_none() {
             series.unwritten_number = Some(catalog.next_number());
         }
-        if series.full.is_some() && full_leading_to(&catalog, series.id, series.written_revision).is_none() {
+        // A restore takes the version of the users from the last file, which an idle tenant does not follow with another.
+        let is_damaged = |last: &Entry| match Position::try_read(&self.place, last) {
+            Ok(position) => position.revision != last.revision(),
+            Err(error) => matches!(error, Unreadable::Damaged(_)),
+        };
+        if series.full.is_some()
+            && (full_leading_to(&catalog, series.id, series.written_revision).is_none()
+                || self.place.is_inner() && catalog.last_changes(series.id).is_some_and(is_damaged))
+        {
             self.report(RecorderEvent::FilesLost { location: self.place.to_string() });
             series.full = None;
             self.last_success.store(restorable_secs(&catalog), Ordering::Relaxed);
@@ -558,6 +532,7 @@ impl Recorder {
         let (id, (fingerprint, mut position), users) = match continued {
             Some(continued) => continued,
             None => {
+                self.check_not_handed_over()?;
                 let (id, fingerprint) = (rand::random(), self.runtime.block_on(self.history.fingerprint(0))?);
                 self.report(RecorderEvent::SeriesBegan { series: id, revision: fingerprint.revision });
                 (id, (fingerprint, Position::default()), UserSaver::new(id))
@@ -668,13 +643,19 @@ impl Recorder {
         self.receive(series, Duration::ZERO)?;
         series.fingerprint = summarized;
         series.note_users(auth_version);
-        // The last events before a cutover are saved, but no later time. The roster says which tenants have moved.
-        if self.tenant_name.is_empty() {
-            self.runtime.block_on(source::check_not_handed_over(&self.client))?;
-        }
+        // The last events before a cutover are saved, but no later time.
+        self.check_not_handed_over()?;
         series.pending.marks.push(mark);
         series.asked_leases.clear();
         Ok(())
+    }
+
+    /// Passes for the tenants of a cluster, because the roster says which of them have moved.
+    fn check_not_handed_over(&self) -> Result<()> {
+        if !self.tenant_name.is_empty() {
+            return Ok(());
+        }
+        self.runtime.block_on(source::check_not_handed_over(&self.client))
     }
 
     /// Adds the events up to `revision`, or a few more, to the pending changes.
@@ -801,66 +782,6 @@ impl Recorder {
 
     fn auth_version(&self) -> Result<u64, ClientError> {
         Ok(self.runtime.block_on(source::auth_version(&self.client))?.unwrap_or(UNRECORDED))
-    }
-
-    fn need_of_full(&self, series: &Series) -> Need {
-        let Some(full) = series.full else { return Need::ForRestore };
-        let is_due = Time::now().since(full.time) >= self.schedule.full_every
-            || series.pending.position.bytes_since_full >= BYTES_BETWEEN_FULL_MIN.max(full.bytes / 2);
-        if is_due { Need::Routine } else { Need::None }
-    }
-
-    fn begin_full_if_due(&mut self, series: &Series) -> Result<()> {
-        if self.full.is_some() || self.need_of_full(series) == Need::None {
-            return Ok(());
-        }
-        let bytes_since_full = series.pending.position.bytes_since_full;
-        let Fingerprint { cluster_id, revision, .. } = series.fingerprint;
-        let auth_version = series.auth_version();
-        let mut entry = Entry { time: Time::now(), series: series.id, content: Content::Full { revision }, bytes: 0 };
-        let (runtime, client, place) = (self.runtime.clone(), self.client.clone(), self.place.clone());
-        let (endpoints, history, fingerprint) =
-            (self.endpoints.clone(), self.history.clone(), series.fingerprint.clone());
-        let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
-        let name = entry.name();
-        let thread = std::thread::Builder::new().name("full backup".into()).spawn(move || {
-            let endpoint = runtime.block_on(source::member_with(&client, &endpoints, &header))?;
-            let mut bytes = 0;
-            place.write(&entry.name(), |write| {
-                let mut count = |piece: &[u8], remaining| {
-                    bytes += piece.len() as u64;
-                    write(piece, remaining)
-                };
-                runtime.block_on(receive(&client, &endpoint, &mut count, &place.progress))?;
-                match runtime.block_on(history.check(&fingerprint))? {
-                    Verdict::Replaced(how) => fail!(Conflict, "the cluster was replaced meanwhile: {how}"),
-                    Verdict::Same | Verdict::Compacted { .. } => Ok(()),
-                }
-            })?;
-            entry.bytes = bytes;
-            Ok(entry)
-        })?;
-        self.full = Some(FullBackup { name, thread, auth_version, bytes_since_full });
-        Ok(())
-    }
-
-    /// Waits for the full backup that is under way.
-    fn end_full(&mut self, series: &mut Series) -> Result<()> {
-        let Some(FullBackup { thread, auth_version, bytes_since_full, .. }) = self.full.take() else { return Ok(()) };
-        let entry = thread.join().map_err(|_| Error::new(ErrorKind::Internal, "its thread has panicked")).flatten();
-        if entry.is_err() {
-            // The member may refuse snapshots, for example because its disk is nearly full.
-            self.endpoints.rotate_left(1);
-        }
-        let entry = entry.context("the full backup has failed")?;
-        self.report(RecorderEvent::FullSaved { name: entry.name(), bytes: entry.bytes });
-        if entry.series == series.id {
-            let position = &mut series.pending.position;
-            position.full_auth_version = auth_version;
-            position.bytes_since_full = position.bytes_since_full.saturating_sub(bytes_since_full);
-            series.full = Some(entry);
-        }
-        Ok(())
     }
 
     fn begin_expiry(&mut self) {

@@ -37,6 +37,8 @@ const FULL_BACKUPS_MAX: usize = 2;
 const UNBUNDLED_MAX: usize = 8;
 /// Between two bundles lies at least this part of an interval.
 const BUNDLE_PAUSE_PARTS: u32 = 4;
+/// The pause if users or settings have changed. It lets the changes of many tenants share a bundle.
+const URGENT_BUNDLE_PAUSE: Duration = Duration::from_millis(500);
 /// A cluster that knows no tenants is asked again after this time, because it may be upgraded.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(10);
 /// The failures of one tenant are reported once in this time.
@@ -109,6 +111,7 @@ impl Tenants {
             end: None,
             begun: Instant::now(),
             flushed_at: Instant::now(),
+            is_flush_urgent: false,
         };
         std::thread::Builder::new().name("tenants".into()).spawn(move || scheduler.run(&received))?;
         Ok(Self { progress, cluster, shared, messages, unknown_at: Cell::new(None), failed_at: Cell::new(None) })
@@ -388,6 +391,8 @@ struct Scheduler {
     begun: Instant,
     /// When the last bundle was written or tried.
     flushed_at: Instant,
+    /// Whether a staged file has new users or settings, which the cluster's last file may already count on.
+    is_flush_urgent: bool,
 }
 
 impl Scheduler {
@@ -428,12 +433,14 @@ impl Scheduler {
     fn flush_if_due(&mut self) {
         let pause = self.cluster.schedule.every / BUNDLE_PAUSE_PARTS;
         if !self.place.bundles().has_staged() {
+            self.is_flush_urgent = false;
             // The wait for the steps begins with the first file.
             self.flushed_at = Instant::now().checked_sub(pause).map_or(self.flushed_at, |at| at.max(self.flushed_at));
             return;
         }
         let wait = match (self.steps, self.is_reachable) {
             (0, false) => Duration::ZERO,
+            _ if self.is_flush_urgent => pause.min(URGENT_BUNDLE_PAUSE),
             (0, true) => pause,
             _ => 2 * pause,
         };
@@ -445,7 +452,7 @@ impl Scheduler {
                     .progress
                     .report(Event::Recorder { tenant: None, event: RecorderEvent::BundleDelayed(error) }),
             }
-            self.flushed_at = Instant::now();
+            (self.flushed_at, self.is_flush_urgent) = (Instant::now(), false);
         }
     }
 
@@ -557,6 +564,7 @@ impl Scheduler {
         // A tenant without a backup counts from its creation, so that a new one raises no alert at once.
         let earlier = slot.saved_secs.filter(|_| standing.saved_secs > 0).unwrap_or(0);
         slot.saved_secs = Some(standing.saved_secs.max(earlier).max(key.created_unix_secs));
+        self.is_flush_urgent |= slot.standing.series.is_some() && slot.standing.versions != standing.versions;
         self.waiting.remove(&(Reverse(slot.standing.need), key));
         (slot.follower, slot.standing) = (Some(follower), standing);
         slot.failures_in_a_row = if outcome.is_ok() { 0 } else { slot.failures_in_a_row.saturating_add(1) };

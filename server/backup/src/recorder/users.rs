@@ -76,11 +76,13 @@ impl UserSaver {
     }
 
     /// Why the store cannot continue the series after a mark with the auth version `marked`, even if it has the same
-    /// keys. A cluster that was rebuilt or restored may have reached the same version with other passwords.
+    /// keys. A cluster that was rebuilt or restored may have reached the same version with other passwords, or may
+    /// yet reach one that a killed run has saved after its last mark.
     pub fn obstacle(&self, recorder: &Recorder, marked: u64) -> Result<Option<String>> {
         let version = recorder.auth_version()?;
-        let Some(digest) = self.digests.get(&version).filter(|_| version >= marked) else {
-            return Ok(if_older(version, marked));
+        let reached = self.digests.keys().copied().fold(marked, u64::max);
+        let Some(digest) = self.digests.get(&version).filter(|_| version >= reached) else {
+            return Ok(if_older(version, reached));
         };
         let read = users::export_within(&recorder.client, &recorder.endpoints, COMPARED_SNAPSHOT_BYTES_MAX);
         let table = recorder.runtime.block_on(read).context(UNREADABLE)?;

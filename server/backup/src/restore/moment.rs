@@ -23,7 +23,7 @@ impl<'a> Moment<'a> {
         if !choice.is_given() && catalog.is_handed_over(wanted.series) {
             let lack = format!(
                 "the source was handed over to another cluster, so these backups lack all later writes: use those of \
-                 that cluster. --series {:08x} selects the last state before the cutover",
+                 that cluster. --series {:08x} selects the last saved state before the cutover",
                 wanted.series
             );
             wanted.accept(place, Error::new(ErrorKind::TenantMoved, lack))?;

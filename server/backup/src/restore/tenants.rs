@@ -535,7 +535,8 @@ impl State {
         let listed = tenants.as_ref().and_then(|all| Some((all, all.records().find(|it| it.tenant.name == name)?)));
         if listed.is_none() {
             let state = Self::choose(&place, Catalog::read(&place)?, name, choice, None)?;
-            return Ok(Self { tenant: last_record(cluster, of_cluster, key, &state.catalog)?, ..state });
+            let Some(record) = last_record(cluster, of_cluster, key, &state.catalog)? else { return Ok(state) };
+            return state.with_last_record(record, name, choice);
         }
         let fits = |full: &Entry| {
             choice.time.is_none_or(|time| full.time <= time) && choice.revision.is_none_or(|at| full.revision() <= at)
@@ -549,6 +550,30 @@ impl State {
             return Ok(state);
         }
         Self::choose(&place, Catalog::read(&place)?, name, choice, listed)
+    }
+
+    /// Completes the state of a deleted tenant. Only its last `record` shows whether its last files are lost.
+    fn with_last_record(mut self, record: TenantRecord, name: &str, choice: &Choice) -> Result<Self> {
+        if !choice.is_given() {
+            self.wanted.auth_version = self.wanted.auth_version.max(record.auth_version);
+            if self.wanted.revision < record.saved_revision {
+                self.accept(name, choice, missing_files(&self.place, None, record.saved_revision))?;
+            }
+        }
+        let auth_version_of_settings = record.auth_version.max(self.wanted.auth_version);
+        Ok(Self { tenant: Some(record.tenant), auth_version_of_settings, ..self })
+    }
+
+    /// Fails with `shortfall`, or only reports it if the restore may be incomplete.
+    fn accept(&self, name: &str, choice: &Choice, shortfall: String) -> Result<()> {
+        let Wanted { series, revision, .. } = self.wanted;
+        require!(
+            choice.allows_incomplete,
+            Incomplete,
+            "tenant {name}: {shortfall}; --series {series:08x} --revision {revision} restores what is left"
+        );
+        self.place.progress.report(Event::TenantOlder { name: name.into(), reason: shortfall });
+        Ok(())
     }
 
     /// Finds `choice` among the files of one tenant, which may be `listed` in a roster.
@@ -574,7 +599,7 @@ impl State {
             let wanted = choice.find(place, &catalog)?;
             Self::new(place.clone(), catalog, wanted, listed.map(|(_, record)| record))
         };
-        let Wanted { series, revision, is_exact, .. } = state.wanted;
+        let Wanted { revision, is_exact, .. } = state.wanted;
         let shortfall = match listed {
             _ if choice.revision.is_some() => None,
             Some((tenants, record)) => tenants.shortfall(record, Some(&state), record.saved_revision),
@@ -582,12 +607,7 @@ impl State {
             None => later_fault(place, &state.catalog),
         };
         if let Some(shortfall) = shortfall {
-            require!(
-                choice.allows_incomplete,
-                Incomplete,
-                "tenant {name}: {shortfall}; --series {series:08x} --revision {revision} restores what is left"
-            );
-            place.progress.report(Event::TenantOlder { name: name.into(), reason: shortfall });
+            state.accept(name, choice, shortfall)?;
         }
         if let Some((_, record)) = listed.filter(|(_, record)| !choice.is_given() && revision < record.revision) {
             place.progress.report(Event::TenantBehind { name: name.into(), reached_revision: record.revision });
@@ -705,7 +725,7 @@ pub fn revisions_of_names(cluster: &Place, knows: Option<i64>) -> Result<BTreeMa
 
 /// The last record of the deleted tenant `key`, whose files are those of `own`. The rosters of the cluster have it from
 /// before its last file until its deletion, so a bisection finds the last one.
-fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> Result<Option<Tenant>> {
+fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> Result<Option<TenantRecord>> {
     let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
     let failure = OnceCell::new();
     let record = |place: usize| {
@@ -723,7 +743,7 @@ fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Cata
     let Some(written) = own.entries().last().map(|entry| entry.time) else { return Ok(None) };
     let after = files.partition_point(|entry| entry.time < written);
     let later = Vec::from_iter(after..files.len()).partition_point(|place| record(*place).is_some());
-    let found = (after + later).checked_sub(1).and_then(record).map(|record| record.tenant);
+    let found = (after + later).checked_sub(1).and_then(record);
     failure.into_inner().map_or(Ok(found), |error| Err(error.context("the last settings of the tenant are unknown")))
 }
 

@@ -3,6 +3,7 @@
 
 use daymark_admin::snapshot::EtcdFile;
 use daymark_admin::source::is_auth_enabled;
+use daymark_admin::tenants::gives_access;
 use daymark_admin::{Error, ErrorKind, Progress, Result};
 use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::auth::StoredAuth;
@@ -72,12 +73,19 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     let earlier =
         catalog.users(wanted.series).rfind(|file| (full_version..wanted.auth_version).contains(&file.auth_version));
     let time = earlier.map_or(full.time, |file| file.time);
-    wanted.accept(place, Error::new(error.kind(), format!("{error}; the last known ones are of {time}")))?;
+    let opens =
+        is_auth_enabled(wanted.auth_version) && !is_auth_enabled(earlier.map_or(full_version, |it| it.auth_version));
+    let danger = match (opens, place.is_inner()) {
+        (false, _) => "",
+        (true, true) => ", and HAVE AUTHENTICATION DISABLED",
+        (true, false) => ", and HAVE AUTHENTICATION DISABLED, which opens all keys and all tenants to every client",
+    };
+    wanted.accept(place, Error::new(error.kind(), format!("{error}; the last known ones are of {time}{danger}")))?;
     earlier.map_or(Ok(of_full), |file| file.read(place))
 }
 
-/// An incomplete restore may combine earlier users with later settings. If `tenant`, which was imported as `id`, was
-/// open only behind passwords, it must not become open to anonymous clients. Its settings belong to `auth_version`.
+/// An incomplete restore may combine earlier users with later settings. `tenant`, which was imported as `id`, must not
+/// keep a way in that relied on the later users. Its settings belong to `auth_version`.
 pub fn close_if_unprotected(
     import: &mut TenantImport,
     id: u64,
@@ -85,11 +93,26 @@ pub fn close_if_unprotected(
     auth_version: u64,
     progress: &Progress<Event>,
 ) -> Result<()> {
-    if let Some(settings) = tenant.settings.as_mut().filter(|settings| settings.open && is_auth_enabled(auth_version))
-        && !import.tables(id)?.0.is_enabled
-    {
+    let Some(settings) = tenant.settings.as_mut().filter(|it| it.open || !it.client_names.is_empty()) else {
+        return Ok(());
+    };
+    // Without authentication, the later users gave everything to everybody.
+    if !is_auth_enabled(auth_version) {
+        return Ok(());
+    }
+    let users = import.tables(id)?.0;
+    if settings.open && !users.is_enabled {
         settings.open = false;
         progress.report(Event::TenantClosed { name: tenant.name.clone() });
+    }
+    if version_of(&users) < auth_version {
+        let mut client_names = Vec::new();
+        for name in std::mem::take(&mut settings.client_names) {
+            if gives_access(&users, &name)? { &mut client_names } else { &mut settings.client_names }.push(name);
+        }
+        if !client_names.is_empty() {
+            progress.report(Event::ClientNamesWithheld { name: tenant.name.clone(), client_names });
+        }
     }
     Ok(())
 }

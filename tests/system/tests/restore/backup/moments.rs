@@ -1,7 +1,7 @@
 //! What has no revision is restored as of the same moment as the keys: users, alarms, and the settings of tenants.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
@@ -215,12 +215,16 @@ fn no_backup_of_a_migrated_etcd_reports_success() {
     let Some(oracle) = etcd::oracle_or_skip("no_backup_of_a_migrated_etcd_reports_success") else { return };
     let (backups, server) = start(&oracle);
     runtime().block_on(async {
+        ask(&server, "user add ann:secret").await.expect("added");
         backups.once(&server, &[]).await;
         let last = change(&client(&server), 0).await;
         let alarm = AlarmMember { member_id: u64::from_be_bytes(*b"migrated"), alarm: AlarmType::Corrupt.into() };
         client(&server).maintenance().alarm_activate(alarm).await.expect("raised");
         let file = Backups { place: path(&backups.dir.path().join("old.db")).to_owned(), ..Backups::in_directory() };
         let new = Server::start(&Program::daymark(), &[]);
+        let fresh = Backups::in_directory();
+        ask(&server, &format!("backup run --once --to {}", fresh.place)).await.expect_err("it was handed over");
+        assert_eq!(fresh.files("series").len() + fresh.files("changes").len() + fresh.files("users").len(), 0);
         let into_tenant = format!("tenant restore blue {} --allow-unprotected", file.place);
         for said in [
             ask(&server, &format!("backup run --once --to {}", backups.place)).await.err(),
@@ -326,6 +330,178 @@ fn a_running_backup_notices_a_rebuild_with_other_users() {
 }
 
 #[test]
+fn users_that_a_killed_run_has_saved_do_not_enter_another_history() {
+    let (backups, mut server) = start(&Program::daymark());
+    runtime().block_on(async {
+        backups.once(&server, &[]).await;
+        let marked = backups.files("changes");
+        ask(&server, "user add mallory:secret").await.expect("added");
+        backups.once(&server, &[]).await;
+        // The run was killed between the file of users and the file of changes.
+        let unmarked = backups.files("changes").into_iter().filter(|file| !marked.contains(file));
+        unmarked.for_each(|file| fs::remove_file(file).expect("removed"));
+        server.kill();
+        fs::remove_dir_all(server.data_dir().join("member")).expect("removed");
+        server.restart();
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=300ms", "--endpoints", &server.endpoint()]));
+        recorder.says("its users are older", 1).await;
+        ask(&server, "user add alice:secret").await.expect("added");
+        drop(recorder);
+        backups.once(&server, &[]).await;
+        assert_eq!(users(&client(&backups.restore(&[]).await.expect("restored"))).await, ["alice"]);
+    });
+}
+
+/// The files of all tenants whose names have this ending, the oldest first.
+fn files_of_tenants(backups: &Backups, ending: &str) -> Vec<PathBuf> {
+    let list = |dir: &Path| fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
+    let all = list(&Path::new(&backups.place).join("tenants")).flat_map(|tenant| list(&tenant));
+    let mut files = Vec::from_iter(all.filter(|file| path(file).ends_with(ending)));
+    files.sort();
+    files
+}
+
+#[test]
+fn lost_files_do_not_open_a_deleted_tenant() {
+    for lost in ["-3.changes", ".users"] {
+        let (backups, server) = start(&Program::daymark());
+        runtime().block_on(async {
+            enable_auth(&client(&server), "secret").await;
+            let as_root = async |line: &str| ask(&server, &format!("{line} --user root:secret")).await;
+            let back_up = format!("backup run --once --to {}", backups.place);
+            for line in [
+                "tenant create blue",
+                "put a 1 --tenant blue",
+                &back_up,
+                "user add root:secret --tenant blue",
+                "auth enable --tenant blue",
+                "tenant update blue --open --client-name guest",
+                "put a 2 --tenant blue",
+                &back_up,
+                "tenant delete blue",
+                &back_up,
+            ] {
+                as_root(line).await.expect(line);
+            }
+            files_of_tenants(&backups, lost).iter().for_each(|file| fs::remove_file(file).expect("removed"));
+            let restore = format!("backup restore --from {} --tenant blue --into-tenant blue", backups.place);
+            let refused = as_root(&restore).await.expect_err(lost);
+            assert!(refused.contains("are missing"), "{refused}");
+            as_root(&format!("{restore} --allow-incomplete")).await.expect("restored");
+            assert!(ask(&server, "get a --tenant blue").await.is_err(), "{lost}: an anonymous client has read it");
+            // Only the later users keep this name from doing anything.
+            let settings = as_root("tenant list -wjson").await.expect("listed");
+            assert_eq!(settings.contains("guest"), lost != ".users", "{settings}");
+        });
+    }
+}
+
+#[test]
+fn the_damaged_last_file_of_an_idle_tenant_is_replaced() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=300ms", "--endpoints", &server.endpoint()]));
+        let until_verified = async || {
+            while run(&mut backups.command(&["verify", "--tenant", "blue"])).await.is_err() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        recorder.says("tenant blue: saved the full backup", 1).await;
+        // The file that follows the full backup is the tenant's last one.
+        let full = files_of_tenants(&backups, ".db").pop();
+        while files_of_tenants(&backups, ".changes").pop() < full {
+            sleep(Duration::from_millis(50)).await;
+        }
+        fs::write(files_of_tenants(&backups, ".changes").pop().expect("a file"), b"").expect("emptied");
+        recorder.says("tenant blue: saved the full backup", 2).await;
+        timeout(Duration::from_secs(60), until_verified()).await.expect("it can be restored");
+    });
+}
+
+/// A server with so many tenants that their files are bundled.
+async fn start_with_bundles() -> (Backups, Server) {
+    let (backups, server) = start(&Program::daymark());
+    for number in 0..9 {
+        ask(&server, &format!("tenant create t{number} --allow-unprotected")).await.expect("created");
+    }
+    backups.once(&server, &[]).await;
+    (backups, server)
+}
+
+/// Runs the command `line`, and returns the next bundle.
+async fn bundle_after(backups: &Backups, server: &Server, line: &str) -> PathBuf {
+    let list = || {
+        let files = fs::read_dir(Path::new(&backups.place).join("bundles")).expect("a directory");
+        Vec::from_iter(files.map(|file| file.expect("an entry").path()).filter(|file| path(file).ends_with(".bundle")))
+    };
+    let before = list();
+    ask(server, line).await.expect(line);
+    let next = async {
+        loop {
+            match list().into_iter().find(|file| !before.contains(file)) {
+                Some(file) => return file,
+                None => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(Duration::from_secs(60), next).await.expect(line)
+}
+
+#[test]
+fn a_running_backup_notices_an_emptied_bundle() {
+    runtime().block_on(async {
+        let (backups, server) = start_with_bundles().await;
+        let mut recorder =
+            Running::start(&mut backups.command(&["run", "--every=500ms", "--endpoints", &server.endpoint()]));
+        let bundle = bundle_after(&backups, &server, "put a 1 --tenant t1").await;
+        bundle_after(&backups, &server, "put a 2 --tenant t1").await;
+        // Whichever of the bundles has the first put.
+        let all = fs::read_dir(bundle.parent().expect("a directory")).expect("a directory").flatten();
+        all.for_each(|file| fs::write(file.path(), b"").expect("emptied"));
+        recorder.says("tenant t1: saved the full backup", 1).await;
+    });
+}
+
+#[test]
+fn changed_settings_do_not_wait_for_the_next_bundle() {
+    runtime().block_on(async {
+        let (backups, server) = start_with_bundles().await;
+        let _recorder = Running::start(&mut backups.command(&["run", "--every=1h", "--endpoints", &server.endpoint()]));
+        for limit in 1001..1004 {
+            bundle_after(&backups, &server, &format!("tenant update t1 --max-leases {limit}")).await;
+        }
+    });
+}
+
+#[test]
+fn a_single_run_does_not_save_later_keys_with_earlier_settings() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        for name in (0..30).map(|number| format!("t{number}")).chain(["z --open".into()]) {
+            ask(&server, &format!("tenant create {name} --allow-unprotected")).await.expect("created");
+        }
+        let mut recorder = Running::start(&mut backups.command(&["run", "--once", "--endpoints", &server.endpoint()]));
+        recorder.says("tenant t0: saved the full backup", 1).await;
+        recorder.signal(Signal::STOP);
+        for line in ["tenant update z --open=false", "put secret 1 --tenant z"] {
+            ask(&server, line).await.expect(line);
+        }
+        recorder.signal(Signal::CONT);
+        while !recorder.has_ended() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        let restore = format!("backup restore --from {} --tenant z --into-tenant copy", backups.place);
+        match ask(&server, &restore).await {
+            Ok(_) => assert!(!ask(&server, "get secret --tenant copy").await.expect("read").contains("secret")),
+            Err(_) => assert!(recorder.said().contains("its settings have changed"), "{}", recorder.said()),
+        }
+    });
+}
+
+#[test]
 fn damaged_files_are_reported_and_replaced() {
     let empty: fn(&Path) = |file| fs::write(file, b"").expect("emptied");
     let encrypted = &["--encrypt-to", PUBLIC_KEY][..];
@@ -371,12 +547,7 @@ fn the_metric_is_0_while_a_tenants_users_are_damaged() {
             }
         };
         timeout(Duration::from_secs(60), until_green()).await.expect("a first backup");
-        let list = |dir: &Path| fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
-        for file in list(&Path::new(&backups.place).join("tenants")).flat_map(|tenant| list(&tenant)) {
-            if file.extension().is_some_and(|ending| ending == "users") {
-                damage(&file);
-            }
-        }
+        files_of_tenants(&backups, ".users").iter().for_each(|file| damage(file));
         recorder.says("the newest state cannot be restored: tenant blue", 1).await;
         timeout(Duration::from_secs(60), until_green()).await.expect("the users are saved again");
     });
