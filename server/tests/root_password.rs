@@ -127,6 +127,16 @@ fn an_unusable_password_is_refused_without_being_shown() {
 }
 
 #[test]
+fn an_unusable_password_is_refused_before_a_first_start_or_a_take_over() {
+    let home = tempfile::tempdir().unwrap();
+    for directory in ["member", "member/snap/db"] {
+        std::fs::create_dir_all(home.path().join(directory)).unwrap();
+        let mut check = daymark(&["check", "--data-dir=.", "--root-password-file=missing"]);
+        check.current_dir(&home).run().expect(1, &["FAILED settings: ETCD_ROOT_PASSWORD_FILE"]);
+    }
+}
+
+#[test]
 fn the_variable_counts_beside_a_configuration_file() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("file"), "listen-client-urls: unix://c:0\nlisten-peer-urls: unix://p:0").unwrap();

@@ -281,3 +281,19 @@ fn check_judges_a_peer_certificate_as_the_others_will() {
     check(&foreign.map(|(kind, file)| format!("--peer-client-{kind}-file={}", other.file(file))))
         .expect(1, &["would refuse --peer-client-cert-file"]);
 }
+
+#[test]
+fn members_that_allow_only_each_other_are_healthy() {
+    let authority = Authority::new();
+    let names = ["a", "b", "c"];
+    let mut cluster = Cluster::builder(3).flags(&texts(&among_members(&authority, "a", BY_NAME))).build();
+    for (place, name) in names.into_iter().enumerate() {
+        authority.issue(name, name);
+        let others = Vec::from_iter(names.into_iter().filter(|other| *other != name)).join(",");
+        cluster.set_flags(&texts(&among_members(&authority, name, ["--peer-cert-allowed-cn", &others])));
+        cluster.spawn(place);
+    }
+    cluster.wait_all_healthy();
+    cluster.until(0, "status", |outcome| outcome.stdout.contains("leader") && !outcome.stdout.contains("will refuse"));
+    daymark(&["check", "--for-restart"]).args(cluster.flags(2)).run().expect(0, &["The member would start."]);
+}

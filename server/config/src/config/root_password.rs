@@ -18,7 +18,8 @@ const FILE_BYTES_MAX: u64 = 4096;
 pub struct RootPassword(Result<String, String>);
 
 impl RootPassword {
-    /// `None` if neither setting is given. Fails if the password is unusable and `data_dir` has no member yet.
+    /// `None` if neither setting is given. Fails if the password is unusable and `data_dir` has no member of Daymark
+    /// yet.
     pub(super) fn from_given(
         given: &RawSettings,
         data_dir: &Path,
@@ -29,7 +30,10 @@ impl RootPassword {
         }
         let password = read(given);
         if let Err(why) = &password {
-            if !data_dir.join("member").exists() {
+            // A take-over must not find out after it has locked etcd out.
+            let member = data_dir.join("member");
+            let is_empty = member.read_dir().map_or(!member.exists(), |mut files| files.next().is_none());
+            if is_empty || member.join("snap/db").exists() {
                 return Err(why.clone());
             }
             warnings.push(why.clone());

@@ -521,7 +521,7 @@ fn check_founders(config: &Config, founders: &[MemberInfo], resolve: Resolve<'_>
 }
 
 /// The sorted peer URLs of all other founders.
-pub(crate) fn other_peer_urls(config: &Config) -> Vec<String> {
+pub fn other_peer_urls(config: &Config) -> Vec<String> {
     let others = config.initial_cluster.iter().filter(|(name, _)| *name != config.name);
     sorted(&others.flat_map(|(_, urls)| texts(urls)).collect::<Vec<_>>())
 }

@@ -12,6 +12,7 @@ use daymark_diagnostics::health::remedies;
 use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
 use daymark_net::listen::tls::{ProxyCertificate, Tls};
 use daymark_state::published::Published;
+use parking_lot::Mutex;
 
 use crate::peers::tls::PeerTls;
 
@@ -33,15 +34,20 @@ pub struct OwnCertificates {
     cells: Option<Arc<ProxyCertificate>>,
     /// The source of the member list; `None` in a proxy.
     published: Option<Arc<Published>>,
+    /// The faults that the peer certificates have had since the start. They are only logged: either the member is down,
+    /// or it has joined in spite of them, because the others have other settings.
+    first_faults: Arc<Mutex<Vec<String>>>,
 }
 
 impl OwnCertificates {
     pub(super) fn of_member(clients: Option<Arc<Tls>>, peers: Option<Arc<PeerTls>>, published: Arc<Published>) -> Self {
-        Self { clients, peers, cells: None, published: Some(published) }
+        let own = peers.iter().flat_map(|tls| tls.own_certificates());
+        let first_faults = Arc::new(Mutex::new(own.filter_map(|own| own.fault().map(String::from)).collect()));
+        Self { clients, peers, cells: None, published: Some(published), first_faults }
     }
 
     pub fn of_proxy(clients: Option<Arc<Tls>>, cells: Option<Arc<ProxyCertificate>>) -> Self {
-        Self { clients, peers: None, cells, published: None }
+        Self { clients, cells, ..Self::default() }
     }
 
     /// Writes the metric that the alerts about expiry use.
@@ -65,7 +71,10 @@ impl OwnCertificates {
         let list = published.members.load();
         let own = list.members.iter().filter(|member| member.id == published.member_id && list.members.len() > 1);
         let urls: Vec<_> = own.flat_map(|member| &member.peer_ur_ls).filter_map(|url| parse_url(url).ok()).collect();
-        tls.own_certificates().iter().filter_map(|own| Some((own.usage, own.refusal(&urls)?))).collect()
+        let (own, mut first_faults) = (tls.own_certificates(), self.first_faults.lock());
+        first_faults.retain(|fault| own.iter().any(|own| own.fault() == Some(fault)));
+        let refusals = own.iter().filter_map(|own| Some((own.usage, own.refusal(&urls)?)));
+        refusals.filter(|(_, reason)| !first_faults.contains(reason)).collect()
     }
 
     /// The certificates in use.

@@ -8,6 +8,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::limits;
 use daymark_etcd_files::{Checksum, Error, EtcdData, EtcdFile, log_files};
 use daymark_storage::StorageError;
+use daymark_storage::wal::Wal;
 use rustix::fs::Access;
 
 use super::directory::Directory;
@@ -20,13 +21,20 @@ use crate::config::Config;
 pub(super) const LET_ETCD_SETTLE: &str = "etcd's files are unchanged: start etcd again, write any key, and stop etcd \
                                           with SIGTERM before the next attempt";
 
-/// Opens the database of an etcd that does not run.
-pub(super) fn open_stopped(path: &Path) -> daymark_etcd_files::Result<EtcdFile> {
-    Ok(EtcdFile::open(path, Checksum::Ignored)?.0)
+/// Reads the data of a stopped etcd, with the members that it will have.
+pub(super) fn read(config: &Config, directory: &Directory) -> Result<EtcdData, StartError> {
+    let mut data = read_with(config, directory, &|path| Ok(EtcdFile::open(path, Checksum::Ignored)?.0))?;
+    if config.force_new_cluster {
+        if data.members.current.len() > 1 {
+            tracing::warn!("--force-new-cluster removes all other members, which must never run again");
+        }
+        data.members.keep_only(data.log.identity.member_id);
+    }
+    Ok(data)
 }
 
-/// Reads etcd's data, and opens its database with `open`.
-pub(super) fn read(
+/// Reads etcd's data as it is, and opens its database with `open`.
+pub(super) fn read_with(
     config: &Config,
     directory: &Directory,
     open: &dyn Fn(&Path) -> daymark_etcd_files::Result<EtcdFile>,
@@ -43,20 +51,17 @@ pub(super) fn read(
              lost, `daymark snapshot restore --skip-hash-check` reads member/snap/db",
         ));
     }
-    let mut data = EtcdData::read(&**disk, data_dir, wal_dir, config.learners_max, open)?;
+    let data = EtcdData::read(&**disk, data_dir, wal_dir, config.learners_max, open)?;
     let id = data.log.identity.member_id;
     if data.members.removed.contains(&id) {
         return Err(identity::removed(id));
-    }
-    if config.force_new_cluster {
-        data.members.keep_only(id);
     }
     Ok(data)
 }
 
 /// Reads the data of a stopped etcd, if the operator has asked for a take-over or has just restored the directory.
 pub(super) fn read_if_wanted(config: &Config, directory: &Directory) -> Result<EtcdData, StartError> {
-    let data = read(config, directory, &open_stopped);
+    let data = read(config, directory);
     if !config.takes_over && !data.as_ref().is_ok_and(EtcdData::is_restored) {
         EtcdFiles::Data.refuse(&config.data_dir)?;
     }
@@ -133,6 +138,20 @@ pub(super) fn volumes(directory: &Directory, database_bytes: u64) -> Result<(), 
             return Err(StartError::new(
                 format!("{} is left from an earlier take-over", kept.display()),
                 "move it away",
+            ));
+        }
+    }
+    // Its entries would be applied to the new state.
+    match Wal::identity_on_disk(disk, &directory.wal_dir) {
+        Ok(None) => {}
+        Err(error) if error.errno().is_some() => return Err(error.into()),
+        _ => {
+            return Err(StartError::new(
+                format!(
+                    "{} has a log of Daymark, which is left from an earlier take-over",
+                    directory.wal_dir.display()
+                ),
+                "keep only etcd's files there, whose names have two numbers, and move all others away",
             ));
         }
     }

@@ -160,7 +160,7 @@ impl<'a> TakeOver<'a> {
     fn begin(config: &'a Config, directory: &'a Directory, pledged: Option<Status>) -> Result<Self, StartError> {
         let disk = &*directory.disk;
         let data = match pledged {
-            Some(_) => checks::read(config, directory, &checks::open_stopped)?,
+            Some(_) => checks::read(config, directory)?,
             None => checks::read_if_wanted(config, directory)?,
         };
         let Identity { cluster_id, member_id: id } = data.log.identity;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use daymark_core::values::{Url, parse_url};
 use daymark_etcd_files::live_copy::{self, Scope};
 use daymark_etcd_files::{EtcdData, History, MINOR_VERSION_MAX, Sample, Verdict};
 use daymark_storage::StorageError;
@@ -103,6 +104,12 @@ pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<
     };
     let (data, database_bytes) = if is_running {
         let data = read_running(config, &directory, scratch, Scope::Summary)?;
+        if config.force_new_cluster && data.members.current.len() > 1 {
+            return Err(StartError::new(
+                "--force-new-cluster is set, so this member would leave the others and split the cluster",
+                "remove the flag, which is left from an earlier recovery",
+            ));
+        }
         // The file grows ahead of its pages, and an older length would be too short for them.
         (data, BboltReader::open(disk, &database, u64::MAX)?.byte_len())
     } else {
@@ -118,7 +125,7 @@ pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<
 
 fn read_running(config: &Config, directory: &Directory, scratch: &Path, scope: Scope) -> Result<EtcdData, StartError> {
     unnamed_file(&*directory.disk, scratch).map_err(|error| StartError::new(error, CHOOSE_SCRATCH))?;
-    let read = || checks::read(config, directory, &|path| live_copy::copy(&*directory.disk, path, scratch, scope));
+    let read = || checks::read_with(config, directory, &|path| live_copy::copy(&*directory.disk, path, scratch, scope));
     for _ in 1..READ_ATTEMPTS {
         if let Ok(data) = read() {
             return Ok(data);
@@ -163,7 +170,7 @@ impl Preflight<'_> {
                 return Err(StartError::new(
                     format!("this member's data differs from that of {}", differences.unwrap_or_default()),
                     "a take-over keeps only data that a majority has, and waits if there is none: run this check on the \
-                     other members, and replace those with wrong data",
+                     other members. If this member was only behind, check it again; otherwise replace those with wrong data",
                 ));
             }
             (Standing::Unconfirmed, _) if self.is_running => {
@@ -184,6 +191,18 @@ impl Preflight<'_> {
             format!(", and equals that of {}", agreeing.join(" and "))
         };
         Ok(format!("{}{compared}. {}", conversion.describe(), conversion.describe_pause(self.config, voters.len())))
+    }
+
+    /// Whether a process holds the lock on etcd's database.
+    pub fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// The URLs at which the other members reach this one. Empty if there are no others.
+    pub fn peer_urls(&self) -> Vec<Url> {
+        let members = &self.data.members.current;
+        let own = members.get(&self.data.log.identity.member_id).filter(|_| members.len() > 1);
+        own.iter().flat_map(|own| &own.peer_urls).filter_map(|url| parse_url(url).ok()).collect()
     }
 
     /// A learner has no vote of its own.
@@ -215,6 +234,9 @@ impl Preflight<'_> {
                  and a compaction needs the role root. Nested transactions, previous values and the keys of leases are \
                  checked against the user's permissions"
             );
+        }
+        if self.config.root_password.is_some() && !has_users && database.revision > 1 {
+            tracing::warn!("the store stays open to all clients: ETCD_ROOT_PASSWORD applies only to a new cluster");
         }
         if !members.left_over.is_empty() {
             let ids: Vec<_> = members.left_over.iter().map(|id| format!("{id:x}")).collect();

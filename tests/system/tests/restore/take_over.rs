@@ -75,6 +75,38 @@ fn a_damaged_value_does_not_replace_the_majoritys() {
 }
 
 #[test]
+fn a_leftover_force_new_cluster_fails_the_preflight() {
+    let Some(cluster) = etcd_cluster("a_leftover_force_new_cluster_fails_the_preflight") else { return };
+    let check = |flag| daymark(&["check", "-w", "json", &format!("--from-etcd={}", cluster.pid(0)), flag]).run();
+    check("--force-new-cluster").expect(1, &["split the cluster"]);
+    check("--root-password=secret").expect(0, &["the store stays open"]);
+}
+
+#[test]
+fn the_preflight_fails_on_a_directory_that_the_process_does_not_use() {
+    let Some(mut cluster) = etcd_cluster("the_preflight_fails_on_a_directory_that_the_process_does_not_use") else {
+        return;
+    };
+    cluster.kill(1);
+    let other = format!("--data-dir={}", cluster.data_dir(1).display());
+    daymark(&["check", &format!("--from-etcd={}", cluster.pid(0)), &other]).run().expect(1, &["an outdated copy"]);
+}
+
+#[test]
+fn the_log_of_an_earlier_take_over_is_refused() {
+    let Some(mut cluster) = etcd_cluster("the_log_of_an_earlier_take_over_is_refused") else { return };
+    let mut earlier = Cluster::builder(1).start();
+    earlier.terminate(0);
+    let superblock = |cluster: &Cluster| cluster.data_dir(0).join("member/wal/superblock");
+    fs::copy(superblock(&earlier), superblock(&cluster)).expect("copied");
+    preflight(&cluster, 0).expect(1, &["has a log of Daymark"]);
+    cluster.kill(0);
+    cluster.set_program(&Program::daymark());
+    cluster.set_flags(&["--daymark-take-over"]);
+    assert!(cluster.refuse(0).stderr.contains("has a log of Daymark"));
+}
+
+#[test]
 fn members_take_over_together_with_the_last_release() {
     let test = "members_take_over_together_with_the_last_release";
     let Some(released) = LAST_RELEASE.program_or_skip(test) else { return };

@@ -65,6 +65,12 @@ impl OwnCertificate {
         this
     }
 
+    /// Why this member's own settings refuse it. The others may have other settings, such as one allowed name for each
+    /// of their peers.
+    pub fn fault(&self) -> Option<&str> {
+        self.fault.as_deref()
+    }
+
     /// Why the other members would refuse this peer certificate now, unless the only reason is its expiry. `peer_urls`
     /// are the addresses at which they reach this member. The text reveals none of them.
     pub fn refusal(&self, peer_urls: &[Url]) -> Option<String> {

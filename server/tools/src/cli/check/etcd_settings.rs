@@ -22,6 +22,8 @@ pub struct EtcdSettings {
     pub flags: Vec<String>,
     pub variables: Vec<(OsString, OsString)>,
     pub mounts: Mounts,
+    /// Whether they are those of a process.
+    pub is_running: bool,
 }
 
 /// Pairs of a directory as etcd sees it, and the same directory here. Other paths are the same on both sides.
@@ -77,6 +79,7 @@ impl EtcdSettings {
             flags: flags.map_err(|_| format!("the command line of process {pid} is not UTF-8"))?,
             variables,
             mounts: Mounts(has_own_root.then(|| ("/".into(), root)).into_iter().collect()),
+            is_running: true,
         })
     }
 
@@ -117,17 +120,44 @@ impl EtcdSettings {
             flags: command[1..].to_vec(),
             variables: environment.iter().map(|it| (text(&it["name"]).into(), text(&it["value"]).into())).collect(),
             mounts: Mounts(mounts),
+            is_running: false,
         })
     }
 }
 
 impl Mounts {
-    /// The path here of what etcd calls `path`.
+    /// The path here of what etcd calls `path`. Links are followed as etcd would follow them, because the kernel would
+    /// resolve an absolute one against our own root.
     pub fn translate(&self, path: &str) -> String {
-        let below =
-            |(inside, here): &(PathBuf, PathBuf)| Some((here.clone(), Path::new(path).strip_prefix(inside).ok()?));
-        let nearest = self.0.iter().filter_map(below).min_by_key(|(_, rest)| rest.components().count());
-        nearest.map_or(path.into(), |(here, rest)| here.join(rest).components().as_path().display().to_string())
+        const LINKS_MAX: usize = 40;
+        if self.0.is_empty() || Path::new(path).is_relative() {
+            return path.into();
+        }
+        let parts = |path: &Path| Vec::from_iter(path.iter().rev().map(OsString::from));
+        let (mut resolved, mut rest, mut links) = (PathBuf::new(), parts(path.as_ref()), 0);
+        while let Some(part) = rest.pop() {
+            if part == ".." {
+                resolved.pop();
+                continue;
+            }
+            let next = resolved.join(part);
+            // The source of a mount is a path on this side.
+            let is_mount = self.0.iter().any(|(inside, _)| *inside == next);
+            match fs::read_link(self.here(&next)) {
+                Ok(target) if !is_mount && links < LINKS_MAX => {
+                    links += 1;
+                    rest.extend(parts(&target));
+                }
+                _ => resolved = next,
+            }
+        }
+        self.here(&resolved).components().as_path().display().to_string()
+    }
+
+    fn here(&self, path: &Path) -> PathBuf {
+        let below = self.0.iter().filter_map(|(inside, here)| Some((here, path.strip_prefix(inside).ok()?)));
+        let nearest = below.min_by_key(|(_, rest)| rest.components().count());
+        nearest.map_or(path.into(), |(here, rest)| here.join(rest))
     }
 
     /// Translates the paths in those settings for which `is_wanted` holds.
@@ -227,6 +257,19 @@ mod tests {
             ("", ""),
         ] {
             assert_eq!(mounts.translate(path), expected);
+        }
+    }
+
+    #[test]
+    fn links_stay_inside_the_container() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("var")).unwrap();
+        for (link, target) in [("var/run", "/run"), ("var/lock", "../../var/run/lock"), ("loop", "loop")] {
+            std::os::unix::fs::symlink(target, root.path().join(link)).unwrap();
+        }
+        let mounts = Mounts(vec![("/".into(), root.path().into())]);
+        for (path, expected) in [("/var/run/etcd", "run/etcd"), ("/var/lock/a", "run/lock/a"), ("/loop", "loop")] {
+            assert_eq!(Path::new(&mounts.translate(path)), root.path().join(expected));
         }
     }
 }

@@ -89,6 +89,7 @@ impl<'a> Inspection<'a> {
         this.step("certificates", Self::client_certificate);
         this.step("certificates", Self::peer_certificate);
         this.step("data directory", Self::data_directory);
+        this.step("certificates", Self::peer_acceptance);
         this.step("free space", Self::free_space);
         this.step("ports", Self::ports);
         this.step("log", Self::log_files);
@@ -115,6 +116,11 @@ impl<'a> Inspection<'a> {
         self.checks.extend(lines.into_iter().map(|(outcome, text)| Check { outcome, subject, text }));
     }
 
+    /// Whether the data directory is one of etcd that no process uses.
+    pub fn has_stopped_etcd(&self) -> bool {
+        self.preflight.as_ref().is_some_and(|preflight| !preflight.is_running())
+    }
+
     fn has_failed(&self, subject: &str) -> bool {
         self.checks.iter().any(|check| check.subject == subject && check.outcome == Outcome::Failed)
     }
@@ -128,19 +134,37 @@ impl<'a> Inspection<'a> {
 
     fn peer_certificate(&mut self) -> Result<Option<String>, StartError> {
         let Some(options) = &self.config.peer_tls else { return Ok(None) };
-        certificate("--peer-cert-file", &options.server, || {
-            for own in PeerTls::open(options)?.own_certificates() {
-                let Some(reason) = own.refusal(&self.config.advertise_peer) else { continue };
-                let cause = format!("other members would refuse --{}: {reason}", own.flag);
-                let remedy = "issue it anew, or correct this member's peer settings";
-                if self.config.initial_cluster.len() > 1 {
-                    return Err(StartError::new(cause, remedy));
-                }
-                // The member may be alone.
-                tracing::warn!(remedy, "{cause}");
+        certificate("--peer-cert-file", &options.server, || Ok(PeerTls::open(options).map(drop)?))
+    }
+
+    /// Fails if the other members would refuse a peer certificate.
+    fn peer_acceptance(&mut self) -> Result<Option<String>, StartError> {
+        let options = self.config.peer_tls.as_ref();
+        let Some(options) = options.filter(|tls| matches!(tls.server.certificate, CertificateSource::Files { .. }))
+        else {
+            return Ok(None);
+        };
+        // `peer_certificate` has reported the failure and the warnings.
+        let Ok(tls) = quietly(|| PeerTls::open(options)) else { return Ok(None) };
+        let urls = self.preflight.as_ref().map_or(self.config.advertise_peer.clone(), |it| it.peer_urls());
+        let certificates = tls.own_certificates();
+        for own in &certificates {
+            let Some(reason) = own.refusal(&urls) else { continue };
+            // The others may have other settings, so a real handshake outweighs this member's. A preflight makes its own.
+            let others = identity::other_peer_urls(self.config);
+            let is_answered = || quietly(|| peers::ask::cluster_info(&others, None, self.config)).is_some();
+            if own.fault().is_some() && certificates.len() == 1 && (self.preflight.is_some() || is_answered()) {
+                continue;
             }
-            Ok(())
-        })
+            let cause = format!("other members would refuse --{}: {reason}", own.flag);
+            let remedy = "issue it anew, or correct this member's peer settings";
+            if self.preflight.is_some() || self.config.initial_cluster.len() > 1 {
+                return Err(StartError::new(cause, remedy));
+            }
+            // The member may be alone.
+            tracing::warn!(remedy, "{cause}");
+        }
+        Ok(None)
     }
 
     fn data_directory(&mut self) -> Result<Option<String>, StartError> {
@@ -348,6 +372,11 @@ fn certificate(
 
 fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Discards what `work` logs.
+fn quietly<T>(work: impl FnOnce() -> T) -> T {
+    tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::default(), work)
 }
 
 fn nearest_existing(path: &Path) -> &Path {

@@ -67,6 +67,8 @@ struct Invocation {
     variables: Vec<(OsString, OsString)>,
     /// `Some` if these are the settings of an etcd.
     mounts: Option<Mounts>,
+    /// Whether that etcd is known to run.
+    is_running: bool,
 }
 
 /// The result of the command. Its fields are those of the JSON output.
@@ -109,9 +111,12 @@ impl CheckArgs {
         let invocation = match from_etcd {
             Some(_) if has_own_variables => Err("--from-etcd excludes --service and --env-file".into()),
             Some(source) => dry_run.invocation_of_etcd(&source, flags),
-            None => {
-                dry_run.variables(is_service, env_file).map(|variables| Invocation { flags, variables, mounts: None })
-            }
+            None => dry_run.variables(is_service, env_file).map(|variables| Invocation {
+                flags,
+                variables,
+                mounts: None,
+                is_running: false,
+            }),
         };
         let inspected = invocation.and_then(|invocation| dry_run.inspect(invocation, for_restart, &scratch));
         if misses_service {
@@ -163,19 +168,19 @@ impl DryRun {
         if let Some(word) = more_flags.first().filter(|word| !word.starts_with('-')) {
             return Err(format!("write --from-etcd={word}, with an equals sign"));
         }
-        let EtcdSettings { origin, flags, variables, mounts } = EtcdSettings::find(source)?;
+        let EtcdSettings { origin, flags, variables, mounts, is_running } = EtcdSettings::find(source)?;
         self.checks.push(Check {
             outcome: Outcome::Ok,
             subject: "settings",
             text: format!("they are those of {origin}"),
         });
-        Ok(Invocation { flags: [flags, more_flags].concat(), variables, mounts: Some(mounts) })
+        Ok(Invocation { flags: [flags, more_flags].concat(), variables, mounts: Some(mounts), is_running })
     }
 
     /// Goes through the steps of a member's start and records the results. Returns an error if the settings are
     /// invalid.
     fn inspect(&mut self, invocation: Invocation, for_restart: bool, scratch: &Path) -> Result<(), String> {
-        let Invocation { flags, mut variables, mounts } = invocation;
+        let Invocation { flags, mut variables, mounts, is_running } = invocation;
         let mut given = match flags::parse(flags) {
             Ok(Parsed::Start(given)) => given,
             Ok(Parsed::Help | Parsed::Version) => return Err("with --help or --version, no member starts".into()),
@@ -214,7 +219,14 @@ impl DryRun {
                 self.ignored.push(Ignored { name: format!("--{name}"), why });
             }
         }
+        let is_copy = is_running && inspection.has_stopped_etcd();
         self.checks.extend(inspection.checks);
+        if is_copy {
+            let dir = config.data_dir.display();
+            let text =
+                format!("etcd runs, but not on {dir}, which may be an outdated copy; correct the data directory");
+            self.checks.push(Check { outcome: Outcome::Failed, subject: "data directory", text });
+        }
         Ok(())
     }
 
