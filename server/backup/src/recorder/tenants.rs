@@ -571,7 +571,9 @@ impl Scheduler {
         let pause = RETRY_PAUSE_MAX.saturating_mul(slot.failures_in_a_row.saturating_sub(1));
         slot.failure = outcome.err().map(|error| (error, Instant::now() + pause.min(self.cluster.schedule.every)));
         if let Some(record) = self.shared.ledger.lock().current.get_mut(&key).filter(|_| standing.series.is_some()) {
-            (record.series, record.saved_revision) = (standing.series, standing.saved_revision);
+            // A restore combines this revision with the settings of the record.
+            let last = if standing.versions.1 > record.tenant.version { record.revision } else { i64::MAX };
+            (record.series, record.saved_revision) = (standing.series, standing.saved_revision.min(last));
             record.full_auth_version = standing.full_auth_version;
         }
         // A tenant that fails might not come to collect its full backup.
