@@ -246,6 +246,12 @@ class LittleSpace(Defect):
             size = shutil.disk_usage(member.dir).used + (4 << 20)
             run(["mount", "-o", f"remount,size={size}", member.dir])
 
+    def after_refusal(self) -> None:
+        for member in self.victims:
+            assert os.listdir(member.dir) == ["member"] and set(os.listdir(f"{member.dir}/member")) <= {"snap", "wal"}, "files are left"
+            # On so full a volume, etcd 3.6 does not restart even if Daymark has never run.
+            run(["mount", "-o", "remount,size=256m", member.dir])
+
 
 class HttpOnly(socketserver.BaseRequestHandler):
     """Passes a connection to the peer port of `member` if it begins as an HTTP request."""
