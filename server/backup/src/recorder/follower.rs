@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use daymark_admin::{ErrorKind, Result, require};
+use daymark_api::daymark::v1::Tenant;
 
 use super::{Bounds, Need, Recorder, Series, Source};
 use crate::error::OrFail;
@@ -87,12 +88,24 @@ pub(super) struct Follower {
     /// The losses that the audit had counted when the place was last listed.
     losses: u32,
     need: Need,
+    /// The tenant as of its last file, if its settings had changed since the list.
+    pub changed: Option<Tenant>,
 }
 
 impl Follower {
     pub fn new(place: Place) -> Self {
         let (marked, need) = (Mark::default(), Need::None);
-        Self { place, recorder: None, series: None, is_interrupted: true, marked, intervals: 0, losses: 0, need }
+        Self {
+            place,
+            recorder: None,
+            series: None,
+            is_interrupted: true,
+            marked,
+            intervals: 0,
+            losses: 0,
+            need,
+            changed: None,
+        }
     }
 
     /// Makes a step. `cluster` is the connection outside the tenants.
@@ -201,7 +214,8 @@ impl Follower {
             recorder.catch_up(series, true)?;
             // The list may be minutes old, and a restore must not combine these keys and users with its settings.
             let current = cluster.runtime.block_on(cluster.client.tenants().get(&step.name))?;
-            series.pending.position.tenant_version = current.and_then(|it| it.tenant).map_or(version, |it| it.version);
+            self.changed = current.and_then(|it| it.tenant).filter(|it| it.version > step.version);
+            series.pending.position.tenant_version = self.changed.as_ref().map_or(version, |it| it.version);
             self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
             recorder.write_or_keep(series)?;
         }
@@ -219,11 +233,6 @@ impl Follower {
         }
         if step.end.is_some() {
             recorder.finish_users(series, deadline)?;
-            require!(
-                !has_full_ended || series.pending.position.tenant_version == step.version,
-                Incomplete,
-                "its settings have changed during this run, so only the next one completes its full backup"
-            );
         }
         Ok(())
     }

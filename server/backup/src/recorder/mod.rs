@@ -407,7 +407,10 @@ impl Recorder {
             let (mut written_at, mut files) = (None::<Instant>, 0_u32);
             loop {
                 let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
-                let is_due = has_full_ended || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every);
+                // Tenants save their keys on their own, and those must not be restored with outdated users of the cluster.
+                let is_urgent = series.has_new_access && series.failed_at.is_none();
+                let is_due =
+                    has_full_ended || is_urgent || written_at.is_none_or(|at| at.elapsed() >= self.schedule.every);
                 self.catch_up(series, is_due)?;
                 if is_due {
                     written_at = Some(Instant::now());
@@ -748,9 +751,13 @@ impl Recorder {
         }
         pending.position.set_fingerprint(&series.fingerprint);
         pending.position.tenant_name.clone_from(&self.tenant_name);
+        let roster = self.tenants.as_ref().and_then(Tenants::roster);
+        // Until this run has looked at the tenants, they are as old as in its predecessor.
+        let earlier =
+            pending.position.tenants_saved_secs.filter(|_| roster.iter().any(|it| it.at(None).next().is_some()));
         let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
-        pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX);
-        pending.set_roster(self.tenants.as_ref().and_then(Tenants::roster));
+        pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX).or(earlier);
+        pending.set_roster(roster);
         if pending.has_later_users() && !self.place.is_inner() && !series.has_placeholder {
             TenantKey::add_placeholder(&self.place)?;
             series.has_placeholder = true;

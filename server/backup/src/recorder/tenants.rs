@@ -232,6 +232,15 @@ impl Drop for Tenants {
 }
 
 impl Ledger {
+    /// Replaces the record of `tenant` by the later one that its own backup has found.
+    fn note_later(&mut self, tenant: Tenant, standing: &Standing) {
+        let record = self.current.get_mut(&TenantKey::of(&tenant));
+        let Some(record) = record.filter(|record| record.tenant.version < tenant.version) else { return };
+        let (since_millis, revision, auth_version) = (Time::now().0, standing.revision, standing.versions.0);
+        let later = TenantRecord { tenant, since_millis, revision, auth_version, ..*record };
+        self.ended.push(TenantRecord { until_millis: since_millis, ..std::mem::replace(record, later) });
+    }
+
     fn note(
         &mut self,
         listed: &[ListedTenant],
@@ -560,6 +569,10 @@ impl Scheduler {
         self.steps -= 1;
         let Some(slot) = self.slots.get_mut(&key) else { return };
         let standing = follower.standing();
+        // No list follows the end of a run.
+        if let Some(tenant) = follower.changed.clone().filter(|_| self.end.is_some() && outcome.is_ok()) {
+            self.shared.ledger.lock().note_later(tenant, &standing);
+        }
         self.pending_bytes = self.pending_bytes - slot.standing.pending_bytes + standing.pending_bytes;
         // A tenant without a backup counts from its creation, so that a new one raises no alert at once.
         let earlier = slot.saved_secs.filter(|_| standing.saved_secs > 0).unwrap_or(0);

@@ -125,7 +125,9 @@ impl Wanted {
             return Ok(());
         }
         let state = self.time.map_or_else(|| format!("revision {}", self.revision), |time| time.to_string());
-        let lack = format!("users or roles have changed, and the backups do not show whether before or after {state}");
+        let danger = super::users::danger_of(before, after);
+        let lack =
+            format!("users or roles have changed, and the backups do not show whether before or after {state}{danger}");
         self.accept(place, Error::new(ErrorKind::NotBackedUp, lack))
     }
 }

@@ -83,6 +83,11 @@ pub struct State {
 }
 
 impl<'a> Tenants<'a> {
+    fn none(cluster: &'a Place) -> Self {
+        let (roster, time, lost_at, next, wanted, superseded_at) = Default::default();
+        Self { cluster, roster, time, lost_at, written_at: Time(0), next, wanted, superseded_at }
+    }
+
     /// Finds the tenants that `cluster` had in the state `wanted`. A caller that `lacks_key` gets what the note of an
     /// encrypted file says about them.
     pub fn find(cluster: &'a Place, catalog: &Catalog, wanted: Wanted, lacks_key: bool) -> Result<Self> {
@@ -95,16 +100,8 @@ impl<'a> Tenants<'a> {
         let end = beyond.map_or(files.len(), |beyond| beyond + 1);
         let next_series = catalog.series_in_order().into_iter().skip_while(|series| *series != wanted.series).nth(1);
         let has_tenants = !TenantKey::all_in(cluster)?.is_empty();
-        let mut found = Self {
-            cluster,
-            roster: None,
-            time: wanted.time,
-            lost_at: None,
-            written_at: Time(0),
-            next: None,
-            wanted,
-            superseded_at: next_series.and_then(|series| catalog.series(series).next()).map(|file| file.time),
-        };
+        let superseded_at = next_series.and_then(|series| catalog.series(series).next()).map(|file| file.time);
+        let mut found = Self { time: wanted.time, wanted, superseded_at, ..Self::none(cluster) };
         for (place, file) in files.iter().enumerate().take(end).rev().take(2) {
             let changes = match Changes::try_read(cluster, file) {
                 Ok(changes) => changes,
@@ -513,18 +510,26 @@ impl State {
         // Together with earlier users, the last settings could give access that no state gave.
         let is_earlier = choice.revision.is_some() || choice.series.is_some();
         let time = choice.time.or(state.wanted.marked_at).filter(|_| is_earlier);
-        if let Some((tenant, time)) = state.tenant.as_mut().zip(time) {
-            match record_near(cluster, &of_cluster, TenantKey::of(tenant), time, state.wanted.auth_version)? {
-                Some(record) => {
-                    tenant.settings = record.tenant.settings;
-                    state.auth_version_of_settings = record.auth_version;
-                }
-                None if state.wanted.auth_version == UNRECORDED => {}
-                None => {
-                    let lack = format!("tenant {name}: the backups do not show its settings at {time}");
-                    state.wanted.accept(cluster, Error::new(ErrorKind::NotBackedUp, lack))?;
-                }
+        if let Some((mut tenant, time)) = state.tenant.clone().zip(time) {
+            let has_users = |record: &TenantRecord| record.auth_version == state.wanted.auth_version;
+            let record = record_near(cluster, &of_cluster, TenantKey::of(&tenant), time, &has_users)?;
+            let is_known = match &record {
+                Some(record) => choice.time.is_some() || state.has_access_of(record, cluster, &of_cluster)?,
+                None => state.wanted.auth_version == UNRECORDED,
+            };
+            if let Some(record) = record {
+                tenant.settings = record.tenant.settings;
+                state.auth_version_of_settings = record.auth_version;
             }
+            if !is_known {
+                let lack = format!(
+                    "tenant {name}: the backups do not show its settings at {time}, so it could only be restored closed \
+                     and without client names"
+                );
+                state.wanted.accept(cluster, Error::new(ErrorKind::NotBackedUp, lack))?;
+                tenant.settings.iter_mut().for_each(|it| (it.open, it.client_names) = (false, Vec::new()));
+            }
+            state.tenant = Some(tenant);
         }
         Ok(state)
     }
@@ -535,8 +540,10 @@ impl State {
         let listed = tenants.as_ref().and_then(|all| Some((all, all.records().find(|it| it.tenant.name == name)?)));
         if listed.is_none() {
             let state = Self::choose(&place, Catalog::read(&place)?, name, choice, None)?;
-            let Some(record) = last_record(cluster, of_cluster, key, &state.catalog)? else { return Ok(state) };
-            return state.with_last_record(record, name, choice);
+            let Some((tenants, record)) = last_record(cluster, of_cluster, key, &state.catalog)? else {
+                return Ok(state);
+            };
+            return state.with_last_record(&tenants, record, name, choice);
         }
         let fits = |full: &Entry| {
             choice.time.is_none_or(|time| full.time <= time) && choice.revision.is_none_or(|at| full.revision() <= at)
@@ -552,16 +559,49 @@ impl State {
         Self::choose(&place, Catalog::read(&place)?, name, choice, listed)
     }
 
-    /// Completes the state of a deleted tenant. Only its last `record` shows whether its last files are lost.
-    fn with_last_record(mut self, record: TenantRecord, name: &str, choice: &Choice) -> Result<Self> {
+    /// Completes the state of a deleted tenant from its last `record`, which is in the roster of `tenants`.
+    fn with_last_record(
+        mut self,
+        tenants: &Tenants<'_>,
+        record: TenantRecord,
+        name: &str,
+        choice: &Choice,
+    ) -> Result<Self> {
         if !choice.is_given() {
-            self.wanted.auth_version = self.wanted.auth_version.max(record.auth_version);
-            if self.wanted.revision < record.saved_revision {
-                self.accept(name, choice, missing_files(&self.place, None, record.saved_revision))?;
+            self = tenants.align(&record, self)?;
+            let is_cut = self.wanted.revision < record.saved_revision;
+            let missing = is_cut.then(|| missing_files(&self.place, None, record.saved_revision));
+            if let Some(shortfall) = missing.or(self.mismatch.map(str::to_owned)) {
+                self.accept(name, choice, shortfall)?;
             }
         }
         let auth_version_of_settings = record.auth_version.max(self.wanted.auth_version);
         Ok(Self { tenant: Some(record.tenant), auth_version_of_settings, ..self })
+    }
+
+    /// Whether the tenant is known to have been open to the same clients as in `record` at the revision of this state.
+    /// Its files before and after that revision name the versions of its settings.
+    fn has_access_of(&self, record: &TenantRecord, cluster: &Place, of_cluster: &Catalog) -> Result<bool> {
+        let access =
+            |it: &TenantRecord| it.tenant.settings.clone().map(|settings| (settings.open, settings.client_names));
+        let (files, revision) = (self.catalog.changes(self.wanted.series), self.wanted.revision);
+        let before = files.iter().rfind(|file| file.revision() <= revision);
+        let is_inside = before.is_none_or(|file| file.revision() < revision);
+        for file in before.into_iter().chain(files.iter().find(|file| is_inside && file.revision() > revision)) {
+            let version = match Position::try_read(&self.place, file) {
+                Err(Unreadable::Failed(error)) => return Err(error),
+                position => position.map_or(0, |position| position.tenant_version),
+            };
+            // Backups of 0.5.0 record no version.
+            if ![0, record.tenant.version].contains(&version) {
+                let other =
+                    record_near(cluster, of_cluster, record.key(), file.time, &|it| it.tenant.version == version)?;
+                if other.is_none_or(|other| access(&other) != access(record)) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Fails with `shortfall`, or only reports it if the restore may be incomplete.
@@ -725,7 +765,12 @@ pub fn revisions_of_names(cluster: &Place, knows: Option<i64>) -> Result<BTreeMa
 
 /// The last record of the deleted tenant `key`, whose files are those of `own`. The rosters of the cluster have it from
 /// before its last file until its deletion, so a bisection finds the last one.
-fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Catalog) -> Result<Option<TenantRecord>> {
+fn last_record<'a>(
+    cluster: &'a Place,
+    of_cluster: &Catalog,
+    key: TenantKey,
+    own: &Catalog,
+) -> Result<Option<(Tenants<'a>, TenantRecord)>> {
     let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
     let failure = OnceCell::new();
     let record = |place: usize| {
@@ -737,8 +782,9 @@ fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Cata
             }
             changes => changes.ok()?,
         };
-        let records = changes.roster().ok()??.records;
-        records.into_iter().filter(|record| record.key() == key).max_by_key(|record| record.since_millis)
+        let roster = changes.roster().ok()??;
+        let record = roster.records.iter().filter(|it| it.key() == key).max_by_key(|it| it.since_millis)?.clone();
+        Some((Tenants { roster: Some(roster), written_at: files[place].time, ..Tenants::none(cluster) }, record))
     };
     let Some(written) = own.entries().last().map(|entry| entry.time) else { return Ok(None) };
     let after = files.partition_point(|entry| entry.time < written);
@@ -747,13 +793,13 @@ fn last_record(cluster: &Place, of_cluster: &Catalog, key: TenantKey, own: &Cata
     failure.into_inner().map_or(Ok(found), |error| Err(error.context("the last settings of the tenant are unknown")))
 }
 
-/// The record that the tenant `key` had with the users `auth_version`, at `time` or else next to it.
+/// The record of the tenant `key` that `fits`, at `time` or else next to it.
 fn record_near(
     cluster: &Place,
     of_cluster: &Catalog,
     key: TenantKey,
     time: Time,
-    auth_version: u64,
+    fits: &dyn Fn(&TenantRecord) -> bool,
 ) -> Result<Option<TenantRecord>> {
     let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
     let after = files.partition_point(|entry| entry.time < time);
@@ -765,7 +811,7 @@ fn record_near(
             Err(_) => {}
         }
     }
-    records.retain(|record| record.key() == key && record.auth_version == auth_version);
+    records.retain(|record| record.key() == key && fits(record));
     Ok(records.into_iter().min_by_key(|record| (record.since_millis > time.0, record.since_millis.abs_diff(time.0))))
 }
 

@@ -73,15 +73,19 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     let earlier =
         catalog.users(wanted.series).rfind(|file| (full_version..wanted.auth_version).contains(&file.auth_version));
     let time = earlier.map_or(full.time, |file| file.time);
-    let opens =
-        is_auth_enabled(wanted.auth_version) && !is_auth_enabled(earlier.map_or(full_version, |it| it.auth_version));
-    let danger = match (opens, place.is_inner()) {
-        (false, _) => "",
-        (true, true) => ", and HAVE AUTHENTICATION DISABLED",
-        (true, false) => ", and HAVE AUTHENTICATION DISABLED, which opens all keys and all tenants to every client",
-    };
+    let danger = danger_of(earlier.map_or(full_version, |it| it.auth_version), wanted.auth_version);
     wanted.accept(place, Error::new(error.kind(), format!("{error}; the last known ones are of {time}{danger}")))?;
     earlier.map_or(Ok(of_full), |file| file.read(place))
+}
+
+/// What a warning adds if a restore takes the users of the auth version `earlier` instead of `later`.
+pub fn danger_of(earlier: u64, later: u64) -> &'static str {
+    match is_auth_enabled(later) && !is_auth_enabled(earlier) {
+        true => {
+            "; the earlier users HAVE AUTHENTICATION DISABLED, which opens a cluster and all its tenants to every client"
+        }
+        false => "",
+    }
 }
 
 /// An incomplete restore may combine earlier users with later settings. `tenant`, which was imported as `id`, must not

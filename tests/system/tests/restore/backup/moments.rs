@@ -9,6 +9,7 @@ use daymark_client::{Client, Config};
 use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server, http_get};
 use daymark_tests::released::V0_5_0;
+use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
 use daymark_tests::{etcd, ports};
 use rustix::process::Signal;
@@ -473,6 +474,71 @@ fn changed_settings_do_not_wait_for_the_next_bundle() {
         for limit in 1001..1004 {
             bundle_after(&backups, &server, &format!("tenant update t1 --max-leases {limit}")).await;
         }
+        // Nor do the users of the cluster wait for its next file.
+        let files = backups.files("changes").len();
+        ask(&server, "user add ann:secret").await.expect("added");
+        eventually("another file", || backups.files("changes").len() > files);
+    });
+}
+
+/// Restores the tenant `z` as a copy, and returns whether that is open and has the key `secret`.
+async fn exposes_secret(backups: &Backups, server: &Server, choice: &str) -> Result<bool, String> {
+    ask(server, &format!("backup restore --from {} --tenant z --into-tenant copy{choice}", backups.place)).await?;
+    let tenant = client(server).tenants().get("copy").await.expect("listed").and_then(|it| it.tenant);
+    let has_secret = ask(server, "get secret --tenant copy").await.expect("read").contains("secret");
+    Ok(has_secret && tenant.and_then(|it| it.settings).expect("settings").open)
+}
+
+#[test]
+fn a_revision_between_two_runs_does_not_get_later_access() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        let back_up = format!("backup run --once --to {}", backups.place);
+        let changes = ["put secret 1 --tenant z", "del secret --tenant z", "tenant update z --open"];
+        for line in [&["tenant create z --allow-unprotected", &back_up], &changes[..], &[&back_up]].concat() {
+            ask(&server, line).await.expect(line);
+        }
+        let refused = exposes_secret(&backups, &server, " --revision 2").await.expect_err("refused");
+        assert!(refused.contains("do not show its settings"), "{refused}");
+        assert_eq!(exposes_secret(&backups, &server, " --revision 2 --allow-incomplete").await, Ok(false));
+    });
+}
+
+#[test]
+fn a_deleted_tenant_does_not_get_later_keys_with_earlier_access() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        ask(&server, "tenant create z --open --allow-unprotected").await.expect("created");
+        backups.once(&server, &[]).await;
+        let first = backups.files("changes");
+        for line in ["tenant update z --open=false", "put secret 1 --tenant z"] {
+            ask(&server, line).await.expect(line);
+        }
+        backups.once(&server, &[]).await;
+        let second = backups.files("changes").into_iter().filter(|file| !first.contains(file));
+        second.for_each(|file| fs::remove_file(file).expect("removed"));
+        ask(&server, "tenant delete z").await.expect("deleted");
+        backups.once(&server, &[]).await;
+        assert_eq!(exposes_secret(&backups, &server, "").await, Ok(false));
+    });
+}
+
+#[test]
+fn a_killed_run_does_not_make_its_tenants_look_newer() {
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        ask(&server, "tenant create z --allow-unprotected").await.expect("created");
+        backups.once(&server, &[]).await;
+        sleep(Duration::from_secs(2)).await;
+        let between = now_as_text();
+        sleep(Duration::from_secs(1)).await;
+        backups.once(&server, &[]).await;
+        // As if it had been killed before it turned to the tenants.
+        fs::remove_file(backups.files("changes").last().expect("a file")).expect("removed");
+        let status = ask(&server, &format!("status -wjson --backups {}", backups.place)).await.expect("a status");
+        let status = serde_json::Deserializer::from_str(&status).into_iter::<serde_json::Value>().next();
+        let status = status.expect("a document").expect("JSON");
+        assert!(status["backup"]["time"].as_str().is_some_and(|time| *time < *between), "{status}");
     });
 }
 
@@ -493,11 +559,8 @@ fn a_single_run_does_not_save_later_keys_with_earlier_settings() {
         while !recorder.has_ended() {
             sleep(Duration::from_millis(50)).await;
         }
-        let restore = format!("backup restore --from {} --tenant z --into-tenant copy", backups.place);
-        match ask(&server, &restore).await {
-            Ok(_) => assert!(!ask(&server, "get secret --tenant copy").await.expect("read").contains("secret")),
-            Err(_) => assert!(recorder.said().contains("its settings have changed"), "{}", recorder.said()),
-        }
+        assert!(recorder.said().contains("backed up to revision"), "{}", recorder.said());
+        assert_eq!(exposes_secret(&backups, &server, "").await, Ok(false));
     });
 }
 
