@@ -116,10 +116,12 @@ class Round(Cluster):
         if "one interrupted" in self.variants:
             self.interrupt(self.members[0])
         for member in self.members:
-            before = member.files()
+            has_log = os.path.exists(f"{member.wal_dir}/superblock")
             log = {"$old/member/wal": member.wal_dir} if member.place else {}
             self.shell(printed("etcd-originals"), {"/var/lib/etcd": member.dir} | log)
-            assert member.files() == before, f"the old directory of {member.name} has changed"
+            if has_log:
+                self.start(member, self.daymark)
+                assert member.running().wait(30) != 0, f"Daymark has run on the abandoned directory of {member.name}"
             member.dir += "-originals"
             member.flags = [flag for flag in member.flags if flag not in member.place]
             member.wal_dir, member.place = f"{member.dir}/member/wal", []

@@ -67,11 +67,9 @@ struct Source<'a> {
 impl Source<'_> {
     /// Returns false if a compaction has interfered.
     fn copy(&self, target: &dyn DiskFile, scope: Scope) -> Result<bool> {
-        let Moment { small_buckets, last_keys } = self.step(|reader, _| Moment::read(reader))?;
+        let (first, Moment { small_buckets, last_keys }) =
+            self.step(|reader, _| Ok((reader.transaction(), Moment::read(reader)?)))?;
         let [scheduled, finished] = compaction(small_buckets.get(&b"meta"[..]).unwrap_or(&Rows::new()));
-        if scope == Scope::Whole && scheduled > finished {
-            return Ok(false);
-        }
         let mut writer = BboltWriter::without_draft();
         let mut written = 0;
         for (name, rows) in &small_buckets {
@@ -86,10 +84,12 @@ impl Source<'_> {
                 bucket.put(last, b"");
             }
             while scope == Scope::Whole && copied < last {
-                let (meta, rows) = self.step(|reader, bytes| {
-                    Ok((rows_of(reader, b"meta", None, usize::MAX)?, rows_of(reader, &name, copied.as_deref(), bytes)?))
+                let (transaction, meta, rows) = self.step(|reader, bytes| {
+                    let meta = rows_of(reader, b"meta", None, usize::MAX)?;
+                    Ok((reader.transaction(), meta, rows_of(reader, &name, copied.as_deref(), bytes)?))
                 })?;
-                if compaction(&meta)[0] != scheduled {
+                // etcd may commit the end of a compaction much later, so the copy does not wait for it.
+                if compaction(&meta)[0] != scheduled || scheduled > finished && transaction != first {
                     return Ok(false);
                 }
                 rows.iter()

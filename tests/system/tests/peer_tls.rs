@@ -296,4 +296,7 @@ fn members_that_allow_only_each_other_are_healthy() {
     cluster.wait_all_healthy();
     cluster.until(0, "status", |outcome| outcome.stdout.contains("leader") && !outcome.stdout.contains("will refuse"));
     daymark(&["check", "--for-restart"]).args(cluster.flags(2)).run().expect(0, &["The member would start."]);
+    // The others accept its connections, but could not connect to it.
+    authority.issue_with("c", "c", |it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth]);
+    daymark(&["check", "--for-restart"]).args(cluster.flags(2)).run().expect(1, &["would refuse --peer-cert-file"]);
 }

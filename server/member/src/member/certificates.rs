@@ -3,16 +3,16 @@
 //! certificates.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::values::parse_url;
 use daymark_diagnostics::health::certificates::{NOTICE_SECS, REFUSED};
 use daymark_diagnostics::health::remedies;
-use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate};
+use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate, UNLISTED};
 use daymark_net::listen::tls::{ProxyCertificate, Tls};
 use daymark_state::published::Published;
-use parking_lot::Mutex;
 
 use crate::peers::tls::PeerTls;
 
@@ -34,16 +34,21 @@ pub struct OwnCertificates {
     cells: Option<Arc<ProxyCertificate>>,
     /// The source of the member list; `None` in a proxy.
     published: Option<Arc<Published>>,
-    /// The faults that the peer certificates have had since the start. They are only logged: either the member is down,
-    /// or it has joined in spite of them, because the others have other settings.
-    first_faults: Arc<Mutex<Vec<String>>>,
+    /// Whether a peer certificate has been [`UNLISTED`] since the start. That is only logged: either the member is down,
+    /// or it has joined, because the others allow other names.
+    was_always_unlisted: Arc<AtomicBool>,
 }
 
 impl OwnCertificates {
     pub(super) fn of_member(clients: Option<Arc<Tls>>, peers: Option<Arc<PeerTls>>, published: Arc<Published>) -> Self {
-        let own = peers.iter().flat_map(|tls| tls.own_certificates());
-        let first_faults = Arc::new(Mutex::new(own.filter_map(|own| own.fault().map(String::from)).collect()));
-        Self { clients, peers, cells: None, published: Some(published), first_faults }
+        let is_unlisted = peers.iter().flat_map(|tls| tls.own_certificates()).any(|own| own.is_unlisted());
+        Self {
+            clients,
+            peers,
+            cells: None,
+            published: Some(published),
+            was_always_unlisted: Arc::new(is_unlisted.into()),
+        }
     }
 
     pub fn of_proxy(clients: Option<Arc<Tls>>, cells: Option<Arc<ProxyCertificate>>) -> Self {
@@ -71,10 +76,11 @@ impl OwnCertificates {
         let list = published.members.load();
         let own = list.members.iter().filter(|member| member.id == published.member_id && list.members.len() > 1);
         let urls: Vec<_> = own.flat_map(|member| &member.peer_ur_ls).filter_map(|url| parse_url(url).ok()).collect();
-        let (own, mut first_faults) = (tls.own_certificates(), self.first_faults.lock());
-        first_faults.retain(|fault| own.iter().any(|own| own.fault() == Some(fault)));
+        let own = tls.own_certificates();
+        let is_unlisted = own.iter().any(OwnCertificate::is_unlisted);
+        let is_excused = self.was_always_unlisted.fetch_and(is_unlisted, Ordering::Relaxed);
         let refusals = own.iter().filter_map(|own| Some((own.usage, own.refusal(&urls)?)));
-        refusals.filter(|(_, reason)| !first_faults.contains(reason)).collect()
+        refusals.filter(|(_, reason)| !is_excused || reason != UNLISTED).collect()
     }
 
     /// The certificates in use.

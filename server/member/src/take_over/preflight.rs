@@ -22,6 +22,7 @@ use super::survey::{Answer, Dialer};
 use super::tally::{Standing, Tally, label};
 use super::{checks, convert, directory, lock, refuse_wrong_directory, restored_cluster_id, runtime};
 use crate::bootstrap::etcd_files::EtcdFiles;
+use crate::bootstrap::identity;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::config::tls::CertificateSource;
@@ -64,9 +65,15 @@ pub struct Preflight<'a> {
 
 /// What was found at the peer URLs of a voter.
 enum Peer {
-    Etcd { url: String, voters: BTreeSet<u64> },
+    Etcd {
+        url: String,
+        voters: BTreeSet<u64>,
+    },
     TakingOver(Option<Sample>),
-    Finished,
+    /// Whether its Raft has removed this member, or has seen it run.
+    Finished {
+        refuses: bool,
+    },
     BehindProxy(String),
     Unreachable(String),
 }
@@ -149,7 +156,16 @@ impl Preflight<'_> {
         let probes =
             voters.iter().filter(|_| !is_alone).map(async |(id, urls)| (*id, self.probe(dialer, *id, urls).await));
         let mut peers: BTreeMap<_, _> = runtime.block_on(join_all(probes)).into_iter().collect();
-        if peers.values().any(|peer| matches!(peer, Peer::Finished)) {
+        if let Some((id, _)) = peers.iter().find(|(_, peer)| matches!(peer, Peer::Finished { refuses: true })) {
+            return Err(StartError::new(
+                format!(
+                    "{} runs Daymark, and this member has left or joined that cluster before",
+                    label(&self.data, *id)
+                ),
+                "if it runs on the directory of an earlier take-over, stop it; otherwise replace this member",
+            ));
+        }
+        if peers.values().any(|peer| matches!(peer, Peer::Finished { .. })) {
             return Ok("other members have finished their take-over, and this one will fetch their state".into());
         }
         self.check_connections(&peers)?;
@@ -274,7 +290,10 @@ impl Preflight<'_> {
                 Answer::Finished(cluster)
                     if [cluster_id, restored_cluster_id(&self.data)].contains(&cluster.cluster_id) =>
                 {
-                    Ok(Peer::Finished)
+                    let own_id = self.data.log.identity.member_id;
+                    Ok(Peer::Finished {
+                        refuses: cluster.removed.contains(&own_id) || identity::has_started(&cluster, own_id),
+                    })
                 }
                 Answer::TakingOver(status) if (status.cluster_id, status.id) == (cluster_id, id) => {
                     Ok(Peer::TakingOver(status.presence.and_then(|presence| presence.sample)))
@@ -332,7 +351,7 @@ impl Preflight<'_> {
                     }
                     tracing::warn!("{cause}, which may have missed a change since it was stopped");
                 }
-                Peer::Etcd { .. } | Peer::TakingOver(_) | Peer::Finished => {}
+                Peer::Etcd { .. } | Peer::TakingOver(_) | Peer::Finished { .. } => {}
             }
         }
         if !obstacles.is_empty() && 2 * (peers.len() - obstacles.len()) <= peers.len() {

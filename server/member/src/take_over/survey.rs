@@ -62,8 +62,11 @@ impl Survey {
                     survey.finished.insert(url.clone(), cluster);
                 }
                 Ok(Answer::TakingOver(other)) if other.cluster_id == me.cluster_id => {
-                    if other.restored_revision.zip(me.restored_revision).is_some_and(|(theirs, own)| theirs != own) {
-                        survey.missing.push(format!("{url}: it was restored from another snapshot"));
+                    // The longer log of a member that was not restored would undo the restore.
+                    if other.restored_revision != me.restored_revision {
+                        survey
+                            .missing
+                            .push(format!("{url}: it was restored from another snapshot, or only one was restored"));
                     } else if survey.others.iter().chain([me]).all(|known| known.id != other.id) {
                         survey.others.push(other);
                     }

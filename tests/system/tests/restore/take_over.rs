@@ -1,10 +1,11 @@
 //! Take-overs of a real etcd cluster, and their preflight. `tests/models/take-overs.py` generates many more.
 
 use std::fs;
+use std::process::Command;
 
 use daymark_tests::cluster::Cluster;
 use daymark_tests::command::{Outcome, Run, daymark};
-use daymark_tests::etcd::oracle_or_skip;
+use daymark_tests::etcd::{oracle_or_skip, tool};
 use daymark_tests::process::Program;
 use daymark_tests::released::LAST_RELEASE;
 use daymark_tests::wait::eventually;
@@ -104,6 +105,26 @@ fn the_log_of_an_earlier_take_over_is_refused() {
     cluster.set_program(&Program::daymark());
     cluster.set_flags(&["--daymark-take-over"]);
     assert!(cluster.refuse(0).stderr.contains("has a log of Daymark"));
+}
+
+#[test]
+fn an_old_member_does_not_undo_the_restore_of_the_others() {
+    let Some(mut cluster) = etcd_cluster("an_old_member_does_not_undo_the_restore_of_the_others") else { return };
+    let snapshot = cluster.home().join("saved.db");
+    cluster.ask(0, &format!("snapshot save {}", snapshot.display())).expect(0, &[]);
+    cluster.until(2, "put key later", |put| put.code == Some(0));
+    (0..3).for_each(|place| cluster.kill(place));
+    for place in 0..2 {
+        fs::remove_dir_all(cluster.data_dir(place)).expect("removed");
+        let names = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-cluster-token=", "--initial-advertise"];
+        let flags = cluster.flags(place).into_iter().filter(|flag| names.iter().any(|name| flag.starts_with(name)));
+        Command::new(tool("etcdutl")).args(["snapshot", "restore"]).arg(&snapshot).args(flags).run().expect(0, &[]);
+    }
+    for place in [2, 0, 1] {
+        spawn_taking_over(&mut cluster, &Program::daymark(), place);
+    }
+    cluster.wait_healthy(0);
+    cluster.until(0, "get key", |get| get.code == Some(0)).expect(0, &[VALUE]);
 }
 
 #[test]

@@ -12,6 +12,8 @@ use rustls::CertificateError;
 
 use super::client_certs::Restrictions;
 
+/// The one refusal that the others may not share: each member may list only the names of its peers.
+pub const UNLISTED: &str = "it has no name that --peer-cert-allowed-cn or --peer-cert-allowed-hostname allows";
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A warning is logged this long before a certificate expires.
 const NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -52,7 +54,10 @@ impl OwnCertificate {
         let expires = last.not_after().0;
         // The dates are judged separately, because that result changes without a reload.
         let time = Time(now().max(last.not_before().0).min(expires));
-        let fault = roles.iter().find_map(|role| judge(last, shown, *role, time, peers).err());
+        let fault = roles
+            .iter()
+            .filter_map(|role| judge(last, shown, *role, time, peers).err())
+            .min_by_key(|it| it == UNLISTED);
         if let Some(error) = &fault {
             let file = format!("--{flag} {}", path.display());
             let remedy = "issue it anew, for servers and clients alike, with the names and by an authority that the others accept";
@@ -65,10 +70,9 @@ impl OwnCertificate {
         this
     }
 
-    /// Why this member's own settings refuse it. The others may have other settings, such as one allowed name for each
-    /// of their peers.
-    pub fn fault(&self) -> Option<&str> {
-        self.fault.as_deref()
+    /// Whether it has the fault [`UNLISTED`].
+    pub fn is_unlisted(&self) -> bool {
+        self.fault.as_deref() == Some(UNLISTED)
     }
 
     /// Why the other members would refuse this peer certificate now, unless the only reason is its expiry. `peer_urls`
@@ -78,13 +82,14 @@ impl OwnCertificate {
         let chain = secure().next().and(self.verified.as_ref())?.chain();
         let certificate = chain.first()?;
         let is_named = |url: &Url| certificate.is_for(url.host_and_port().map_or("localhost", |(host, _)| host));
-        if self.fault.is_some() {
+        if self.fault.is_some() && !self.is_unlisted() {
             self.fault.clone()
         } else if certificate.not_before().0 > now() {
             Some(format!("it is not valid before {}", certificate.not_before()))
+        } else if self.is_for_server && !secure().any(is_named) {
+            Some("it does not name the host of the member's peer URL".into())
         } else {
-            (self.is_for_server && !secure().any(is_named))
-                .then(|| "it does not name the host of the member's peer URL".into())
+            self.fault.clone()
         }
     }
 
@@ -133,7 +138,7 @@ fn judge(
     authorities.verify(last, shown, role, time).map_err(|error| error.to_string())?;
     restrictions.check(last, shown, role).map_err(|error| match error {
         rustls::Error::InvalidCertificate(CertificateError::Revoked) => "it is revoked by --peer-crl-file".into(),
-        _ => "it has no name that --peer-cert-allowed-cn or --peer-cert-allowed-hostname allows".into(),
+        _ => UNLISTED.into(),
     })
 }
 

@@ -26,6 +26,7 @@ use daymark_member::peers::tls::PeerTls;
 use daymark_member::take_over::preflight::{self, Outlook, Preflight};
 use daymark_net::listen::listener::{Role, bind};
 use daymark_net::listen::tls::Tls;
+use daymark_net::listen::tls::own_certs::UNLISTED;
 use daymark_storage::disk::{Disk, LOCK_FILE, RealDisk};
 use daymark_storage::wal::Wal;
 use daymark_tls::{Certificate, Time};
@@ -147,13 +148,12 @@ impl<'a> Inspection<'a> {
         // `peer_certificate` has reported the failure and the warnings.
         let Ok(tls) = quietly(|| PeerTls::open(options)) else { return Ok(None) };
         let urls = self.preflight.as_ref().map_or(self.config.advertise_peer.clone(), |it| it.peer_urls());
-        let certificates = tls.own_certificates();
-        for own in &certificates {
+        for own in tls.own_certificates() {
             let Some(reason) = own.refusal(&urls) else { continue };
-            // The others may have other settings, so a real handshake outweighs this member's. A preflight makes its own.
+            // A real handshake outweighs this member's own list of names. Beside a running etcd, the preflight needs one.
             let others = identity::other_peer_urls(self.config);
             let is_answered = || quietly(|| peers::ask::cluster_info(&others, None, self.config)).is_some();
-            if own.fault().is_some() && certificates.len() == 1 && (self.preflight.is_some() || is_answered()) {
+            if reason == UNLISTED && (self.preflight.as_ref().is_some_and(|it| it.is_running()) || is_answered()) {
                 continue;
             }
             let cause = format!("other members would refuse --{}: {reason}", own.flag);
