@@ -577,7 +577,7 @@ impl Scheduler {
         // A tenant without a backup counts from its creation, so that a new one raises no alert at once.
         let earlier = slot.saved_secs.filter(|_| standing.saved_secs > 0).unwrap_or(0);
         slot.saved_secs = Some(standing.saved_secs.max(earlier).max(key.created_unix_secs));
-        self.is_flush_urgent |= slot.standing.series.is_some() && slot.standing.versions != standing.versions;
+        self.is_flush_urgent |= self.end.is_none() && slot.standing.versions != standing.versions;
         self.waiting.remove(&(Reverse(slot.standing.need), key));
         (slot.follower, slot.standing) = (Some(follower), standing);
         slot.failures_in_a_row = if outcome.is_ok() { 0 } else { slot.failures_in_a_row.saturating_add(1) };
