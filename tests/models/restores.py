@@ -115,6 +115,11 @@ class Member(Server):
         return states
 
 
+def time_in(name: str) -> float:
+    """The time in the name of a backup's file."""
+    return datetime.datetime.strptime(name.split("-")[0], "%Y%m%dT%H%M%S.%f%z").timestamp()
+
+
 def wait_until(condition: Callable[[], object], failure: str) -> None:
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while not condition():
@@ -296,6 +301,9 @@ class History:
         def catch_up() -> None:
             moment = time.time() + RESOLUTION_SECONDS
             wait_until(lambda: metric() > moment, "the metric does not advance")
+            # The metric is rounded down to a second, in which the first full backup may not have begun yet.
+            begin = min((time_in(file.name) for file in self.place.glob("*.db")), default=0)
+            wait_until(lambda: metric() > begin, "the metric does not advance")
             self.promise(metric())
         catch_up()
         for _ in range(self.choose.randint(2, 4)):
@@ -324,8 +332,7 @@ class History:
         recorder.wait()
 
     def last_file_time(self) -> float:
-        names = [file.name.split("-")[0] for file in self.place.glob("*.changes")]
-        return datetime.datetime.strptime(max(names), "%Y%m%dT%H%M%S.%f%z").timestamp() if names else 0
+        return max((time_in(file.name) for file in self.place.glob("*.changes")), default=0)
 
     def status(self) -> float | None:
         """The time of the newest state, if status says that it can be restored."""
