@@ -42,6 +42,7 @@ fn arguments(command: &str, endpoint: &str) -> Option<String> {
         "member prune-voters" => "--from=b=http://127.0.0.1:2 --to=a=http://127.0.0.1:1".into(),
         "restart" => "--dry-run --command={name}".into(),
         "backup run" => "--to=place".into(),
+        "bench compare" => format!("--to={endpoint}"),
         "migrate" => format!("--to={endpoint} --to-tenant=blue"),
         "mirror" => format!("prefix --to={endpoint} --to-tenant=blue"),
         "tenant move" => format!("blue --to={endpoint}"),
