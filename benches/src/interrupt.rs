@@ -1,4 +1,4 @@
-//! Ends a benchmark early, at Ctrl-C or when its time is up. Every wait of a benchmark looks at [`is_requested`], so
+//! Ends a benchmark early, at Ctrl-C or when its time is up. Every wait of a benchmark looks at `is_requested`, so
 //! that the command still prints its partial results and cleans up.
 
 use std::{
