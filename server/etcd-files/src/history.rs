@@ -12,7 +12,7 @@
 //! hash(4, compact 3)        x      x
 //! ```
 //!
-//! One member gives a [`Sample`] of its latest state. The other one, whose log must be at least as long, judges it by its
+//! One member gives a [`Sample`] of its committed state. The other one, whose log must be at least as long, judges it by its
 //! own [`History`].
 
 use daymark_api::mvccpb;
@@ -154,9 +154,11 @@ impl History {
         !self.records.iter().any(|record| (record.revision..record.ends_at).contains(&revision))
     }
 
-    /// Describes the latest state. The second hash has no history, and is for a member that has compacted more.
-    pub fn sample(&self) -> Sample {
-        let (index, revision) = self.position();
+    /// Describes the latest known state up to the log entry `committed`. Other members may have other entries after it.
+    /// The second hash has no history, and is for a member that has compacted more.
+    pub fn sample(&self, committed: u64) -> Sample {
+        let later = self.positions.partition_point(|(index, _)| *index <= committed);
+        let (index, revision) = self.positions[later.saturating_sub(1)];
         let hashes = [self.compact, revision].map(|compact| (compact, self.hash(revision, compact)));
         Sample { index: Some(index), revision, hashes: hashes.into() }
     }
@@ -245,12 +247,19 @@ mod tests {
             (vec![put(1, 1), put(2, 2), None, None], true),
             (vec![put(1, 1), put(2, 2), put(1, 3), put(4, 4)], true),
         ] {
-            let verdict = intact.judge(&member(&log, log.len(), 0).sample());
+            let verdict = intact.judge(&member(&log, log.len(), 0).sample(u64::MAX));
             assert_eq!(matches!(verdict, Verdict::Differs(_)), is_different, "{verdict:?}");
             assert_eq!(verdict == Verdict::Agrees, !is_different);
         }
-        let of_etcd = Sample { index: None, ..intact.sample() };
+        let of_etcd = Sample { index: None, ..intact.sample(u64::MAX) };
         assert_eq!(member(&[put(1, 1), None, None, None], 4, 0).judge(&of_etcd), Verdict::Ahead);
+    }
+
+    #[test]
+    fn a_sample_has_the_committed_entries_of_the_log_and_no_others() {
+        let [own, other] = [3, 9].map(|last| member(&[put(1, 1), put(2, 2), put(3, last)], 0, 0));
+        assert_eq!((other.sample(2).revision, own.judge(&other.sample(2))), (3, Verdict::Agrees));
+        assert!(matches!(own.judge(&other.sample(3)), Verdict::Differs(_)));
     }
 
     proptest! {
@@ -266,7 +275,7 @@ mod tests {
                 (stored, picks[at + 1].index(log[..stored].iter().flatten().count() + 2) as i64)
             });
             let own = member(&log, stored, compact);
-            let sample = member(&log[..their_stored], their_stored, their_compact).sample();
+            let sample = member(&log[..their_stored], their_stored, their_compact).sample(u64::MAX);
             let verdict = own.judge(&sample);
             let may_be_unknown = sample.revision < compact || own.is_empty_at(sample.revision);
             prop_assert!(verdict == Verdict::Agrees || verdict == Verdict::Unknown && may_be_unknown, "{verdict:?}");

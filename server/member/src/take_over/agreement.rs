@@ -43,8 +43,10 @@ pub(super) struct Status {
 pub(super) struct Presence {
     /// The members that have answered its last survey.
     pub sees: BTreeSet<u64>,
-    /// The state of its database, once that has been read.
+    /// Its committed state, once that is known.
     pub sample: Option<Sample>,
+    /// For each voter whose sample it has judged, whether that agrees with its data.
+    pub agrees_with: BTreeMap<u64, bool>,
     /// Whether it cannot become a candidate, because other voters have other data.
     pub is_disputed: bool,
 }

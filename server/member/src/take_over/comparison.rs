@@ -1,5 +1,6 @@
-//! Compares a member's data with that of the other voters during a take-over. Each member offers a sample of its
-//! database. Only one that is about to become a candidate judges the samples, because it has converted its whole log.
+//! Compares a member's data with that of the other voters during a take-over. Each voter offers a sample of its
+//! committed state, for which it converts its log if the database is behind. Each one judges the samples of the others,
+//! and one that is about to become a candidate counts the verdicts.
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
@@ -9,12 +10,14 @@ use daymark_etcd_files::{EtcdData, History, Sample, Verdict};
 use daymark_storage::mvcc::Event;
 use futures_util::future::join_all;
 
+use super::agreement::{Presence, Status};
+use super::convert::is_database_behind;
 use super::etcd_peer::EtcdPeer;
 use super::survey::{Dialer, Survey};
 use super::tally::{Standing, Tally};
 use crate::bootstrap::start_error::StartError;
 
-/// If nobody has confirmed or disputed the data, voters that may just be changing their program get this long to answer.
+/// How long a decision waits for voters that could change it, and may just be changing their program or reading their data.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
 /// How often the voters that still run etcd are asked. Each question makes them read their whole database.
 const ETCD_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,6 +28,9 @@ pub(super) struct Comparison {
     reading: Option<JoinHandle<daymark_etcd_files::Result<(History, Sample)>>>,
     history: Option<daymark_etcd_files::Result<History>>,
     own_sample: Option<Sample>,
+    committed: u64,
+    /// Whether the sample is held back until the log has been converted.
+    awaits_log: bool,
     has_log: bool,
     /// The samples that `tally` has the verdicts for.
     judged: BTreeMap<u64, Sample>,
@@ -46,13 +52,17 @@ impl Comparison {
         let (file, index) = (data.database.file.clone(), data.database.applied.index);
         let read = move || {
             let history = History::read(&file, index)?;
-            let sample = history.sample();
+            let sample = history.sample(index);
             Ok((history, sample))
         };
+        let has_others = data.members.current.len() > 1;
+        let is_voter = data.members.voters().contains_key(&data.log.identity.member_id);
         Self {
-            reading: (data.members.current.len() > 1).then(|| std::thread::spawn(read)),
+            reading: has_others.then(|| std::thread::spawn(read)),
             history: None,
             own_sample: None,
+            committed: data.committed(),
+            awaits_log: has_others && is_voter && is_database_behind(data),
             has_log: false,
             judged: BTreeMap::new(),
             tally: Tally::default(),
@@ -62,16 +72,30 @@ impl Comparison {
         }
     }
 
-    /// Returns `None` until the database has been read.
-    pub fn own_sample(&mut self) -> Option<Sample> {
+    /// Judges the samples in `survey`, and returns what the other members need to know of this one.
+    pub fn presence(&mut self, data: &EtcdData, survey: &Survey) -> Presence {
         if self.reading.as_ref().is_some_and(JoinHandle::is_finished) {
             self.finish_reading();
         }
-        self.own_sample.clone()
+        if !self.awaits_log {
+            self.judge_voters(data, survey);
+        }
+        Presence {
+            sees: survey.others.iter().map(|other| other.id).collect(),
+            sample: self.own_sample.clone().filter(|_| !self.awaits_log),
+            agrees_with: self.tally.0.iter().map(|(id, verdict)| (*id, *verdict == Verdict::Agrees)).collect(),
+            is_disputed: self.is_disputed,
+        }
     }
 
-    pub fn is_disputed(&self) -> bool {
-        self.is_disputed
+    /// Whether the others wait for this member to call [`Self::add_log`].
+    pub fn awaits_log(&self) -> bool {
+        self.awaits_log
+    }
+
+    /// Offers the sample of the database alone, unless the log has been added.
+    pub fn do_without_log(&mut self) {
+        self.awaits_log = false;
     }
 
     fn finish_reading(&mut self) {
@@ -94,10 +118,14 @@ impl Comparison {
             Some(Err(error)) => return Err(error.clone().into()),
             Some(Ok(history)) if !self.has_log => {
                 changes.iter().try_for_each(|(index, events)| history.extend(*index, events))?;
+                if changes.first().is_some_and(|(index, _)| *index <= self.committed) {
+                    self.own_sample = Some(history.sample(self.committed));
+                }
+                self.judged.clear();
             }
             _ => {}
         }
-        self.has_log = true;
+        (self.has_log, self.awaits_log) = (true, false);
         Ok(())
     }
 
@@ -105,15 +133,10 @@ impl Comparison {
     pub async fn compare(&mut self, data: &EtcdData, survey: &Survey, dialer: Dialer<'_>) -> Finding {
         let voters = data.members.voters();
         let begun = *self.begun.get_or_insert_with(Instant::now);
-        let mut is_anybody_reading = false;
-        for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
-            match other.presence.as_ref().map(|presence| &presence.sample) {
-                Some(Some(sample)) => self.judge(other.id, sample),
-                Some(None) => is_anybody_reading = true,
-                // 0.5.0 gives no sample.
-                None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
-            }
-        }
+        self.judge_voters(data, survey);
+        let is_reading = |other: &&Status| other.presence.as_ref().is_some_and(|it| it.sample.is_none());
+        let mut readers = survey.others.iter().filter(|other| voters.contains_key(&other.id)).filter(is_reading);
+        let is_anybody_reading = readers.any(|other| other.sees(data.log.identity.member_id));
         if self.tally.standing(voters.len()) != Standing::Confirmed && !is_anybody_reading {
             let due = voters.iter().filter_map(|(id, urls)| {
                 let url = urls.iter().find(|url| survey.other_programs.contains(url))?;
@@ -129,10 +152,13 @@ impl Comparison {
                 sample.iter().for_each(|sample| self.judge(id, sample));
             }
         }
-        let standing = self.tally.standing(voters.len());
+        let standing = self.tally.without_witnesses_of_both(&survey.others).standing(voters.len());
         self.is_disputed = standing == Standing::Disputed;
         let has_heard_all = self.tally.0.len() + 1 == voters.len();
+        let comparing = || Finding::Pending("comparing the data with the other members".into());
         match (standing, self.tally.differences(data)) {
+            // Those that agree may be behind, and lack the changes that the last voter disputes.
+            (Standing::Confirmed, _) if is_anybody_reading && begun.elapsed() < RESTART_GRACE => comparing(),
             (Standing::Confirmed, differences) => {
                 differences
                     .iter()
@@ -143,12 +169,21 @@ impl Comparison {
                 "waiting for a majority with the same data: this member's data differs from that of {}",
                 differences.unwrap_or_default()
             )),
-            _ if is_anybody_reading || !has_heard_all && begun.elapsed() < RESTART_GRACE => {
-                Finding::Pending("comparing the data with the other members".into())
-            }
+            _ if is_anybody_reading || !has_heard_all && begun.elapsed() < RESTART_GRACE => comparing(),
             _ => {
                 tracing::warn!("the data could not be compared with a majority, whose members are down or far behind");
                 Finding::Confirmed
+            }
+        }
+    }
+
+    fn judge_voters(&mut self, data: &EtcdData, survey: &Survey) {
+        let voters = data.members.voters();
+        for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
+            match &other.presence {
+                Some(presence) => presence.sample.iter().for_each(|sample| self.judge(other.id, sample)),
+                // 0.5.0 gives no sample.
+                None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
             }
         }
     }

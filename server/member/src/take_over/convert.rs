@@ -92,6 +92,14 @@ pub(super) fn convert(
     Ok(Converted { revision: writer.latest_revision(), changes })
 }
 
+/// Whether committed entries may change keys, and are not in the database yet. That is usual after etcd was killed.
+pub(super) fn is_database_behind(data: &EtcdData) -> bool {
+    let committed = data.log.after(data.database.applied.index).iter().filter(|it| it.id.index <= data.committed());
+    let mut requests =
+        committed.filter(|it| !it.is_membership_change).map(|it| data.log.data(it).ok().and_then(decode));
+    requests.any(|request| matches!(request, Some(Request::Command(..))))
+}
+
 /// Fills the empty `backend` in `dir` from etcd's database, as a restore does.
 fn import(
     file: &EtcdFile,

@@ -46,7 +46,7 @@ use crate::config::Config;
 use crate::member::repair::sources::{self, Asking, NoSnapshot};
 use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
 use crate::peers::tls::PeerTls;
-use agreement::{Presence, Readiness, Status, Step};
+use agreement::{Readiness, Status, Step};
 use comparison::{Comparison, Finding};
 use directory::{Directory, Outcome, Record};
 use ports::Ports;
@@ -250,6 +250,7 @@ impl<'a> TakeOver<'a> {
             self.publish(&survey);
             match step {
                 Step::Pledge(_) => {}
+                Step::Wait if self.comparison.awaits_log() && !survey.others.is_empty() => self.convert_for_sample(),
                 Step::Wait => self.wait(self.reason_to_wait(&survey), &survey),
                 Step::Convert => self.convert()?,
                 Step::Compare => self.compare(&survey),
@@ -274,11 +275,10 @@ impl<'a> TakeOver<'a> {
     }
 
     fn publish(&mut self, survey: &Survey) {
-        let presence = Presence {
-            sees: survey.others.iter().map(|other| other.id).collect(),
-            sample: self.comparison.own_sample(),
-            is_disputed: self.comparison.is_disputed(),
-        };
+        if self.status.pledge.is_some() {
+            self.comparison.do_without_log();
+        }
+        let presence = self.comparison.presence(&self.data, survey);
         self.ports.server.bulletin.lock().status = Some(Status { presence: Some(presence), ..self.status.clone() });
     }
 
@@ -333,6 +333,14 @@ impl<'a> TakeOver<'a> {
         Ok(())
     }
 
+    /// A member that is not going to be the source does not need its own data, so a failure does not stop it.
+    fn convert_for_sample(&mut self) {
+        if let Err(error) = self.convert() {
+            tracing::warn!(%error, "only etcd's database is compared with the other members, and not its log");
+            self.comparison.do_without_log();
+        }
+    }
+
     fn compare(&mut self, survey: &Survey) {
         let comparing = self.comparison.compare(&self.data, survey, self.ports.dialer(self.config));
         match self.runtime.block_on(comparing) {
@@ -382,11 +390,6 @@ impl<'a> TakeOver<'a> {
             return Ok(None);
         }
         self.report("fetching the state of the cluster".into(), &[], Some(Instant::now()));
-        if self.status.pledge.is_none() && self.readiness != Readiness::Unconverted {
-            // The volume has room for one state.
-            self.directory.discard(&self.directory.converted())?;
-            self.readiness = Readiness::Unconverted;
-        }
         let dir = self.directory.fetched();
         self.directory.disk.create_dir_all(&dir)?;
         let mut replacement = Replacement::new(self.directory.disk.clone(), &dir, 0);
@@ -414,6 +417,14 @@ impl<'a> TakeOver<'a> {
                 Ok(Some(Outcome { is_source: false, applied, cluster_id }))
             }
             Err(NoSnapshot::Removed) => Err(identity::removed(id)),
+            // The volume may have room for only one state. The own one is kept until then, because a source may have none.
+            Err(NoSnapshot::Disk(StorageError::Full { .. }))
+                if self.status.pledge.is_none() && self.readiness != Readiness::Unconverted =>
+            {
+                self.directory.discard(&self.directory.converted())?;
+                self.readiness = Readiness::Unconverted;
+                Ok(None)
+            }
             Err(NoSnapshot::Disk(error)) => Err(error.into()),
             Err(NoSnapshot::Sources(_)) => Ok(None),
         }

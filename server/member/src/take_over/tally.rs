@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use daymark_etcd_files::{EtcdData, Verdict};
 
+use super::agreement::Status;
+
 /// The verdict about each voter that was compared with this member, by id.
 #[derive(Default)]
 pub(super) struct Tally(pub BTreeMap<u64, Verdict>);
@@ -27,6 +29,18 @@ impl Tally {
             true => Standing::Disputed,
             false => Standing::Unconfirmed,
         }
+    }
+
+    /// A voter that is behind agrees with both sides of a dispute about later changes, and so decides nothing. It counts
+    /// only once each of the `others` with different data, if it sees that voter, says that it differs from it, too.
+    pub fn without_witnesses_of_both(&self, others: &[Status]) -> Self {
+        let disputing = others.iter().filter(|other| self.0.get(&other.id).and_then(difference).is_some());
+        let may_back_them = |id: &u64| {
+            let mut presences = disputing.clone().filter_map(|other| other.presence.as_ref());
+            presences.any(|it| it.agrees_with.get(id).copied().unwrap_or(it.sees.contains(id)))
+        };
+        let counted = self.0.iter().filter(|(id, verdict)| **verdict != Verdict::Agrees || !may_back_them(id));
+        Self(counted.map(|(id, verdict)| (*id, verdict.clone())).collect())
     }
 
     /// Names the voters with other data, and how each differs.
@@ -56,7 +70,21 @@ pub(super) fn label(data: &EtcdData, id: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::agreement::Presence;
     use super::*;
+
+    #[test]
+    fn a_voter_that_agrees_with_both_sides_decides_nothing() {
+        let tally = Tally([(1, Verdict::Agrees), (2, Verdict::Differs(String::new()))].into());
+        for (verdict, expected) in
+            [(Some(false), Standing::Confirmed), (Some(true), Standing::Disputed), (None, Standing::Disputed)]
+        {
+            let agrees_with = verdict.map(|agrees| (1, agrees)).into_iter().collect();
+            let presence = Some(Presence { sees: [0, 1].into(), agrees_with, ..Presence::default() });
+            let others = [Status { id: 2, presence, ..Status::default() }];
+            assert_eq!(tally.without_witnesses_of_both(&others).standing(3), expected);
+        }
+    }
 
     #[test]
     fn only_a_majority_outweighs_other_data() {

@@ -31,6 +31,19 @@ fn offsets_of_value(bytes: &[u8]) -> Vec<usize> {
     (0..bytes.len()).filter(|at| bytes[*at..].starts_with(VALUE.as_bytes())).collect()
 }
 
+fn damage_the_value(cluster: &Cluster, place: usize) {
+    let mut bytes = database(cluster, place);
+    offsets_of_value(&bytes).into_iter().for_each(|at| bytes[at] ^= 1);
+    fs::write(cluster.data_dir(place).join("member/snap/db"), bytes).expect("written");
+}
+
+/// The places in the order of the ids. Among equal logs, the last one becomes the source.
+fn by_rank(cluster: &Cluster) -> [usize; 3] {
+    let mut places = [0, 1, 2];
+    places.sort_by_cached_key(|place| runtime().block_on(cluster.wait_status(*place)).id);
+    places
+}
+
 fn preflight(cluster: &Cluster, place: usize) -> Outcome {
     daymark(&["check", "-w", "json", &format!("--from-etcd={}", cluster.pid(place))]).run()
 }
@@ -53,14 +66,10 @@ fn assert_all_serve_the_value(cluster: &mut Cluster) {
 fn a_damaged_value_does_not_replace_the_majoritys() {
     let Some(mut cluster) = etcd_cluster("a_damaged_value_does_not_replace_the_majoritys") else { return };
     preflight(&cluster, 0).expect(0, &["equals that of member", "Writes will pause"]);
-    // Among equal logs, the highest id wins.
-    let mut places = [0, 1, 2];
-    places.sort_by_cached_key(|place| runtime().block_on(cluster.wait_status(*place)).id);
+    let places = by_rank(&cluster);
     let [last, intact, damaged] = places;
     cluster.kill(damaged);
-    let mut bytes = database(&cluster, damaged);
-    offsets_of_value(&bytes).into_iter().for_each(|at| bytes[at] ^= 1);
-    fs::write(cluster.data_dir(damaged).join("member/snap/db"), bytes).expect("written");
+    damage_the_value(&cluster, damaged);
     cluster.start(damaged);
     preflight(&cluster, damaged).expect(1, &["this member's data differs"]);
     preflight(&cluster, intact).expect(0, &["a take-over will replace it"]);
@@ -73,6 +82,42 @@ fn a_damaged_value_does_not_replace_the_majoritys() {
     assert!(places.iter().all(|place| !cluster.data_dir(*place).join("proxy").exists()), "etcd is locked out");
     spawn_taking_over(&mut cluster, &Program::daymark(), last);
     assert_all_serve_the_value(&mut cluster);
+}
+
+#[test]
+fn a_damaged_value_is_compared_with_the_logs_of_killed_voters() {
+    let Some(etcd) = oracle_or_skip("a_damaged_value_is_compared_with_the_logs_of_killed_voters") else { return };
+    let mut cluster = Cluster::builder(3).program(&etcd).flags(&["--backend-batch-interval=1h"]).start();
+    let [first, second, damaged] = by_rank(&cluster);
+    // The later entries record in each log that the first one is committed.
+    for put in [&format!("put key {VALUE}"), "put later 1", "put later 2"] {
+        (0..3).for_each(|place| _ = cluster.until(place, put, |put| put.code == Some(0)));
+    }
+    (0..3).for_each(|place| _ = cluster.until(place, "get later", |get| get.code == Some(0)));
+    // Only a hash writes the database.
+    cluster.ask(damaged, "endpoint hashkv").expect(0, &[]);
+    (0..3).for_each(|place| cluster.kill(place));
+    let has_value = [first, second, damaged].map(|place| !offsets_of_value(&database(&cluster, place)).is_empty());
+    assert_eq!(has_value, [false, false, true]);
+    damage_the_value(&cluster, damaged);
+    for place in [damaged, first] {
+        spawn_taking_over(&mut cluster, &Program::daymark(), place);
+    }
+    eventually("a tie", || [damaged, first].iter().any(|place| cluster.log(*place).contains("data differs")));
+    spawn_taking_over(&mut cluster, &Program::daymark(), second);
+    assert_all_serve_the_value(&mut cluster);
+}
+
+#[test]
+fn a_member_on_an_empty_directory_does_not_hold_up_the_others() {
+    let Some(mut cluster) = etcd_cluster("a_member_on_an_empty_directory_does_not_hold_up_the_others") else { return };
+    (0..3).for_each(|place| cluster.kill(place));
+    cluster.wipe(0);
+    spawn_taking_over(&mut cluster, &Program::daymark(), 0);
+    cluster.wait_logged(0, &["serving peer traffic"]);
+    (1..3).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+    cluster.wait_healthy(1);
+    cluster.until(1, "get key", |get| get.code == Some(0)).expect(0, &[VALUE]);
 }
 
 #[test]
@@ -134,8 +179,7 @@ fn members_take_over_together_with_the_last_release() {
     // The member with the higher id becomes the source: first an old one, then a new one.
     for programs in [[Program::daymark(), released.clone()], [released, Program::daymark()]] {
         let Some(mut cluster) = etcd_cluster(test) else { return };
-        let mut places = [0, 1, 2];
-        places.sort_by_cached_key(|place| runtime().block_on(cluster.wait_status(*place)).id);
+        let places = by_rank(&cluster);
         (0..3).for_each(|place| cluster.kill(place));
         for (program, place) in programs.iter().zip(places) {
             spawn_taking_over(&mut cluster, program, place);
