@@ -209,6 +209,8 @@ impl From<ClientError> for Error {
             _ if matches!(server_error(&error), Some(ServerError::NoSpace | ServerError::AnswerLost)) => {
                 ErrorKind::FailedPrecondition
             }
+            // The client has logged in again, but the users and roles have changed once more.
+            _ if server_error(&error) == Some(ServerError::OldAuthRevision) => ErrorKind::Unavailable,
             _ if error.outcome_unknown() => ErrorKind::Unavailable,
             _ if daymark_client::tenant::is_unknown(&error) || has_code(Code::NotFound) => ErrorKind::NotFound,
             _ if has_code(Code::PermissionDenied) || has_code(Code::Unauthenticated) => ErrorKind::PermissionDenied,
