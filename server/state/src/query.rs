@@ -85,14 +85,27 @@ pub fn check_revision_in_txn(revision: i64, current_revision: i64, compact_revis
 /// concatenated messages, so callers build a response with many events by appending such encodings to an encoded
 /// header.
 pub fn encode_event(event: &Event, prev: Option<&KeyValue>) -> Vec<u8> {
-    let pairs_len = encoded_len(&event.kv, None) + prev.map_or(0, |prev| encoded_len(prev, None));
-    let mut out = Vec::with_capacity(event_len(event.kind, pairs_len));
-    begin_event(event.kind, pairs_len, &mut out);
+    let mut out = Vec::with_capacity(encoded_event_len(event, prev));
+    put_event(event, prev, &mut out);
+    out
+}
+
+/// The length of the result of [`encode_event`].
+pub fn encoded_event_len(event: &Event, prev: Option<&KeyValue>) -> usize {
+    event_len(event.kind, pairs_len(event, prev))
+}
+
+fn pairs_len(event: &Event, prev: Option<&KeyValue>) -> usize {
+    encoded_len(&event.kv, None) + prev.map_or(0, |prev| encoded_len(prev, None))
+}
+
+/// Appends the result of [`encode_event`].
+pub fn put_event(event: &Event, prev: Option<&KeyValue>, out: &mut Vec<u8>) {
+    begin_event(event.kind, pairs_len(event, prev), out);
     for (tag, kv) in [(2, &event.kv)].into_iter().chain(prev.map(|prev| (3, prev))) {
         let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
-        lists::put_fields(tag, &kv.key, numbers, (&kv.value, kv.value.len()), &mut out);
+        lists::put_fields(tag, &kv.key, numbers, (&kv.value, kv.value.len()), out);
     }
-    out
 }
 
 /// The field `type` of an event.

@@ -223,11 +223,11 @@ impl Reader<'_> {
             return self.outline_with_record(at, &undo, &Record::Tombstone(at)).map(Some);
         };
         let shared = self.source.shared;
-        let look = |value: &Entry| (value.bytes.len(), (!value.is_separate).then(|| value.bytes.clone()));
+        let look = |value: &Entry| (value.bytes.len(), (!value.is_separate).then(|| value.to_bytes()));
         if let Some((len, inline)) = shared.caches.all.values.inspect((shared.id, at), false, look) {
             let mut outline = self.outline_with_record(at, &undo, &Record::Live(meta, Value::Inline(b"")))?;
             match inline {
-                Some(value) => outline.event.kv.value = Bytes::from_owner(value),
+                Some(value) => outline.event.kv.value = value,
                 None => outline.unread[0] = Some(Unread { put: at, len, place: 0, is_by_key: false }),
             }
             return Ok(Some(outline));

@@ -15,7 +15,6 @@ use std::mem;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
@@ -32,6 +31,7 @@ use super::payload_cache::{self, PayloadCache};
 use super::watcher::{Flags, WatcherState};
 use super::{Engine, SlotKey, large_revision};
 use crate::published::mailbox::{Mailbox, lacks_previous};
+use crate::query::encoded_event_len;
 
 /// Bounds for one turn, so that live watchers and requests get their next turn soon.
 mod bounds {
@@ -507,7 +507,8 @@ impl Engine {
     fn send_matches(&mut self, watchers: &[SlotKey], events: &[&Event], matches: &[(SlotKey, u32)], up_to: i64) {
         let backlog = self.backlog.clone();
         let prev_floor = self.kept.floor(&self.keyspace, &self.mailbox);
-        let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded: HashMap::new() };
+        let encoded = (watchers.len() > 1).then(HashMap::new);
+        let mut responses = Responses { events, backlog: &backlog, prev_floor, encoded };
         let mut prefixes = self.headers.prefixes(up_to);
         let needs = |key: &SlotKey| (self.watchers[*key].group, self.watchers[*key].next_revision, *key);
         let mut needs: Vec<(SlotKey, i64, SlotKey)> = watchers.iter().map(needs).collect();
@@ -586,11 +587,11 @@ struct Responses<'a> {
     backlog: &'a Arc<Backlog>,
     /// Previous values of revisions at or below this one are left out.
     prev_floor: i64,
-    /// By index in `events`.
-    encoded: HashMap<u32, EventBytes<'a>>,
+    /// By index in `events`. `None` for a lone watcher, which has nobody to share them with.
+    encoded: Option<HashMap<u32, EventBytes<'a>>>,
 }
 
-impl Responses<'_> {
+impl<'a> Responses<'a> {
     fn revision(&self, (_, index): &(SlotKey, u32)) -> i64 {
         self.events[*index as usize].kv.mod_revision
     }
@@ -600,22 +601,27 @@ impl Responses<'_> {
         let (events, bytes_max) = (self.events, self.backlog.room().min(bounds::RESPONSE_BYTES));
         let event = |found: &(SlotKey, u32)| events[found.1 as usize];
         let of_revision = matches.chunk_by(|one, next| event(one).kv.mod_revision == event(next).kv.mod_revision);
-        let mut payload = Payload::default();
+        let has_prev = |event: &Event| with_prev && event.kv.mod_revision > self.prev_floor;
+        let prev = |event: &'a Event| event.prev.as_ref().filter(|_| has_prev(event));
+        let (mut count, mut packed_bytes) = (0, 0);
         for matches in of_revision.take(bounds::RESPONSE_REVISIONS_MAX) {
-            let bytes: usize = matches.iter().map(|found| event(found).byte_len()).sum();
-            if !payload.is_empty() && payload.byte_len() + bytes > bytes_max {
+            packed_bytes += matches.iter().map(event).map(|it| encoded_event_len(it, prev(it))).sum::<usize>();
+            if count > 0 && packed_bytes > bytes_max {
                 break;
             }
-            matches.iter().for_each(|(_, index)| payload.push(self.encode(*index, with_prev)));
+            count += matches.len();
+        }
+        let Some(encoded) = &mut self.encoded else {
+            let events: Vec<_> = matches[..count].iter().map(event).map(|event| (event, prev(event))).collect();
+            return Payload::unshared(&events, self.backlog);
+        };
+        let mut payload = Payload::default();
+        for found in &matches[..count] {
+            let bytes = encoded.entry(found.1).or_insert_with(|| EventBytes::new(event(found), self.backlog));
+            payload.push(bytes.get(has_prev(event(found))));
         }
         payload.join(receivers, self.backlog);
         payload
-    }
-
-    fn encode(&mut self, index: u32, with_prev: bool) -> Bytes {
-        let (event, backlog) = (self.events[index as usize], self.backlog);
-        let bytes = self.encoded.entry(index).or_insert_with(|| EventBytes::new(event, backlog));
-        bytes.get(with_prev && event.kv.mod_revision > self.prev_floor)
     }
 }
 

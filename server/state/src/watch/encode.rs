@@ -12,12 +12,12 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::limits;
 use daymark_core::request::{Backlog, MessageParts};
 use daymark_core::response::{LongMessage, Piece};
-use daymark_storage::mvcc::Event;
+use daymark_storage::mvcc::{Event, KeyValue};
 use prost::Message;
 use smallvec::{SmallVec, smallvec};
 
 use crate::published::headers::Responder;
-use crate::query::encode_event;
+use crate::query::{encode_event, encoded_event_len, put_event};
 
 /// The field `fragment` of a response, set to true.
 const FRAGMENT: &[u8] = &[7 << 3, 1];
@@ -58,6 +58,16 @@ pub struct Payload {
 }
 
 impl Payload {
+    /// Encodes `events`, each with the previous pair to send, into one buffer. For events that no other payload has.
+    pub fn unshared(events: &[(&Event, Option<&KeyValue>)], backlog: &Arc<Backlog>) -> Self {
+        let lens: Vec<_> = events.iter().map(|(event, prev)| encoded_event_len(event, *prev)).collect();
+        let mut encoded = Vec::with_capacity(lens.iter().sum());
+        events.iter().for_each(|(event, prev)| put_event(event, *prev, &mut encoded));
+        let joined = backlog.count(encoded);
+        let mut rest = joined.clone();
+        Self { events: lens.iter().map(|len| rest.split_to(*len)).collect(), bytes: joined.len(), joined: Some(joined) }
+    }
+
     /// Appends an event that [`EventBytes::get`] has encoded.
     pub fn push(&mut self, event: Bytes) {
         self.bytes += event.len();

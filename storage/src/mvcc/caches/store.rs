@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::Caches;
 use super::index::KeyIndex;
+use super::values::COPIED_BYTES_MAX;
 use crate::mvcc::KeyspaceState;
 use crate::mvcc::layout::{self, Position, Record, Value};
 use crate::mvcc::revision::Revision;
@@ -137,8 +138,11 @@ impl StoreCaches {
             return Some(Some(newest.record().to_vec()));
         }
         // An inline value is the end of its record.
-        let value = self.value(layout::modified_of(newest.record())?, true)?;
-        Some(Some([newest.record(), &value].concat()))
+        let (put, whole) = (layout::modified_of(newest.record())?, |value: &[u8]| [newest.record(), value].concat());
+        Some(Some(match newest.value_len() {
+            ..=COPIED_BYTES_MAX => self.all.values.inspect((self.id, put), true, |entry| whole(&entry.bytes))?,
+            _ => whole(&self.value(put, true)?),
+        }))
     }
 
     /// Adds `changes`, after which the store is at `position`. Each has a key, its new record, and a separate value.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxBuildHasher;
@@ -25,6 +26,8 @@ const HAND_STRIDE: usize = 0x9e37_79b9;
 const SECOND_CHANCES_MAX: usize = 16;
 /// A value may take this part of the cache.
 const VALUE_SHARE: usize = 8;
+/// A value up to this size may be copied while its shard is locked.
+pub(in crate::mvcc) const COPIED_BYTES_MAX: usize = 1 << 10;
 
 /// The id of a store's state, and a put in it.
 pub(in crate::mvcc) type ValueKey = (u64, Revision);
@@ -39,6 +42,14 @@ pub(in crate::mvcc) struct Entry {
 }
 
 impl Entry {
+    /// The value for a request. A short one is copied, which costs less than sharing it with another thread.
+    pub fn to_bytes(&self) -> Bytes {
+        match self.bytes.len() {
+            ..=COPIED_BYTES_MAX => Bytes::copy_from_slice(&self.bytes),
+            _ => Bytes::from_owner(self.bytes.clone()),
+        }
+    }
+
     /// The allocator rounds sizes up by an eighth on average.
     fn weight(&self) -> usize {
         ENTRY_BYTES + self.bytes.len() + self.bytes.len() / 8
