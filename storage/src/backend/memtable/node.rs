@@ -117,11 +117,19 @@ impl Node {
 
     /// How many entries come before `key`; with `or_equal` also those that are equal to it.
     pub fn before(&self, key: &Key<'_>, or_equal: bool) -> Result<usize, Changed> {
-        let (len, word) = (self.len(), key.word(self.skip.load(Relaxed) as usize));
+        let (len, skip) = (self.len(), self.skip.load(Relaxed) as usize);
+        let word = key.word(skip);
         between();
         let words = &self.words[..len];
         let mut low = words.partition_point(|other| other.load(Relaxed) < word);
         let mut high = low + words[low..].partition_point(|other| other.load(Relaxed) == word);
+        // If the word has the whole rest of the key, equal words are nearly always its older versions, which follow it.
+        if high - low > 1 && key.user.len() <= skip + size_of::<u64>() {
+            // SAFETY: it is an entry, whatever place it had.
+            if unsafe { Key::of_entry(self.entry(low)?) }.compare(key).is_gt() {
+                return Ok(low);
+            }
+        }
         // Keys with long common parts have equal words. The first two comparisons then wait for memory only once.
         if high - low > 2 {
             for quarter in 1..4 {
