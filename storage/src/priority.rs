@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::process::{getpriority_process, setpriority_process};
+use rustix::process::{Pid, getpriority_process, setpriority_process};
 
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
 
-/// Turns [`lower_to`] off for the whole process. Some seccomp filters kill a process that calls `setpriority`.
+/// Turns this module off for the whole process. Some seccomp filters kill a process that calls `setpriority`.
 pub fn disable() {
     IS_DISABLED.store(true, Ordering::Relaxed);
 }
@@ -14,11 +14,26 @@ pub fn disable() {
 /// Raises the niceness of the calling thread to at least `nice`. The thread cannot undo this, and the threads that it starts
 /// inherit it. On Linux, the other threads of the process are not affected.
 pub fn lower_to(nice: i32) {
+    lower(None, nice);
+}
+
+/// As [`lower_to`], for the threads with this `name` that a library has started.
+pub fn lower_named(name: &str, nice: i32) {
+    for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        if std::fs::read_to_string(thread.path().join("comm")).is_ok_and(|own| own.trim_end() == name)
+            && let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?))
+        {
+            lower(Some(id), nice);
+        }
+    }
+}
+
+fn lower(thread: Option<Pid>, nice: i32) {
     if IS_DISABLED.load(Ordering::Relaxed) {
         return;
     }
-    let lowered = getpriority_process(None).and_then(|current| setpriority_process(None, current.max(nice)));
+    let lowered = getpriority_process(thread).and_then(|current| setpriority_process(thread, current.max(nice)));
     if let Err(error) = lowered {
-        tracing::debug!(%error, thread = std::thread::current().name(), "a thread keeps its normal priority");
+        tracing::debug!(%error, ?thread, "a thread keeps its normal priority");
     }
 }

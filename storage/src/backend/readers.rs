@@ -17,9 +17,9 @@ use crate::priority;
 pub const SIDE_BY_SIDE: usize = 32;
 const THREADS_MAX: usize = 2 * SIDE_BY_SIDE;
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// At this niceness, the readers of one caller together weigh as much as two ordinary threads. At full weight they would
+/// At this niceness, the readers of one caller together weigh as much as one ordinary thread. At full weight they would
 /// crowd out Raft and apply whenever the cores are busy.
-const BULK_NICE: i32 = 12;
+const BULK_NICE: i32 = 16;
 
 type Task = Box<dyn FnOnce() + Send>;
 

@@ -69,6 +69,7 @@ impl Medium {
                     files_open_max: limits::backend_files_max(files_max) as i32,
                     ..RocksOptions::new(dir)
                 })?;
+                backend.lower_compaction_priority();
                 Ok(backend)
             }
             Self::Memory => Ok(MemBackend::new()),

@@ -14,6 +14,7 @@ use rocksdb::{
 
 use super::filters::{Filters, Garbage};
 use crate::backend::{Family, memtable};
+use crate::priority;
 
 /// Size of the first level below the flushed files, on a large volume. Each further level is ten times as large.
 const LEVEL_BYTES_MAX: u64 = 384 << 20;
@@ -47,6 +48,10 @@ const CORES_PER_SHARE: usize = 4;
 const SHARES_MAX: usize = 4;
 /// It gets further threads as far as the budget has this much for each.
 const BUDGET_BYTES_PER_THREAD: usize = 64 << 20;
+
+/// On busy cores, a compaction gets a third as much time as a thread that serves clients. It must not get much less, as with
+/// RocksDB's own low priority: flushed files would pile up until writes stop.
+const COMPACTION_NICE: i32 = 5;
 
 /// Maximum rate of flushes and compactions. A disk answers a sync of the log only when everything that it has received
 /// is durable. Where this was measured, that took 1.3 ms per MiB, so a flush of 90 MB at once delayed all writes by 100
@@ -164,8 +169,6 @@ pub(super) fn database_options(
     o.set_atomic_flush(true);
     o.set_write_buffer_manager(memtables);
     o.set_paranoid_checks(true);
-    // Flushes and compactions run with normal priority. A compaction with lower priority gets no time on a busy
-    // machine; then flushed files pile up until writes stop.
     // Our environment uses the threads of this default one.
     let mut env = Env::new()?;
     env.set_high_priority_background_threads(flushes);
@@ -197,6 +200,13 @@ pub(super) fn database_options(
     o.set_stats_dump_period_sec(0);
     o.set_stats_persist_period_sec(0);
     Ok(o)
+}
+
+impl super::RocksBackend {
+    /// Lets compactions yield the CPU to clients. This holds for all databases of the process, which share the thread.
+    pub fn lower_compaction_priority(&self) {
+        priority::lower_named("rocksdb:low", COMPACTION_NICE);
+    }
 }
 
 /// Registers the listener with RocksDB; returns the option that sets it.
@@ -376,22 +386,23 @@ mod tests {
         }
     }
 
-    /// At a lower priority, compactions get no CPU on a busy machine, and writes stop until they have caught up.
+    /// At the lowest priority, compactions get no CPU on a busy machine, and writes stop until they have caught up.
     #[test]
-    fn compactions_run_at_normal_priority() {
+    fn compactions_yield_to_clients_but_keep_a_share() {
         let nice = |task: &Path| -> i64 {
             let stat = fs::read_to_string(task.join("stat")).unwrap();
             let after_name = stat.rsplit_once(')').unwrap().1;
             after_name.split_whitespace().nth(16).unwrap().parse().unwrap()
         };
         let dir = tempfile::tempdir().unwrap();
-        let _backend = RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+        let backend = RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+        backend.lower_compaction_priority();
         let tasks = fs::read_dir("/proc/self/task").unwrap().map(|entry| entry.unwrap().path());
         let is_compaction =
             |task: &PathBuf| fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "rocksdb:low\n");
         let threads: Vec<_> = tasks.filter(is_compaction).collect();
         assert!(!threads.is_empty(), "RocksDB names its threads");
         let own = nice(Path::new("/proc/self"));
-        assert!(threads.iter().all(|task| nice(task) == own));
+        assert!(threads.iter().all(|task| nice(task) == own.max(5)));
     }
 }
