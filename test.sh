@@ -22,7 +22,7 @@ END
 
 if [ "${1:-}" = --long ]; then
     install_packages python3
-    exec python3 -B tests/long/long.py "${@:2}"
+    exec python3 -B -m harness.long.suites "${@:2}"
 fi
 
 crates=() targets=() arguments=() level=quick profile='' filter='' cargo_profile=dev is_captured=yes is_run=yes
@@ -46,7 +46,7 @@ while [ $# -gt 0 ]; do
     --system) level=system cargo_profile=release ;;
     --release) cargo_profile=release ;;
     --no-run) is_run='' ;;
-    # From tests/long/long.py: the filter of a suite, instead of that of CI.
+    # From harness/long/suites.py: the filter of a suite, instead of that of CI.
     --suite) filter=${2:?--suite needs a filter} profile=${profile:-suite} && shift ;;
     --long) fail "--long has to be the first argument: ./test.sh --long [SUITE...]" ;;
     --lints) fail "run the lints with scripts/lint.sh, or with all other checks with .ci/run" ;;
@@ -67,7 +67,7 @@ if [ "$level" = system ]; then
     # These crates ask for the same features as ./run.sh does, so its build is reused. tests/tests/shell.rs checks that.
     selection=(--package=daymark-{server,client,tests,simulation,system-tests})
     targets=(--test system --test simulation) programs=(--bins --examples)
-    filter=${filter:-$(python3 -B tests/long/long.py --ci-filter)}
+    filter=${filter:-$(python3 -B -m harness.long.suites --ci-filter)}
     export DAYMARK_TIME_LIMITS=1
 elif [[ " ${crates[*]} " == *" daymark-tests "* ]]; then
     # Its tests start the program, which is in another crate.
@@ -154,4 +154,4 @@ if [ -z "${targets[*]}${arguments[*]}$filter" ] && has_library; then check docte
 echo "0 $SECONDS all" >>"$work/stages.txt"
 # It has the time and the output of each test.
 cp "$work/$profile/junit.xml" "$CARGO_TARGET_DIR/junit-$level.xml" 2>/dev/null || true
-python3 -B tests/runner/summary.py "$work/$profile/junit.xml" "$work"
+python3 -B -m harness.summary "$work/$profile/junit.xml" "$work"

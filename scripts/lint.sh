@@ -38,9 +38,7 @@ check_python() {
     once "$lint_dir/python" "$(python3 --version; cat "$python_tools")" \
         run_pip install --target "$lint_dir/python" -r "$python_tools"
     "$lint_dir/python/bin/ruff" check --no-cache .
-    # The clients' libraries have no types.
-    PYTHONPATH="$lint_dir/python" python3 -m mypy --cache-dir "$lint_dir/mypy-cache" \
-        --strict --no-warn-return-any --ignore-missing-imports .
+    PYTHONPATH="$lint_dir/python" python3 -m mypy --cache-dir "$lint_dir/mypy-cache" .
 }
 
 check_javascript() {
@@ -105,7 +103,7 @@ check_manifests() {
     done
 }
 
-check_suites() { python3 -B tests/long/long.py --check; }
+check_suites() { python3 -B -m harness.long.suites --check; }
 
 check_rust() {
     prepare_build

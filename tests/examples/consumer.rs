@@ -1,4 +1,4 @@
-//! The Rust consumers of `jobs/` that `tests/models/consumers.py` and `benches/scripts/resume.py` run.
+//! The Rust consumers of `jobs/` that `harness/models/consumers.py` and `harness/bench/resume.py` run.
 //!
 //! ```text
 //! consumer feed ENDPOINTS NAME                adds each event to the tally in `tally/NAME`; exits with 3 after a loss

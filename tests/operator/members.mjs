@@ -50,7 +50,7 @@ export async function eventually(check) {
   }
 }
 
-// Below the ranges of `benches/scripts/members.py` and `tests/src/ports.rs`, and so below the ports of outgoing connections.
+// Below the ranges of `harness/fixtures/members.py` and `tests/src/ports.rs`, and so below the ports of outgoing connections.
 const PORTS = 750;
 const FIRST_PORT = 11_000 + PORTS * Number(process.env.DAYMARK_PORTS_PART ?? 0);
 let offset = Math.floor(Math.random() * PORTS);

@@ -49,3 +49,11 @@ pub fn package() -> PathBuf {
     let checkout = current.ancestors().find(|folder| folder.join("test.sh").is_file());
     checkout.expect("tests run inside the checkout").join("tests")
 }
+
+/// The command that runs a module of the Python package `harness`, such as `models.undos`.
+pub fn harness(module: &str) -> std::process::Command {
+    let mut python = std::process::Command::new("python3");
+    // -B: no compiled copies in the source tree.
+    python.args(["-B", "-m"]).arg(format!("harness.{module}")).env("PYTHONPATH", package().join(".."));
+    python
+}

@@ -10,7 +10,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Above the ports that the recorded clusters of `tests/released.rs` have. `benches/scripts/members.py` and
+/// Above the ports that the recorded clusters of `tests/released.rs` have. `harness/fixtures/members.py` and
 /// `tests/operator/members.mjs` have ranges of their own below those.
 const FIRST: u16 = 25_100;
 const COUNT: u16 = 7_000;

@@ -21,7 +21,7 @@ tools = ["some"]
 "#;
 
 const SET_UP: &str = r#"mkdir -p tests/long tests/tools
-    cp -r "$OURS"/{scripts,test.sh,.gitignore,rust-toolchain.toml} . && cp "$OURS"/tests/long/*.py tests/long
+    cp -r "$OURS"/{harness,scripts,test.sh,.gitignore,rust-toolchain.toml} .
     chmod -R u+w . && mv ../suites.toml tests/long
     echo 'install_packages() { :; }' >>scripts/common.sh
     printf '#!/bin/sh\ntest ! -e offline' >tests/tools/install.sh && chmod +x tests/tools/install.sh"#;

@@ -17,7 +17,7 @@ fn summary(is_ci: bool, inside: &str, notes: &[(&str, &str)]) -> (bool, String) 
     for (name, text) in [("junit.xml", junit.as_str())].iter().chain(notes) {
         fs::write(dir.path().join(name), text).expect("written");
     }
-    let mut script = Command::new(daymark_tests::package().join("runner/summary.py"));
+    let mut script = daymark_tests::harness("summary");
     script.arg(dir.path().join("junit.xml")).arg(dir.path()).env("CI", is_ci.to_string());
     let done = script.output().expect("it runs");
     (done.status.success(), String::from_utf8_lossy(&done.stdout).into_owned())
@@ -75,10 +75,10 @@ fn the_summary_has_stages_and_modules() {
 
 /// Stand-ins for all that `test.sh` starts, which log their arguments. The runner reports one test and then runs
 /// `$DURING`.
-const STAND_INS: &str = r#"mkdir -p target/{debug,release} tests/{long,tools} && touch target/{debug,release}/daymark
-    cp -r "$OURS"/{scripts,test.sh} . && cp -r "$OURS/tests/runner" tests && chmod -R u+w .
+const STAND_INS: &str = r#"mkdir -p target/{debug,release} tests/tools && touch target/{debug,release}/daymark
+    cp -r "$OURS"/{harness,scripts,test.sh} . && cp -r "$OURS/tests/runner" tests && chmod -R u+w .
     printf '#!/bin/sh\necho "tools $*" >>log; exit ${TOOLS:-0}' >tests/tools/install.sh
-    echo 'print("all()")' >tests/long/long.py
+    echo 'print("all()")' >harness/long/suites.py
     cat >runner <<'END'
 #!/usr/bin/env bash
 echo "$* retries=${NEXTEST_RETRIES:-0}" >>log

@@ -93,7 +93,8 @@ fn a_suite_runs_the_tests_that_it_takes_from_ci() {
     let printed = checkout.passes(
         r#"printf '[suite.s]\nabout = ""\nminutes = 1\nonly = "test(a)"\nagain = "test(b)"' >tests/long/suites.toml
         printf '#!/bin/sh\necho "$@"' >test.sh
-        tests/long/long.py --ci-filter; tests/long/long.py s -- --no-capture; test ! -e tests/long/record.toml"#,
+        python3 -Bm harness.long.suites --ci-filter; python3 -Bm harness.long.suites s -- --no-capture
+        test ! -e tests/long/record.toml"#,
     );
     assert!(printed.starts_with("all() - (package(=daymark-system-tests) & (test(a)))\n"), "{printed}");
     let call = "\n--system --suite package(=daymark-system-tests) & ((test(a)) | (test(b))) --no-capture\n";

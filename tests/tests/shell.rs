@@ -230,9 +230,10 @@ fn other_systems_are_refused_before_anything_is_installed() {
 /// The performance check runs its clusters with real-time priority, so none may be left behind.
 #[test]
 fn a_failure_or_a_signal_stops_all_measurements() {
-    let script = r#"cd "$2"; PYTHONPATH=$scripts_dir/../benches/scripts python3 -B - "$1" <<'END'
+    let script = r#"cd "$2"; PYTHONPATH=$scripts_dir/.. python3 -B - "$1" <<'END'
 import os, sys, time
-import counting, members
+from harness.bench import counting
+from harness.fixtures import members
 
 def long_job():
     try:

@@ -9,7 +9,7 @@
 #   consumers      the Go consumer of bookmarks, and the packages for the Python one
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
-#   measuring      these and etcd's load generator, for benches/scripts/compare.py and the guard
+#   measuring      these and etcd's load generator, for harness/bench/compare.py and the guard
 #   etcd-3.6       etcd and etcdutl 3.6.5, for the generated take-overs
 #   mixes          the generator of loads under a memory limit, with etcd and strace
 #   client-crate   the load generator of that name, fully optimised
@@ -18,7 +18,7 @@
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
-#   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for tests/nodes
+#   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for harness/nodes
 #   0.4.0          that release of Daymark; also 0.2.0 and 0.3.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -339,7 +339,7 @@ install_released() {
     rm -rf "$work" "$CARGO_TARGET_DIR/release/$program"*
 }
 
-# For tests/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
+# For harness/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
 install_packaging_tools() {
     local root="$tools_dir/debian-12"
     install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci

@@ -1,4 +1,4 @@
-//! Stores that resume from a checkpoint. `tests/models/consumers.py` adds kills and restores.
+//! Stores that resume from a checkpoint. `harness/models/consumers.py` adds kills and restores.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf};
 

@@ -15,20 +15,19 @@ use serde_json::{Value, json};
 use crate::commands::lettered;
 
 fn script_passes(name: &str, arguments: &[&str]) {
-    let mut command = Command::new("python3");
-    command.arg("-B").arg(daymark_tests::package().join("models").join(name));
+    let mut command = daymark_tests::harness(name);
     let done = command.args(arguments).arg("--program").arg(Program::daymark().binary).output().expect("Python runs");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&[done.stdout, done.stderr].concat()));
 }
 
 #[test]
 fn generated_undos_agree_with_the_model() {
-    script_passes("undos.py", &["--rounds=60"]);
+    script_passes("models.undos", &["--rounds=60"]);
 }
 
 #[test]
 fn the_walk_knows_each_command_and_all_advice_parses() {
-    script_passes("tenant-walk.py", &["--states"]);
+    script_passes("models.tenant_walk", &["--states"]);
 }
 
 #[test]
@@ -37,7 +36,7 @@ fn the_advice_of_status_helps_and_does_no_harm() {
     if !may_mount.is_ok_and(|status| status.success()) {
         return skip::unable("the_advice_of_status_helps_and_does_no_harm", "a volume needs the right to mount");
     }
-    script_passes("incidents.py", &["down@b+full@c/outside", "bookmark@blue+quota@blue/blue", "--jobs=2"]);
+    script_passes("models.incidents", &["down@b+full@c/outside", "bookmark@blue+quota@blue/blue", "--jobs=2"]);
 }
 
 /// The time at the end of the present second, after that has passed.

@@ -1,10 +1,10 @@
 //! `docs/guides/operations.md` is followed from top to bottom on one cluster, and each job has the result that the page
-//! promises. The scripts in `tests/jobs` do the work.
+//! promises. The scripts in `harness/jobs` do the work.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use daymark_tests::{
-    package,
+    harness,
     process::{Program, clear_settings},
     released::LAST_RELEASE,
     skip,
@@ -16,10 +16,9 @@ const UNABLE: i32 = 77;
 #[test]
 fn each_job_of_the_manual_works_as_written() {
     let test = "each_job_of_the_manual_works_as_written";
-    let mut script = Command::new("python3");
+    let mut script = harness("jobs.run_jobs");
     clear_settings(&mut script);
-    // -B: no compiled copies in the source tree.
-    script.arg("-B").arg(package().join("jobs/run_jobs.py")).arg("--daymark").arg(Program::daymark().binary);
+    script.arg("--daymark").arg(Program::daymark().binary);
     // Without the released program, the job "Upgrade" replaces today's by itself.
     let released = LAST_RELEASE.binary();
     if released.is_file() {

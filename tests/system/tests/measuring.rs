@@ -22,11 +22,11 @@ const SCRIPT_SECONDS_MAX: &str = "600";
 
 /// A script with these arguments that makes its files in `data`.
 fn command(name: &str, arguments: &[&str], data: &Path) -> Command {
-    let scripts = daymark_tests::package().parent().expect("the workspace").join("benches/scripts");
     let mut command = Command::new("timeout");
     // A script that SIGINT interrupts still stops its servers. -B: no compiled copies in the source tree.
-    command.args(["--signal=INT", "--kill-after=60", SCRIPT_SECONDS_MAX, "python3", "-B"]);
-    command.arg(scripts.join(name)).args(arguments).stdin(Stdio::null());
+    command.args(["--signal=INT", "--kill-after=60", SCRIPT_SECONDS_MAX, "python3", "-B", "-m"]);
+    command.arg(format!("harness.bench.{name}")).args(arguments).stdin(Stdio::null());
+    command.env("PYTHONPATH", daymark_tests::package().join(".."));
     command.arg("--dir").arg(data).arg("--daymark").arg(Program::daymark().binary);
     command
 }
@@ -70,11 +70,11 @@ fn a_used_store_is_compared_with_etcd() {
     if etcd::oracle_or_skip("a_used_store_is_compared_with_etcd").is_none() {
         return;
     }
-    let (_, costs) = script("steady.py", &["--pods=400", "--rounds=1", "--load=past"]);
-    let (_, reads) = script("reads.py", &["--pods=1600", "--rounds=1", "--load=pods", "--load=leases"]);
-    let (_, serial) = script("serial.py", &["--nodes=20", "--rounds=1", "--seconds=1"]);
+    let (_, costs) = script("steady", &["--pods=400", "--rounds=1", "--load=past"]);
+    let (_, reads) = script("reads", &["--pods=1600", "--rounds=1", "--load=pods", "--load=leases"]);
+    let (_, serial) = script("serial", &["--nodes=20", "--rounds=1", "--seconds=1"]);
     let sizes = ["--no-search", "--etcd-nodes=20", "--daymark-nodes=20", "--seconds=3", "--probe-seconds=1"];
-    let (_, capacity) = script("capacity.py", &[&sizes[..], &["--runs=1", "--stages"]].concat());
+    let (_, capacity) = script("capacity", &[&sizes[..], &["--runs=1", "--stages"]].concat());
     for side in ["etcd", "daymark"] {
         assert!(first(&reads, "leases", "catch_up", side) > 0.0 && first(&serial, "mix", "busiest_us", side) > 0.0);
         assert!(first(&costs, "past", "snapshot", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
@@ -86,7 +86,7 @@ fn distant_members_are_compared_with_etcd() {
     if etcd::oracle_or_skip("distant_members_are_compared_with_etcd").is_none() {
         return;
     }
-    let (_, report) = script("distance.py", &["--millis=100", "--seconds=1"]);
+    let (_, report) = script("distance", &["--millis=100", "--seconds=1"]);
     for side in ["etcd", "daymark"] {
         assert!(first(&report, "100 ms; each second 200 puts of 1 KiB, leader", "p50, ms", side) >= 100.0);
         assert!(first(&report, "100 ms; each second 3 puts of 1 MB, leader, distant client", "p50, ms", side) >= 200.0);
@@ -99,7 +99,7 @@ fn every_load_runs_beside_etcd() {
     if etcd::oracle_or_skip("every_load_runs_beside_etcd").is_none() {
         return;
     }
-    let (printed, report) = script("compare.py", &["--size", "tiny"]);
+    let (printed, report) = script("compare", &["--size", "tiny"]);
     let (head, rows) = printed.split_once("|---|---|---|---|---|\n").expect("a table");
     assert!(head.contains("etcd 3.7.1"), "{printed}");
     assert_eq!(rows.lines().filter(|row| row.split('|').count() == 7).count(), 56, "{printed}");
@@ -136,7 +136,7 @@ fn bench_compare_runs_its_presets_beside_etcd() {
 #[test]
 fn a_small_database_is_aged_and_measured() {
     let arguments = "--size 150M --seconds 1 --rounds 1 --keys 5000 --reads 2000 --hot-keys 1000 --settle 4";
-    let (printed, report) = script("aged.py", &arguments.split_whitespace().collect::<Vec<_>>());
+    let (printed, report) = script("aged", &arguments.split_whitespace().collect::<Vec<_>>());
     assert!(report["aged"]["deleted"].as_f64() > Some(0.0), "{printed}");
     let (empty, aged) = (first(&report, "memory", "disk_mb", "empty"), first(&report, "memory", "disk_mb", "aged"));
     assert!(aged > 40.0 && aged > empty, "the aged one takes {aged} MB, the empty one {empty}");
@@ -151,7 +151,7 @@ fn a_small_database_is_aged_and_measured() {
 #[test]
 fn the_log_of_a_server_that_does_not_start_is_shown() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ended = command("compare.py", &["--etcd", "/bin/ls", "one-client"], dir.path()).output().expect("it runs");
+    let ended = command("compare", &["--etcd", "/bin/ls", "one-client"], dir.path()).output().expect("it runs");
     let errors = String::from_utf8_lossy(&ended.stderr);
     // `ls` refuses the first flag.
     assert!(!ended.status.success() && errors.contains("--name"), "{errors}");
@@ -161,7 +161,7 @@ fn the_log_of_a_server_that_does_not_start_is_shown() {
 fn a_script_that_is_terminated_leaves_nothing_behind() {
     let binary = Program::daymark().binary;
     let compared = ["--etcd", binary.to_str().expect("plain path"), "puts"];
-    for (name, arguments) in [("compare.py", &compared[..]), ("aged.py", &["--size", "1G"][..])] {
+    for (name, arguments) in [("compare", &compared[..]), ("aged", &["--size", "1G"][..])] {
         let dir = tempfile::tempdir().expect("a directory");
         let mut bounded = command(name, arguments, dir.path()).stdout(Stdio::null()).spawn().expect("it runs");
         let (mut script, mut started) = (0, Vec::new());
@@ -181,12 +181,12 @@ fn a_script_that_is_terminated_leaves_nothing_behind() {
 
 #[test]
 fn the_guard_fails_above_five_percent_and_without_a_record() {
-    let program = "import guard
+    let program = "from harness.bench import guard
 recorded = {'put': {'less': 100, 'within': 100, 'above': 100}}
 print(guard.compare(recorded, 'put', {'less': 50, 'within': 104.9, 'above': 105.1, 'new': 1}))
 print(guard.compare(recorded, 'read', {'less': 50}))";
-    let scripts = daymark_tests::package().parent().expect("the workspace").join("benches/scripts");
-    let ended = Command::new("python3").args(["-B", "-c", program]).current_dir(scripts).output().expect("python3");
+    let root = daymark_tests::package().join("..");
+    let ended = Command::new("python3").args(["-B", "-c", program]).current_dir(root).output().expect("python3");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     let printed = String::from_utf8_lossy(&ended.stdout);
     let failed: Vec<_> = printed.lines().filter(|line| line.starts_with('[')).collect();

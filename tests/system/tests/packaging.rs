@@ -1,5 +1,5 @@
 //! The files that `scripts/package` makes of the program under test: they are the same each time, and they install and
-//! run. The checks that need a machine of their own are in `tests/packaging`.
+//! run. The checks that need a machine of their own are in `harness/packaging`.
 
 use std::{
     fs,
@@ -66,7 +66,7 @@ fn release(test: &str) -> Option<TempDir> {
     Some(out)
 }
 
-/// Whether the checks of `tests/packaging` can run here; says so if not.
+/// Whether the checks of `harness/packaging` can run here; says so if not.
 fn can_isolate(test: &str) -> bool {
     let tried = Command::new("unshare").args(NAMESPACES).arg("true").output();
     let can = tried.is_ok_and(|done| done.status.success());
@@ -81,7 +81,8 @@ fn check(test: &str, script: &str, argument: Option<&Path>) {
     let work = tempfile::tempdir().expect("a directory");
     let mut command = Command::new("unshare");
     // Debian's Python, which has Debian's YAML library.
-    command.args(NAMESPACES).args(["/usr/bin/python3", "-B"]).arg(checkout().join("tests/packaging").join(script));
+    command.args(NAMESPACES).args(["/usr/bin/python3", "-B", "-m"]).arg(format!("harness.packaging.{script}"));
+    command.env("PYTHONPATH", checkout());
     print!("{}", output(command.arg(release.path()).arg(work.path()).args(argument)));
 }
 
@@ -89,7 +90,7 @@ fn check(test: &str, script: &str, argument: Option<&Path>) {
 fn the_package_installs_serves_upgrades_and_keeps_data() {
     let (test, debian) = ("the_package_installs_serves_upgrades_and_keeps_data", tool("debian-12"));
     match can_isolate(test) {
-        true if debian.exists() => check(test, "check_package.py", Some(&debian)),
+        true if debian.exists() => check(test, "check_package", Some(&debian)),
         true => skip::missing_tool(test, "a minimal Debian 12", REMEDY),
         false => {}
     }
@@ -99,7 +100,7 @@ fn the_package_installs_serves_upgrades_and_keeps_data() {
 fn image_and_archive_run_without_a_system_around_them() {
     let test = "image_and_archive_run_without_a_system_around_them";
     if can_isolate(test) && has(test, &["skopeo", "umoci", "busybox"]) {
-        check(test, "check_image.py", None);
+        check(test, "check_image", None);
     }
 }
 
@@ -107,7 +108,7 @@ fn image_and_archive_run_without_a_system_around_them() {
 fn the_charts_commands_found_repair_and_shrink_a_cluster() {
     let test = "the_charts_commands_found_repair_and_shrink_a_cluster";
     if can_isolate(test) {
-        check(test, "check_ensure.py", Some(Path::new(&Program::daymark().binary)));
+        check(test, "check_ensure", Some(Path::new(&Program::daymark().binary)));
     }
 }
 
@@ -116,7 +117,7 @@ fn the_chart_takes_null_and_refuses_wrong_values() {
     let helm = helm();
     if has("the_chart_takes_null_and_refuses_wrong_values", &[helm.to_str().expect("a plain path")]) {
         let mut python = Command::new("/usr/bin/python3");
-        python.arg("-B").arg(checkout().join("tests/packaging/check_rendering.py"));
+        python.args(["-B", "-m", "harness.packaging.check_rendering"]).env("PYTHONPATH", checkout());
         output(python.arg(helm).arg(checkout().join("packaging/helm/daymark")));
     }
 }
@@ -151,7 +152,6 @@ fn two_releases_have_the_same_checksums() {
 #[test]
 fn components_are_those_of_the_program_with_their_licences() {
     let Some(release) = release("components_are_those_of_the_program_with_their_licences") else { return };
-    let mut python = Command::new("python3");
-    python.arg("-B").arg(checkout().join("tests/packaging/check_components.py"));
+    let mut python = daymark_tests::harness("packaging.check_components");
     output(python.arg(release.path()));
 }

@@ -1,6 +1,5 @@
 //! A host's daily work: tenants from a file, defaults, protection, what status tells, and generated lives of a host.
 
-use std::process::Command;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::put;
@@ -133,8 +132,7 @@ fn status_tells_what_is_wrong_inside_a_tenant() {
 /// `./test.sh --long lives` has a thousand.
 #[test]
 fn generated_lives_of_a_host_show_no_violation() {
-    let mut command = Command::new("python3");
-    command.arg("-B").arg(daymark_tests::package().join("models/host-lives.py"));
+    let mut command = daymark_tests::harness("models.host_lives");
     command.args(["--lives", "8", "--seed", "1", "--program"]).arg(Program::daymark().binary);
     let done = command.output().expect("Python runs");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&[done.stdout, done.stderr].concat()));

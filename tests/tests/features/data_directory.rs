@@ -1,5 +1,5 @@
 //! The data directory as installers treat it: etcd's data and traces in it, copies of it, and etcd's program names.
-//! `tests/models/take-overs.py` takes over whole clusters of a real etcd.
+//! `harness/models/take_overs.py` takes over whole clusters of a real etcd.
 
 use std::{fs, path::Path, process::Command};
 

@@ -1,4 +1,4 @@
-// etcd and etcdutl 3.6.5, whose data tests/models/take-overs.py takes over. Libraries
+// etcd and etcdutl 3.6.5, whose data harness/models/take_overs.py takes over. Libraries
 // from outside go.etcd.io start from the versions in ../etcd, so that Go can reuse what it has compiled there.
 module daymark/tests/tools/etcd-3.6
 

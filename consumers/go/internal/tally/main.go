@@ -1,4 +1,4 @@
-// Command tally is the Go consumer that tests/models/consumers.py runs. Like "consumer feed" in tests/examples, it adds
+// Command tally is the Go consumer that harness/models/consumers.py runs. Like "consumer feed" in tests/examples, it adds
 // each event of jobs/ to the tally in tally/NAME, and exits with 3 after a loss. Usage: tally ENDPOINTS NAME
 package main
 

@@ -1,4 +1,4 @@
-//! A load by etcd-client, for `benches/scripts/compare.py`. Arguments: `put` or `get`, the endpoint, the number of connections,
+//! A load by etcd-client, for `harness/bench/compare.py`. Arguments: `put` or `get`, the endpoint, the number of connections,
 //! of clients and of requests, and the number of keys. Ends with 1 at the first call that fails.
 
 use std::{env, error::Error};

@@ -1,4 +1,4 @@
-//! `daymark demo`: its orders, its ports, and what it leaves behind. `tests/packaging/check_package.py` runs it from
+//! `daymark demo`: its orders, its ports, and what it leaves behind. `harness/packaging/check_package.py` runs it from
 //! the package, as the README says.
 
 use std::{

@@ -1,4 +1,4 @@
-//! Take-overs of a real etcd cluster, and their preflight. `tests/models/take-overs.py` generates many more.
+//! Take-overs of a real etcd cluster, and their preflight. `harness/models/take_overs.py` generates many more.
 
 use std::fs;
 use std::process::Command;

@@ -1,0 +1,1 @@
+"""The benchmarks and the guard of cost. See docs/development/measuring.md."""

@@ -1,0 +1,1 @@
+"""Follows the README and the guides as printed, on machines made of namespaces."""

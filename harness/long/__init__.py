@@ -1,0 +1,1 @@
+"""The runner of the long suites. See docs/development/long-suites.md."""

@@ -1,0 +1,1 @@
+"""Generated tests of real processes. The long suites run them."""

@@ -1,0 +1,1 @@
+"""Makes the files of a release. scripts/package starts it."""
