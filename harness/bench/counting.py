@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import TypeVar
 
+from harness.fixtures.waiting import polls
 from harness.fixtures.members import PORTS, Server
 
 # So many clusters are counted at a time, each by its own process and on its own core.
@@ -223,11 +224,11 @@ class Member(Server):
         return in_order(Priority.MEMBER, ["env", allocator_settings(self.binary), *self.wrapper(), *super().command()])
 
     def wait_for_peer_port(self) -> None:
-        deadline = time.monotonic() + COMMAND_SECONDS_MAX
-        while time.monotonic() < deadline and self.running().poll() is None:
+        for _ in polls(COMMAND_SECONDS_MAX, pause=0.02):
+            if self.running().poll() is not None:
+                break
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.peer)):
                 return
-            time.sleep(0.02)
         self.give_up("does not listen for other members")
 
     def leads(self) -> bool:

@@ -12,7 +12,8 @@ import threading
 import time
 from typing import Any
 
-from harness.fixtures.apiserver import ApiServer, metric, request, wait_until
+from harness.fixtures.waiting import eventually
+from harness.fixtures.apiserver import ApiServer, metric, request
 from harness.fixtures.fleet import Fleet
 
 # Instead of five minutes. Members and proxies keep their defaults.
@@ -77,7 +78,7 @@ class Load:
 
     def wait_for_writes(self, count: int) -> None:
         wanted = len(self.written) + count
-        wait_until(f"writes of {self.path}", lambda: len(self.written) >= wanted)
+        eventually(f"writes of {self.path}", lambda: len(self.written) >= wanted)
 
     def end(self) -> int:
         """Returns the number of events that are missing or wrong."""
@@ -105,7 +106,7 @@ def measure(daymark: str, kube_apiserver: str, cleanup: contextlib.ExitStack) ->
         cleanup.callback(api.stop, signal.SIGKILL)
         api.start()
     request(servers[0].connect(), "POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION).read()
-    wait_until("the custom resource", lambda: all(api.serves(path) for api in servers for path, _ in RESOURCES.values()))
+    eventually("the custom resource", lambda: all(api.serves(path) for api in servers for path, _ in RESOURCES.values()))
     loads = [Load(servers[0], servers[1], path, fields) for path, fields in RESOURCES.values()]
 
     def compact_revision() -> int:
@@ -113,7 +114,7 @@ def measure(daymark: str, kube_apiserver: str, cleanup: contextlib.ExitStack) ->
 
     # A quiet watcher that resumed from before the compaction would have to list again.
     began_at = int(fleet.json("tenant", "show", "big", "--fleet")["usage"]["revision"])
-    wait_until("a compaction", lambda: compact_revision() > began_at)
+    eventually("a compaction", lambda: compact_revision() > began_at)
     lists = sum(metric(api.metrics(), LISTS) for api in servers)
     for load in loads:
         load.slowest_seconds = 0
@@ -126,7 +127,7 @@ def measure(daymark: str, kube_apiserver: str, cleanup: contextlib.ExitStack) ->
         for load in loads:
             load.wait_for_writes(10)
     compacted = compact_revision()
-    wait_until("a compaction of the home", lambda: compact_revision() > compacted)
+    eventually("a compaction of the home", lambda: compact_revision() > compacted)
     loads[0].wait_for_writes(30)
     missed = sum(load.end() for load in loads)
     fleet.run("fleet", "status")

@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 
+from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import call, encoded
 from harness.fixtures.grpc_client import Connection, field
@@ -42,12 +43,12 @@ def pod_text(choose: random.Random) -> bytes:
 
 def wait_for_rest(server: Server) -> None:
     """Waits until the background work has ended. Daymark pauses between two RocksDB compactions, so one quiet second is too few."""
-    used, deadline = [server.cpu_seconds()], time.monotonic() + 600
-    while len(used) < 5 or used[-1] - used[-5] > 0.15:
-        if time.monotonic() > deadline:
-            server.give_up("does not come to rest")
-        time.sleep(1)
+    used = []
+    for _ in polls(600, pause=1):
         used.append(server.cpu_seconds())
+        if len(used) >= 5 and used[-1] - used[-5] <= 0.15:
+            return
+    server.give_up("does not come to rest")
 
 
 class Store:

@@ -17,6 +17,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from harness.fixtures.waiting import eventually
 from harness.fixtures.apiserver import (
     CONFIG_MAPS,
     DATA_BYTES,
@@ -28,7 +29,6 @@ from harness.fixtures.apiserver import (
     metric,
     request,
     start_host,
-    wait_until,
 )
 from harness.fixtures.members import Cluster, Server, clean_up_at_sigterm, default_daymark, machine
 
@@ -121,14 +121,14 @@ class Load:
 
     def wait_for_writes(self, count: int) -> None:
         wanted = len(self.written) + count
-        wait_until(f"{count} more writes", lambda: len(self.written) >= wanted)
+        eventually(f"{count} more writes", lambda: len(self.written) >= wanted)
 
     def end(self) -> None:
         self.ended.set()
         for writer in self.writers:
             writer.join()
         written = {change for _, change in self.written}
-        wait_until("an event for each write", lambda: self.has_watch_ended or written <= set(self.seen))
+        eventually("an event for each write", lambda: self.has_watch_ended or written <= set(self.seen))
         if self.has_watch_ended or self.seen != sorted(set(self.seen)):
             sys.exit("the watch has ended, or has repeated or reordered events")
 
@@ -137,7 +137,7 @@ def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster
     load = Load(api, options.rate)
     load.wait_for_writes(options.objects)
     # A quiet watcher that resumed from before the compaction would have to list again.
-    wait_until("a compaction", lambda: usage(old)["compact_revision"] > 1)
+    eventually("a compaction", lambda: usage(old)["compact_revision"] > 1)
     lists, watchers, began = metric(api.metrics(), LISTS), count_watchers(old), time.monotonic()
     if watchers == 0:
         sys.exit("the tenant reports no watchers, so their return cannot be awaited")
@@ -147,7 +147,7 @@ def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster
         relay.lead_to(member)
     last = usage(old)["revision"]
     old.daymark("tenant", "delete", "blue")
-    wait_until(f"{watchers:.0f} watchers in the new cluster", lambda: count_watchers(new) >= watchers)
+    eventually(f"{watchers:.0f} watchers in the new cluster", lambda: count_watchers(new) >= watchers)
     # A cache whose watch has failed lists again after a second.
     load.wait_for_writes(int(5 * options.rate))
     load.end()

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from harness.fixtures.waiting import eventually
 from harness import ROOT, TOOLS
 from harness.jobs import page
 from harness.jobs.job_checks import SETTINGS, Reader, assert_serves, put
-from harness.jobs.machines import PASSWORD, Machine, Terminal, eventually
+from harness.jobs.machines import PASSWORD, Machine, Terminal
 
 BACKUPS = "/var/backups/daymark"
 # The pages with commands that have no check here, and what tests them instead.

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from harness.jobs.machines import PASSWORD, Machine, eventually
+from harness.fixtures.waiting import eventually
+from harness.jobs.machines import PASSWORD, Machine
 from harness.jobs.page import Block
 
 SETTINGS = "/etc/daymark/daymark.env"

@@ -3,6 +3,7 @@
 A site is a process with its own network, mounts and process ids, so everything ends with it. Each machine has its own
 network and mounts within the site. A bridge joins them, and nothing leads outside. What a machine writes to /etc,
 /usr/bin, /var and /run stays in memory."""
+from harness.fixtures.waiting import DEADLINE_SECONDS, eventually
 from harness import ROOT
 import contextlib
 import os
@@ -19,8 +20,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 
-# How long anything may take on a slow, busy machine.
-DEADLINE_SECONDS = 120
 # What an operator types when a program asks for a password.
 PASSWORD = "s3cret"
 # The command that makes a site.
@@ -41,13 +40,6 @@ touch /usr/bin/daymark
 echo up
 exec sleep infinity
 """
-
-
-def eventually(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not holds():
-        assert time.monotonic() < deadline, f"this did not happen: {what}"
-        time.sleep(0.1)
 
 
 def open_site(directory: Path) -> None:

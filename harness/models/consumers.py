@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import Failed, call, decoded, encoded, prefix
 from harness.fixtures.members import PORTS, Cluster, Server, clean_up_at_sigterm, default_daymark, run
@@ -45,10 +46,7 @@ def tally(hashes: Iterable[int]) -> list[int]:
 
 
 def attempts(what: Callable[[], str]) -> Iterator[None]:
-    deadline = time.monotonic() + STUCK_SECONDS
-    while time.monotonic() < deadline:
-        yield
-        time.sleep(0.2)
+    yield from polls(STUCK_SECONDS, pause=0.2)
     raise AssertionError(f"stuck: {what()}")
 
 

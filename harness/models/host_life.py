@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from harness.fixtures.waiting import polls
 from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway, Refused, Seen, Watcher
 from harness.models.host_model import (
     GAP,
@@ -33,14 +34,13 @@ PAUSE_SECONDS_MAX = 0.008
 
 def patiently(call: Callable[[], T]) -> T:
     """Repeats a call while it fails for a passing reason."""
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while True:
+    for _ in polls(WAIT_SECONDS_MAX, pause=0.01):
         try:
             return call()
         except Refused as refusal:
-            if not refusal.may_pass or time.monotonic() > deadline:
+            if not refusal.may_pass:
                 raise
-        time.sleep(0.01)
+    return call()
 
 
 class Life:

@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from harness.fixtures.waiting import polls
 from harness.fixtures.apiserver import (
-    AWAITED_SECONDS_MAX,
     KUBE_APISERVER,
     ApiServer,
     Certificates,
@@ -126,11 +126,8 @@ def secret(number: int) -> tuple[bytes, bytes]:
 def list_and_watch(server: ApiServer, count: int) -> None:
     server.wait()
     # It reports that it is ready even without its cache, but refuses watches.
-    deadline = time.monotonic() + AWAITED_SECONDS_MAX
-    while not server.serves(f"{SECRETS}?watch=1&fieldSelector=metadata.name=none"):
-        if time.monotonic() > deadline:
-            server.give_up("cannot watch Secrets")
-        time.sleep(0.2)
+    if not any(server.serves(f"{SECRETS}?watch=1&fieldSelector=metadata.name=none") for _ in polls(pause=0.2)):
+        server.give_up("cannot watch Secrets")
     with contextlib.closing(server.connect()) as connection, contextlib.closing(server.connect()) as watching:
         connection.request("GET", SECRETS, headers={"Accept": "application/vnd.kubernetes.protobuf"})
         response = connection.getresponse()

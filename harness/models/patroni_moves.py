@@ -17,6 +17,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, free_port, run
 
@@ -24,7 +25,6 @@ POSTGRES = f"{TOOLS}/postgresql-15/usr/lib/postgresql/15/bin"
 # Patroni cannot send a header, so the host name selects the tenant.
 TENANT = "localhost"
 LEADS = "the leader with the lock"
-WAIT_SECONDS_MAX = 120
 
 
 def call(url: str, body: object, method: str = "POST") -> Any:
@@ -97,14 +97,14 @@ class Patroni:
         return run([f"{POSTGRES}/psql", "-XAtq", "-c", statements, self.url]).strip()
 
     def wait(self, what: str, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while True:
+        for _ in polls(pause=0.2):
             log = self.log.read_text()
             assert "demot" not in log.lower(), f"the primary was demoted:\n{log[-4000:]}"
             if condition():
                 return
-            assert time.monotonic() < deadline and self.process.poll() is None, f"not reached: {what}\n{log[-4000:]}"
-            time.sleep(0.2)
+            if self.process.poll() is not None:
+                break
+        raise AssertionError(f"not reached: {what}\n{log[-4000:]}")
 
     def check(self, step: str) -> None:
         """Patroni has to renew its lock, and to apply a setting that it gets through the store."""

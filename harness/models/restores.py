@@ -29,6 +29,7 @@ import urllib.request
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from harness.fixtures.waiting import polls
 from harness.fixtures.gateway import Failed, call, decoded, encoded, prefix
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, free_port
 
@@ -118,10 +119,7 @@ def time_in(name: str) -> float:
 
 
 def wait_until(condition: Callable[[], object], failure: str) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, failure
-        time.sleep(0.3)
+    assert any(condition() for _ in polls(WAIT_SECONDS_MAX, pause=0.3)), failure
 
 
 def is_moment(changes: list[Change], found: State | None, earliest: float, latest: float, slack: float) -> bool:

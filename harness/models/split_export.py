@@ -10,9 +10,9 @@ import tempfile
 import time
 from typing import Any
 
+from harness.fixtures.waiting import eventually
 from harness import TOOLS
 from harness.fixtures.apiserver import (
-    AWAITED_SECONDS_MAX,
     KUBE_APISERVER,
     ApiServer,
     Certificates,
@@ -94,10 +94,7 @@ def check(program: str, files: Certificates, cleanup: contextlib.ExitStack) -> N
     kubectl(original, "delete", "pods/after-2", "secrets/after-2", "--wait=false")
     kubectl(original, "create", "secret", "generic", "lost")
     daymark("tenant", "restore", "big", saved["etcdctl"], "--replace", "--fleet")
-    deadline = time.monotonic() + AWAITED_SECONDS_MAX
-    while listed(original) != expected:
-        assert time.monotonic() < deadline, "the API server has not followed the restore"
-        time.sleep(1)
+    eventually("the API server follows the restore", lambda: listed(original) == expected, pause=1)
     create(original, "joined", 1)
     assert "big." not in daymark("tenant", "list", "--fleet")
     daymark("fleet", "status")

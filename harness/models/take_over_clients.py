@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
+from harness.fixtures.waiting import polls
 from harness.fixtures.gateway import Failed, decoded, encoded
 from harness.fixtures.members import Server
 
@@ -63,11 +64,9 @@ class Client:
 
 
 def eventually(attempt: Callable[[], T]) -> T:
-    deadline = time.monotonic() + DEADLINE_SECS
-    while time.monotonic() < deadline:
+    for _ in polls(DEADLINE_SECS, pause=0.25):
         with contextlib.suppress(Failed):
             return attempt()
-        time.sleep(0.25)
     return attempt()
 
 

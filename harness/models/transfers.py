@@ -15,6 +15,7 @@ import tempfile
 import threading
 import time
 
+from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import Failed, call, encoded
 from harness.fixtures.members import Cluster, Server, clean_up_at_sigterm, default_daymark
@@ -58,13 +59,11 @@ def write(member: Server, seed: float, done: threading.Event) -> list[bool]:
 
 def wait_for_leader(members: list[SlowMember]) -> tuple[SlowMember, int]:
     """The leader that all members know, and its term."""
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
+    for _ in polls():
         states = [call(member, "maintenance/status", {}) for member in members]
         for member, state in zip(members, states, strict=True):
             if all(other.get("leader") == state["header"]["member_id"] for other in states):
                 return member, int(state["raftTerm"])
-        time.sleep(0.1)
     sys.exit(f"{members[0].kind} elects no leader")
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from harness.fixtures import waiting
 from harness.nodes.node_images import (
     KUBERNETES,
     KUBERNETES_VERSION,
@@ -57,10 +58,7 @@ def say(text: str) -> None:
 
 
 def eventually(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not holds():
-        assert time.monotonic() < deadline, f"never happened: {what}"
-        time.sleep(2)
+    waiting.eventually(what, holds, DEADLINE_SECONDS, pause=2)
 
 
 def ip(*commands: str, namespace: str | None = None) -> None:

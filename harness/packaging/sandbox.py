@@ -1,5 +1,6 @@
 """What the checks of a release share. tests/system/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
 namespaces of its own: mounts, addresses and processes end with it."""
+from harness.fixtures.waiting import polls
 import json
 import os
 import signal
@@ -11,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 RELEASE, WORK = Path(sys.argv[1]), Path(sys.argv[2])
-DEADLINE_SECONDS = 120
 Command = Sequence[str | Path]
 
 
@@ -31,13 +31,10 @@ def run(*command: str | Path) -> str:
 
 
 def eventually(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not holds():
-        if time.monotonic() > deadline:
-            for log in sorted(WORK.glob("*.log")):
-                print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
-            sys.exit(f"never happened: {what}")
-        time.sleep(0.1)
+    if not any(holds() for _ in polls()):
+        for log in sorted(WORK.glob("*.log")):
+            print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
+        sys.exit(f"never happened: {what}")
 
 
 def succeeds_eventually(*command: str | Path) -> None:
