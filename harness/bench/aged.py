@@ -17,6 +17,7 @@ import time
 import urllib.request
 from typing import Any
 
+from harness.fixtures.gateway import call, encoded
 from harness.fixtures.members import (
     Results,
     Server,
@@ -46,20 +47,13 @@ def size(text: str) -> int:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of bytes") from None
 
 
-def ask(server: Server, path: str, body: dict[str, str]) -> dict[str, Any]:
-    """Calls a method through the JSON gateway."""
-    request = urllib.request.Request(f"http://{server.address()}/v3/{path}", json.dumps(body).encode())
-    with urllib.request.urlopen(request, timeout=120) as answer:
-        return json.load(answer)
-
-
 def delete_slices(server: Server) -> int:
     """Deletes a tenth of the keys, in ranges. Returns their number."""
     deleted, width = 0, 2 ** 64 // SLICES
     for number in range(0, SLICES, 10):
         bounds = (number * width, (number + 1) * width)
-        key, end = (base64.b64encode(bound.to_bytes(8, "big")).decode() for bound in bounds)
-        deleted += int(ask(server, "kv/deleterange", {"key": key, "range_end": end}).get("deleted", 0))
+        key, end = (encoded(bound.to_bytes(8, "big")) for bound in bounds)
+        deleted += int(call(server, "kv/deleterange", {"key": key, "range_end": end}, timeout=120).get("deleted", 0))
     return deleted
 
 

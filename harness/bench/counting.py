@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import TypeVar
 
+from harness.fixtures.gateway import call
 from harness.fixtures.waiting import polls
 from harness.fixtures.members import PORTS, Server
 
@@ -233,8 +234,7 @@ class Member(Server):
 
     def leads(self) -> bool:
         # Not from /metrics: that reads the kernel's vDSO, which valgrind has unmapped, and so ends the member.
-        with urllib.request.urlopen(self.client_url() + "/v3/maintenance/status", b"{}", timeout=30) as answer:
-            status = json.load(answer)
+        status = call(self, "maintenance/status", {})
         return bool(status["leader"] == status["header"]["member_id"])
 
     def counts(self) -> Counts:

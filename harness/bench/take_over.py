@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 
+from harness.fixtures.gateway import EVERYTHING
 from harness import TOOLS
 from harness.fixtures.gateway import call, encoded
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, run
@@ -26,7 +27,7 @@ def evict(root: str) -> None:
 
 def summary(server: Server) -> tuple[str, str]:
     """The number of keys, and the revision."""
-    answer = call(server, "kv/range", {"key": encoded("\0"), "range_end": encoded("\0"), "count_only": True})
+    answer = call(server, "kv/range", {**EVERYTHING, "count_only": True})
     return answer["count"], answer["header"]["revision"]
 
 

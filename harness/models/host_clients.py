@@ -1,4 +1,6 @@
 """The clients of host_lives.py. They write, read and watch through the JSON gateway, and report what they have seen."""
+from harness.fixtures.gateway import EVERYTHING, Failed, connect, decoded, encoded, exchange, send
+from harness.fixtures.members import Server
 import base64
 import http.client
 import itertools
@@ -21,16 +23,8 @@ PASSING_CODES = (4, 8, 14)
 Keys = dict[str, tuple[str, int]]
 
 
-def encoded(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
-
-
-ALL_KEYS = {"key": encoded("\0"), "range_end": encoded("\0")}
-
-
 def keys_of(pairs: list[dict[str, str]]) -> Keys:
-    return {base64.b64decode(pair["key"]).decode(): (base64.b64decode(pair["value"]).decode(), int(pair["mod_revision"]))
-            for pair in pairs}
+    return {decoded(pair["key"]): (decoded(pair["value"]), int(pair["mod_revision"])) for pair in pairs}
 
 
 class Door(NamedTuple):
@@ -66,48 +60,40 @@ class Refused(Exception):
 class Gateway:
     """The connections of all clients to one cluster, for one thread at a time."""
 
-    def __init__(self, cluster: str, port: int, contexts: Mapping[str, ssl.SSLContext]) -> None:
-        self.cluster, self.port, self.contexts = cluster, port, contexts
+    def __init__(self, cluster: str, member: Server, contexts: Mapping[str, ssl.SSLContext]) -> None:
+        self.cluster, self.member, self.contexts = cluster, member, contexts
         self.connections = {client: self.connect(client) for client in contexts}
         self.token = ""
         self.unique = (f"{cluster}-{number}" for number in itertools.count())
 
     def another(self) -> "Gateway":
         """For another thread, which writes no keys."""
-        return Gateway(self.cluster, self.port, self.contexts)
+        return Gateway(self.cluster, self.member, self.contexts)
 
-    def connect(self, client: str) -> http.client.HTTPSConnection:
-        return http.client.HTTPSConnection("127.0.0.1", self.port, timeout=WAIT_SECONDS_MAX, context=self.contexts[client])
+    def connect(self, client: str) -> http.client.HTTPConnection:
+        return connect(self.member, WAIT_SECONDS_MAX, self.contexts[client])
 
     def close(self) -> None:
         for connection in self.connections.values():
             connection.close()
 
-    def send(self, connection: http.client.HTTPSConnection, door: Door, path: str, body: object) -> http.client.HTTPResponse:
-        headers = {name: value for name, value in (("daymark-tenant", door.tenant), ("authorization", self.token)) if value}
-        connection.request("POST", "/v3/" + path, json.dumps(body).encode(), headers)
-        return connection.getresponse()
-
     def call(self, door: Door, path: str, body: object) -> dict[str, Any]:
-        connection = self.connections[door.client]
         try:
-            response = self.send(connection, door, path, body)
-            text = response.read().decode()
-        except (OSError, http.client.HTTPException) as error:
-            connection.close()
-            # No member is started again, so one that is gone stays so.
-            raise Refused(repr(error), may_pass=not isinstance(error, ConnectionRefusedError)) from error
-        answer = json.loads(text) if text.startswith("{") else {"message": text}
-        if response.status != 200:
-            raise Refused(answer.get("message", ""), answer.get("code") in PASSING_CODES)
-        return answer
+            return exchange(self.connections[door.client], path, body, door.tenant, self.token)
+        except Failed as failure:
+            text, cause = str(failure), failure.__cause__
+            if cause:
+                # No member is started again, so one that is gone stays so.
+                raise Refused(text, may_pass=not isinstance(cause, ConnectionRefusedError)) from cause
+            answer = json.loads(text) if text.startswith("{") else {"message": text}
+            raise Refused(answer.get("message", ""), answer.get("code") in PASSING_CODES) from None
 
     def visit(self, door: Door, writes: bool, new_marker: str = "") -> Seen:
         """One transaction that reads the marker, may write a new key and a new marker, and counts the keys."""
         key = next(self.unique) if writes else None
         puts = [{"request_put": {"key": encoded(name), "value": encoded(value)}}
                 for name, value in ((key, key), (MARKER, new_marker)) if name and value]
-        steps = [{"request_range": {"key": encoded(MARKER)}}, *puts, {"request_range": {**ALL_KEYS, "count_only": True}}]
+        steps = [{"request_range": {"key": encoded(MARKER)}}, *puts, {"request_range": {**EVERYTHING, "count_only": True}}]
         begun = time.monotonic()
         answer = self.call(door, "kv/txn", {"success": steps})
         first, last = (answer["responses"][place]["response_range"] for place in (0, -1))
@@ -116,7 +102,7 @@ class Gateway:
         return Seen(door, begun, time.monotonic(), int(answer["header"]["revision"]), marker, content, key)
 
     def read_all(self, door: Door) -> tuple[Keys, int]:
-        answer = self.call(door, "kv/range", ALL_KEYS)
+        answer = self.call(door, "kv/range", EVERYTHING)
         return keys_of(answer.get("kvs", [])), int(answer["header"]["revision"])
 
     def disarm(self, door: Door) -> None:
@@ -131,7 +117,7 @@ class Watcher:
 
     def __init__(self, keys: Keys, revision: int) -> None:
         self.keys, self.revision = dict(keys), revision
-        self.stream: tuple[http.client.HTTPSConnection, http.client.HTTPResponse] | None = None
+        self.stream: tuple[http.client.HTTPConnection, http.client.HTTPResponse] | None = None
 
     def close(self) -> None:
         for part in self.stream or ():
@@ -167,8 +153,8 @@ class Watcher:
         connection = self.stream[0] if self.stream else gateway.connect(door.client)
         try:
             if not self.stream:
-                request = {"create_request": {**ALL_KEYS, "start_revision": self.revision + 1}}
-                self.stream = connection, gateway.send(connection, door, "watch", request)
+                request = {"create_request": {**EVERYTHING, "start_revision": self.revision + 1}}
+                self.stream = connection, send(connection, "watch", request, door.tenant, gateway.token)
             return json.loads(self.stream[1].readline()).get("result", {})
         except (OSError, http.client.HTTPException, json.JSONDecodeError):
             connection.close()

@@ -51,7 +51,7 @@ class Life:
         self.names, self.clients = ([f"{name}{seed}" for name in names] for names in (TENANT_NAMES, CLIENT_NAMES))
         self.model = Model(self.names, self.clients)
         contexts = {GUEST: site.authority.guest, **{client: site.authority.admit(client) for client in self.clients}}
-        self.gateways = {name: Gateway(name, member.client, contexts) for name, member in site.members.items()}
+        self.gateways = {name: Gateway(name, member, contexts) for name, member in site.members.items()}
         self.watchers: dict[Door, list[Watcher]] = {door: [] for door in self.model.doors}
         cleanup.callback(self.close)
         self.random = random.Random(f"clients {seed}")

@@ -54,7 +54,7 @@ class Site:
         self.directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="host-lives-"))
         self.as_root = ["--cacert", authority.cert("ca"), "--cert", authority.cert("root"), "--key", authority.key("root")]
         self.members = {name: TlsMember("daymark", program, self.directory, name, authority) for name in CLUSTERS}
-        self.gateways = {name: Gateway(name, member.client, {GUEST: authority.guest}) for name, member in self.members.items()}
+        self.gateways = {name: Gateway(name, member, {GUEST: authority.guest}) for name, member in self.members.items()}
         for name, member in self.members.items():
             member.flags += ["--bcrypt-cost=4", "--auth-token-ttl=86400"]
             cluster = Cluster([member], cleanup, self.as_root)

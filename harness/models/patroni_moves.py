@@ -17,6 +17,7 @@ import urllib.request
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from harness.fixtures.gateway import call
 from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, free_port, run
@@ -27,13 +28,8 @@ TENANT = "localhost"
 LEADS = "the leader with the lock"
 
 
-def call(url: str, body: object, method: str = "POST") -> Any:
-    with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), method=method), timeout=60) as response:
-        return json.load(response)
-
-
 def term(member: Server) -> int:
-    return int(call(f"{member.client_url()}/v3/maintenance/status", {})["raftTerm"])
+    return int(call(member, "maintenance/status", {}, timeout=60)["raftTerm"])
 
 
 class Balancer(socketserver.ThreadingTCPServer):
@@ -112,7 +108,8 @@ class Patroni:
         self.wait(f"it renews its lock after {step}", lambda: self.log.read_text().count(LEADS) >= renewals + 3)
         self.checks += 1
         setting = f"{10 + self.checks}MB"
-        call(f"http://{self.api}/config", {"postgresql": {"parameters": {"work_mem": setting}}}, "PATCH")
+        patch = json.dumps({"postgresql": {"parameters": {"work_mem": setting}}}).encode()
+        urllib.request.urlopen(urllib.request.Request(f"http://{self.api}/config", patch, method="PATCH"), timeout=60).close()
         self.wait(f"it applies a setting after {step}", lambda: self.sql("show work_mem") == setting)
         assert self.sql(f"insert into steps values ('{step}'); select pg_postmaster_start_time()") == self.started
         print(f"the primary takes writes after {step}, and was not demoted", flush=True)

@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
+from harness.fixtures.gateway import EVERYTHING, connect, send
 from harness.fixtures.waiting import polls
 from harness.fixtures.gateway import Failed, decoded, encoded
 from harness.fixtures.members import Server
 
 T = TypeVar("T")
-EVERYTHING = {"key": encoded("\0"), "range_end": encoded("\0")}
 PASSWORDS = ("one", "two")
 # How long any step may take. Only a failing round waits this long.
 DEADLINE_SECS = 300
@@ -28,11 +28,8 @@ class Client:
         self.member, self.user, self.timeout = member, user, timeout
         self.token = ""
 
-    def connect(self) -> contextlib.closing[http.client.HTTPConnection]:
-        return contextlib.closing(http.client.HTTPConnection(self.member.address(), timeout=self.timeout))
-
     def status_of(self, path: str) -> int:
-        with self.connect() as connection:
+        with contextlib.closing(connect(self.member, self.timeout)) as connection:
             connection.request("GET", path)
             return connection.getresponse().status
 
@@ -40,9 +37,8 @@ class Client:
         if self.user and not self.token and path != "auth/authenticate":
             self.token = self.call("auth/authenticate", name=self.user, password=self.user)["token"]
         try:
-            with self.connect() as connection:
-                connection.request("POST", f"/v3/{path}", json.dumps(request), {"Authorization": self.token} if self.token else {})
-                response = connection.getresponse()
+            with contextlib.closing(connect(self.member, self.timeout)) as connection:
+                response = send(connection, path, request, token=self.token)
                 if response.status == 200:
                     yield from map(json.loads, response)
                 raise Failed(f"{path}: {response.read().decode(errors='replace')}")

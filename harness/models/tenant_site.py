@@ -7,20 +7,13 @@ import ssl
 from collections.abc import Sequence
 from typing import Any
 
+from harness.fixtures.gateway import Failed, connect, decoded, encoded, exchange, prefix
 from harness.fixtures.apiserver import Certificates, TlsMember, start_host
 from harness.fixtures.members import Server
 
 # The gateway identifies no user by a certificate.
 INSPECTOR = {"name": "inspector", "password": "secret"}
 FLAGS = ("--daymark-proxy-names=member", "--bcrypt-cost=4", "--auth-token-ttl=86400")
-
-
-def encoded(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
-
-
-def key_range(prefix: str) -> dict[str, str]:
-    return {"key": encoded(prefix), "range_end": encoded(prefix[:-1] + chr(ord(prefix[-1]) + 1))}
 
 
 class EcCertificates(Certificates):
@@ -40,22 +33,20 @@ class Gateway:
     """Calls a member or a proxy in JSON."""
 
     def __init__(self, server: Server, tls: ssl.SSLContext) -> None:
-        self.connection = http.client.HTTPSConnection("127.0.0.1", server.client, timeout=60, context=tls)
-        self.headers = {"grpc-metadata-daymark-aware": "parts,remains"}
+        self.connection, self.token = connect(server, 60, tls), ""
 
     def call(self, method: str, body: object, tenant: str = "") -> dict[str, Any]:
-        self.connection.request("POST", f"/v3/{method}", json.dumps(body).encode(), {**self.headers, "daymark-tenant": tenant})
-        response = self.connection.getresponse()
-        document = json.load(response)
-        assert response.status == http.HTTPStatus.OK, f"{method} in {tenant!r}: {document}"
-        return document
+        try:
+            return exchange(self.connection, method, body, tenant, self.token, aware_of="parts,remains")
+        except Failed as failure:
+            raise AssertionError(f"{method} in {tenant!r}: {failure}") from failure
 
     def put(self, key: str, value: str, tenant: str = "") -> int:
         return int(self.call("kv/put", {"key": encoded(key), "value": encoded(value)}, tenant)["header"]["revision"])
 
-    def keys(self, prefix: str, tenant: str = "") -> dict[str, str]:
-        pairs = self.call("kv/range", key_range(prefix), tenant).get("kvs", [])
-        return {base64.b64decode(pair["key"]).decode(): base64.b64decode(pair.get("value", "")).decode() for pair in pairs}
+    def keys(self, start: str, tenant: str = "") -> dict[str, str]:
+        pairs = self.call("kv/range", prefix(start), tenant).get("kvs", [])
+        return {decoded(pair["key"]): decoded(pair.get("value", "")) for pair in pairs}
 
 
 class FleetSite:
@@ -75,7 +66,7 @@ class FleetSite:
         for name, gateway in self.gateways.items():
             self.clusters[name].daymark("user", "add", ":".join(INSPECTOR.values()))
             self.clusters[name].daymark("user", "grant-role", INSPECTOR["name"], "root")
-            gateway.headers["authorization"] = gateway.call("auth/authenticate", INSPECTOR)["token"]
+            gateway.token = gateway.call("auth/authenticate", INSPECTOR)["token"]
         for line in ("role add proxy", "role grant-permission proxy read /daymark/fleet/ --prefix", "user add member --no-password",
                      "user grant-role member proxy", *(f"fleet add-cell {it} --at {self.clusters[it].endpoints}" for it in ("c1", "c2"))):
             self.directory.daymark(*line.split())

@@ -17,9 +17,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from harness.fixtures.gateway import decoded, prefix
 from harness.models.command_tree import commands, rejected_advice, rejected_in_source
 from harness.fixtures.members import clean_up_at_sigterm, default_daymark
-from harness.models.tenant_site import EcCertificates, FleetSite, key_range
+from harness.models.tenant_site import EcCertificates, FleetSite
 from harness.models.walk_commands import CELL, CURRENT, EXEMPT, OLD, POD, ROWS, SECRET, Row
 
 # These are the states of a split tenant. `restored` is from the backups, and `joined` from a file.
@@ -95,7 +96,7 @@ class Walk:
             layout = record.get("layout", {})
             serves = not record.get("filling") and record.get("fence", {}).get("state") not in ("MOVED", "ARRIVING")
             if serves and layout.get("whole", record["name"]) == self.values[which]:
-                departed = tuple(base64.b64decode(it["prefix"]).decode() for it in layout.get("departures", []))
+                departed = tuple(decoded(it["prefix"]) for it in layout.get("departures", []))
                 keys = self.site.gateways[cluster].keys("/registry/", record["name"])
                 access = {key: record["settings"].get(key) for key in ("client_names", "open", "suspended", "protected")}
                 found.append(Piece(cluster, record["id"], access, {key: keys[key] for key in keys if not key.startswith(departed)}))
@@ -107,7 +108,7 @@ class Walk:
             if record["name"].startswith(name):
                 self.site.gateways[cluster].call("tenant/delete", {"name": record["name"], "id": record["id"]})
         for kind in ("tenants", "clients", "parts"):
-            self.site.gateways["directory"].call("kv/deleterange", key_range(f"/daymark/fleet/{kind}/{name}"))
+            self.site.gateways["directory"].call("kv/deleterange", prefix(f"/daymark/fleet/{kind}/{name}"))
 
     def back_up(self) -> None:
         self.values["backups"] = tempfile.mkdtemp(dir=self.directory)

@@ -1,6 +1,5 @@
 //! A host's daily work: tenants from a file, defaults, protection, what status tells, and generated lives of a host.
 
-
 use daymark_api::etcdserverpb as pb;
 use daymark_tests::caller::put;
 use daymark_tests::process::Program;
