@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from harness import ROOT
 from harness.fixtures.checkout_copy import TARGET, CheckoutCopy
-from harness.long.suites import ci_filter
 from harness.fixtures.members import clean_up_at_sigterm
+from harness.long.suites import ci_filter
 
 BUGS_PER_SLICE = 2
 # The crates whose tests need no other program, in the order in which they run, and the folders whose code they test.

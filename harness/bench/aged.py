@@ -6,27 +6,15 @@ and deletes a tenth of the keys. Then both members take turns under the same loa
 Needs a little more than twice --size on disk. Removes the data at the end.
 """
 import argparse
-import base64
-import json
 import os
 import shutil
 import signal
 import sys
 import tempfile
 import time
-import urllib.request
-from typing import Any
 
 from harness.fixtures.gateway import call, encoded
-from harness.fixtures.members import (
-    Results,
-    Server,
-    bench,
-    clean_up_at_sigterm,
-    default_daymark,
-    figures,
-    version_of,
-)
+from harness.fixtures.members import Results, Server, bench, clean_up_at_sigterm, default_daymark, figures, version_of
 
 MANY_CLIENTS = ("--conns", 100, "--clients", 1000, "--stall-timeout", 120)
 VALUE_BYTES = 1024

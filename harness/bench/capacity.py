@@ -18,11 +18,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import TOOLS
-from harness.fixtures.apiserver import KUBEADM_FLAGS, Certificates, TlsMember
-from harness.fixtures.members import ETCD_TUNING, Report, Results, bench, clean_up_at_sigterm, default_daymark, figures, run
 from harness.bench.objects import PODS_ON_NODE
 from harness.bench.stages import Collector
 from harness.bench.steady import wait_for_rest
+from harness.fixtures.members import ETCD_TUNING, Report, Results, bench, clean_up_at_sigterm, default_daymark, figures, run
+from harness.fixtures.tls import KUBEADM_FLAGS, Certificates, TlsMember
 
 P99_US_MAX = 100_000
 EVENT_P99_US_MAX = 1_000_000
@@ -38,7 +38,7 @@ class ControlPlane:
 
     def __init__(self, options: argparse.Namespace, members: Sequence[TlsMember], certificates: Certificates, collector: Collector | None) -> None:
         self.options, self.members, self.nodes, self.collector = options, members, 0, collector
-        self.tls = ["--cacert", certificates.cert("ca"), "--cert", certificates.cert("api-server"), "--key", certificates.key("api-server")]
+        self.tls = certificates.client_flags("api-server")
 
     def play(self, *flags: object) -> Report:
         # The last endpoint serves the lists.

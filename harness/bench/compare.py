@@ -38,7 +38,6 @@ import contextlib
 import json
 import math
 import os
-import pathlib
 import re
 import shutil
 import signal
@@ -49,12 +48,23 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from harness import TOOLS
-from harness import ROOT
-from harness.fixtures import apiserver
-from harness.bench import objects
-from harness.fixtures.members import Report, Results, Server, bench, clean_up_at_sigterm, default_daymark, figures, machine, most, run, version_of
+from harness import ROOT, TOOLS
+from harness.bench import apiserver_load, objects
 from harness.bench.table import table
+from harness.fixtures import apiserver
+from harness.fixtures.members import (
+    Report,
+    Results,
+    Server,
+    bench,
+    clean_up_at_sigterm,
+    default_daymark,
+    figures,
+    machine,
+    most,
+    run,
+    version_of,
+)
 
 INSTALL = ROOT / "tests/tools/install.sh"
 BENCHMARK = f"{TOOLS}/benchmark-3.7.1/benchmark"
@@ -392,8 +402,8 @@ def soak(side: Side) -> None:
 
 
 def api_server(side: Side) -> None:
-    side.add("api-server", apiserver.measure(side.name, side.binary, side.options.kube_apiserver, side.root,
-                                             side.size.update_seconds, side.ending))
+    side.add("api-server", apiserver_load.measure(side.name, side.binary, side.options.kube_apiserver, side.root,
+                                                  side.size.update_seconds, side.ending))
 
 
 def pods(side: Side) -> None:

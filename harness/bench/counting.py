@@ -8,7 +8,6 @@ of a higher priority is ready. Other programs and the speed of the machine do no
 import collections
 import contextlib
 import enum
-import json
 import multiprocessing
 import os
 import pathlib
@@ -20,15 +19,13 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import TypeVar
 
 from harness.fixtures.gateway import call
-from harness.fixtures.waiting import polls
 from harness.fixtures.members import PORTS, Server
+from harness.fixtures.waiting import polls
 
 # So many clusters are counted at a time, each by its own process and on its own core.
 CORES = sorted(os.sched_getaffinity(0))[-2:]

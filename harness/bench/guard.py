@@ -19,8 +19,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from harness import TOOLS
-from harness import ROOT
+from harness import ROOT, TOOLS
 from harness.bench.counting import (
     Cluster,
     Counts,

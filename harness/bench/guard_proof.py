@@ -14,7 +14,6 @@ import sys
 import tempfile
 from typing import NamedTuple
 
-from harness import ROOT
 from harness.fixtures.checkout_copy import CheckoutCopy
 from harness.fixtures.members import clean_up_at_sigterm
 

@@ -8,9 +8,9 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from harness.fixtures.apiserver import Certificates, TlsMember
 from harness.fixtures.gateway import call, encoded, prefix
 from harness.fixtures.members import Report, Server, bench, figures, run
+from harness.fixtures.tls import Certificates, TlsMember
 
 PODS = "/registry/bench-kubernetes/pods/"
 PODS_ON_NODE = 30
@@ -87,5 +87,4 @@ def control_plane(options: argparse.Namespace, kind: str, binary: str, root: str
             member.spawn(members)
         for member in members:
             member.wait()
-        yield functools.partial(bench, options, members, "kubernetes", "--cacert", certificates.cert("ca"),
-                                "--cert", certificates.cert("api-server"), "--key", certificates.key("api-server"))
+        yield functools.partial(bench, options, members, "kubernetes", *certificates.client_flags("api-server"))

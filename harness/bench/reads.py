@@ -15,18 +15,10 @@ import time
 from collections.abc import Callable
 
 from harness import TOOLS
+from harness.bench.objects import PODS_IN_NAMESPACE
+from harness.bench.steady import COUNT_ONLY, KEYS_ONLY, LEASE_BYTES, POD_BYTES, REVISION, Store, wait_for_rest
 from harness.fixtures.grpc_client import field
 from harness.fixtures.members import Results, clean_up_at_sigterm, default_daymark
-from harness.bench.objects import PODS_IN_NAMESPACE
-from harness.bench.steady import (
-    COUNT_ONLY,
-    KEYS_ONLY,
-    LEASE_BYTES,
-    POD_BYTES,
-    REVISION,
-    Store,
-    wait_for_rest,
-)
 
 ROUND_SECONDS_MIN = 0.2
 RENEWALS = 30

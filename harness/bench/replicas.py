@@ -11,16 +11,9 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
-from harness.fixtures.members import (
-    Cluster,
-    Server,
-    bench,
-    clean_up_at_sigterm,
-    default_daymark,
-    machine,
-)
-from harness.fixtures.relay import Relay
 from harness.bench.table import number
+from harness.fixtures.members import Cluster, Server, bench, clean_up_at_sigterm, default_daymark, machine
+from harness.fixtures.relay import Relay
 
 REPLICAS = 4
 RATE = 1000

@@ -7,17 +7,7 @@ import statistics
 import threading
 from collections.abc import Iterator
 
-from harness.fixtures.grpc_client import (
-    ACK,
-    DATA,
-    END_HEADERS,
-    END_STREAM,
-    HEADERS,
-    PING,
-    SETTINGS,
-    WINDOW_UPDATE,
-    frame,
-)
+from harness.fixtures.grpc_client import ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING, SETTINGS, WINDOW_UPDATE, frame
 
 CALLS_PER_MILLION = 20_000
 PREFACE_BYTES = 24

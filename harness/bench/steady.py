@@ -15,11 +15,11 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 
-from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import call, encoded
 from harness.fixtures.grpc_client import Connection, field
 from harness.fixtures.members import ETCD_TUNING, Results, Server, clean_up_at_sigterm, default_daymark, run
+from harness.fixtures.waiting import polls
 
 POD_BYTES = 5120
 LEASE_BYTES = 512

@@ -10,9 +10,8 @@ import sys
 import tempfile
 import time
 
-from harness.fixtures.gateway import EVERYTHING
 from harness import TOOLS
-from harness.fixtures.gateway import call, encoded
+from harness.fixtures.gateway import EVERYTHING, call
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, run
 
 ETCD = os.path.join(TOOLS, "etcd-3.7.1")

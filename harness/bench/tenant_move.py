@@ -6,7 +6,6 @@ and close their connections. `tests/tools/install.sh api-server` installs kube-a
 import argparse
 import asyncio
 import contextlib
-import http.client
 import itertools
 import json
 import signal
@@ -17,27 +16,15 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from harness.fixtures.waiting import eventually
-from harness.fixtures.apiserver import (
-    CONFIG_MAPS,
-    DATA_BYTES,
-    KUBE_APISERVER,
-    ApiServer,
-    Certificates,
-    Change,
-    change_of,
-    metric,
-    request,
-    start_host,
-)
+from harness.fixtures.apiserver import CONFIG_MAPS, DATA_BYTES, KUBE_APISERVER, LISTS, ApiServer, Load, metric
 from harness.fixtures.members import Cluster, Server, clean_up_at_sigterm, default_daymark, machine
+from harness.fixtures.tls import Certificates, start_host
+from harness.fixtures.waiting import eventually
 
 WRITERS = 5
 # Instead of five minutes. The members keep their defaults.
 COMPACTION_SECONDS = 15
 PAUSE_SECONDS_MAX = 5
-# The API server counts here each time that the cache of a resource is filled by a list.
-LISTS = "apiserver_watch_cache_initializations_total"
 
 
 def usage(cluster: Cluster, at: Server | None = None) -> dict[str, Any]:
@@ -81,60 +68,8 @@ class Relay(Server):
         self.loop.call_soon_threadsafe(change)
 
 
-class Load:
-    """Clients that create ConfigMaps, and one watcher of all of them that never reconnects."""
-
-    def __init__(self, api: ApiServer, rate: float) -> None:
-        self.api, self.rate, self.ended = api, rate, threading.Event()
-        self.written: list[tuple[float, Change]] = []
-        self.refused: list[int] = []
-        self.seen: list[Change] = []
-        self.has_watch_ended = False
-        revision = json.load(request(api.connect(), "GET", CONFIG_MAPS))["metadata"]["resourceVersion"]
-        stream = request(api.connect(), "GET", f"{CONFIG_MAPS}?watch=true&resourceVersion={revision}")
-        threading.Thread(target=self.watch, args=[stream], daemon=True).start()
-        self.writers = [threading.Thread(target=self.write, args=[number], daemon=True) for number in range(WRITERS)]
-        for writer in self.writers:
-            writer.start()
-
-    def write(self, writer: int) -> None:
-        connection = self.api.connect()
-        # A refused write may have been executed, so each attempt has a new name.
-        for number in itertools.count():
-            began = time.monotonic()
-            body = {"metadata": {"name": f"w{writer}-{number}"}, "data": {"value": "x" * DATA_BYTES}}
-            connection.request("POST", CONFIG_MAPS, json.dumps(body), {"Content-Type": "application/json"})
-            answer = connection.getresponse()
-            text = answer.read()
-            if answer.status == http.HTTPStatus.CREATED:
-                self.written.append((time.monotonic(), change_of("ADDED", json.loads(text))))
-            else:
-                self.refused.append(answer.status)
-            if self.ended.wait(began + WRITERS / self.rate - time.monotonic()):
-                return
-
-    def watch(self, stream: http.client.HTTPResponse) -> None:
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            while (line := stream.readline()) and (event := json.loads(line))["type"] != "ERROR":
-                self.seen.append(change_of(event["type"], event["object"]))
-        self.has_watch_ended = True
-
-    def wait_for_writes(self, count: int) -> None:
-        wanted = len(self.written) + count
-        eventually(f"{count} more writes", lambda: len(self.written) >= wanted)
-
-    def end(self) -> None:
-        self.ended.set()
-        for writer in self.writers:
-            writer.join()
-        written = {change for _, change in self.written}
-        eventually("an event for each write", lambda: self.has_watch_ended or written <= set(self.seen))
-        if self.has_watch_ended or self.seen != sorted(set(self.seen)):
-            sys.exit("the watch has ended, or has repeated or reordered events")
-
-
 def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster, relays: Sequence[Relay]) -> bool:
-    load = Load(api, options.rate)
+    load = Load(api, CONFIG_MAPS, {"data": {"value": "x" * DATA_BYTES}}, options.rate, WRITERS)
     load.wait_for_writes(options.objects)
     # A quiet watcher that resumed from before the compaction would have to list again.
     eventually("a compaction", lambda: usage(old)["compact_revision"] > 1)
@@ -150,7 +85,8 @@ def move(options: argparse.Namespace, api: ApiServer, old: Cluster, new: Cluster
     eventually(f"{watchers:.0f} watchers in the new cluster", lambda: count_watchers(new) >= watchers)
     # A cache whose watch has failed lists again after a second.
     load.wait_for_writes(int(5 * options.rate))
-    load.end()
+    if load.end():
+        sys.exit("the watch has ended, or has missed, repeated or reordered events")
     relists = metric(api.metrics(), LISTS) - lists
     times = [began, *sorted(at for at, _ in load.written if at > began)]
     pause, resumed = max((later - earlier, later) for earlier, later in itertools.pairwise(times))

@@ -14,15 +14,9 @@ import tempfile
 import threading
 import time
 
-from harness.fixtures.apiserver import (
-    CONFIG_MAPS,
-    KUBE_APISERVER,
-    ApiServer,
-    Certificates,
-    request,
-    start_host,
-)
+from harness.fixtures.apiserver import CONFIG_MAPS, KUBE_APISERVER, ApiServer, request
 from harness.fixtures.members import clean_up_at_sigterm, default_daymark, machine
+from harness.fixtures.tls import Certificates, start_host
 
 OBJECT_BYTES = 100_000
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"

@@ -9,8 +9,8 @@ import subprocess
 import sys
 import tempfile
 
-from harness.fixtures import apiserver
 from harness.bench import compare
+from harness.fixtures import apiserver
 from harness.fixtures.members import Results, clean_up_at_sigterm
 
 LOADS = ("kubernetes", "pods", "updates", "three-members-updates", "one-client", "puts", "official-puts", "three-members", "lists", "keepalives",

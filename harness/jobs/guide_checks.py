@@ -1,7 +1,6 @@
 """One check for the README and for each guide. A check provides what its page assumes, runs the page's blocks in order,
 and looks for the results that the page promises. It changes only sample values, such as a time or a revision."""
 import json
-import os
 import re
 import subprocess
 import sys
@@ -10,8 +9,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness.fixtures.waiting import eventually
 from harness import ROOT, TOOLS
+from harness.fixtures.waiting import eventually
 from harness.jobs import page
 from harness.jobs.job_checks import SETTINGS, Reader, assert_serves, put
 from harness.jobs.machines import PASSWORD, Machine, Terminal

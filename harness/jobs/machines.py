@@ -3,8 +3,6 @@
 A site is a process with its own network, mounts and process ids, so everything ends with it. Each machine has its own
 network and mounts within the site. A bridge joins them, and nothing leads outside. What a machine writes to /etc,
 /usr/bin, /var and /run stays in memory."""
-from harness.fixtures.waiting import DEADLINE_SECONDS, eventually
-from harness import ROOT
 import contextlib
 import os
 import re
@@ -16,9 +14,10 @@ import tempfile
 import termios
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
+from harness import ROOT
+from harness.fixtures.waiting import DEADLINE_SECONDS, eventually
 
 # What an operator types when a program asks for a password.
 PASSWORD = "s3cret"

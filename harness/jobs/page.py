@@ -1,9 +1,9 @@
 """Reads the jobs of a page of the manual: each heading of the second level, with its blocks of code."""
-from harness import ROOT
 import re
 import textwrap
 from dataclasses import dataclass
-from pathlib import Path
+
+from harness import ROOT
 
 PAGE = ROOT / "docs/guides/operations.md"
 GUIDES = {"readme": ROOT / "README.md"} | {path.stem: path for path in PAGE.parent.glob("*.md")}

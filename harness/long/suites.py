@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from harness import ROOT
-from harness.long import record
 from harness.fixtures.checkout_copy import TARGET, CheckoutCopy
+from harness.long import record
 
 SUITES = "tests/long/suites.toml"
 SYSTEM_TESTS = "daymark-system-tests"

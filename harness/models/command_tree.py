@@ -1,11 +1,11 @@
 """Reads the program's commands from its help, and checks the commands that its messages advise."""
-from harness import ROOT
 import functools
-import pathlib
 import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+
+from harness import ROOT
 
 ADVICE = re.compile(r"`daymark ([a-z][^`\n]*)`")
 

@@ -24,10 +24,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import Failed, call, decoded, encoded, prefix
 from harness.fixtures.members import PORTS, Cluster, Server, clean_up_at_sigterm, default_daymark, run
+from harness.fixtures.waiting import polls
 
 FEEDS = ("go", "rust", "both")
 CONSUMERS = (*FEEDS, "store")

@@ -1,7 +1,4 @@
 """The clients of host_lives.py. They write, read and watch through the JSON gateway, and report what they have seen."""
-from harness.fixtures.gateway import EVERYTHING, Failed, connect, decoded, encoded, exchange, send
-from harness.fixtures.members import Server
-import base64
 import http.client
 import itertools
 import json
@@ -9,6 +6,9 @@ import ssl
 import time
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+
+from harness.fixtures.gateway import EVERYTHING, Failed, connect, decoded, encoded, exchange, send
+from harness.fixtures.members import Server
 
 # Nothing is expected to take nearly this long, even on a busy machine.
 WAIT_SECONDS_MAX = 60

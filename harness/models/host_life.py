@@ -5,23 +5,12 @@ import contextlib
 import functools
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from harness.fixtures.waiting import polls
 from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway, Refused, Seen, Watcher
-from harness.models.host_model import (
-    GAP,
-    LOST,
-    SETTINGS,
-    TWO_WRITERS,
-    WRONG_TENANT,
-    Model,
-    Tenant,
-    Violation,
-    two_writers,
-)
+from harness.models.host_model import GAP, LOST, SETTINGS, TWO_WRITERS, WRONG_TENANT, Model, Tenant, Violation, two_writers
 from harness.models.host_site import CLUSTERS, Site
 
 T = TypeVar("T")

@@ -23,11 +23,11 @@ import threading
 import time
 from collections.abc import Iterator
 
+from harness.fixtures.members import clean_up_at_sigterm, default_daymark
 from harness.models.host_life import Life
 from harness.models.host_model import KINDS, STUCK, Violation
 from harness.models.host_site import CLUSTERS, Authority, Hung, Site
 from harness.models.host_steps import WEIGHTS, Host
-from harness.fixtures.members import clean_up_at_sigterm, default_daymark
 
 Counts = collections.Counter[str]
 

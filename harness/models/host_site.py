@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from harness.fixtures.apiserver import Certificates, TlsMember
-from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway
 from harness.fixtures.members import Cluster, run
+from harness.fixtures.tls import EC, Certificates, TlsMember
+from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway
 
 CLUSTERS = ("east", "west")
 # The host looks at its tenants through the gateway, as this user. That is much cheaper than a command.
@@ -21,19 +21,14 @@ class Authority(Certificates):
     """Also issues the certificates of root and of the clients."""
 
     def __init__(self, directory: str) -> None:
-        super().__init__(directory)
+        super().__init__(directory, EC)
         self.admit("root")
         self.guest = self.admit(GUEST)
 
     def admit(self, name: str) -> ssl.SSLContext:
         """Issues a certificate with this common name, and returns the context of its clients."""
-        subject = f"/O={name}" if name == GUEST else f"/CN={name}"
-        self.issue(name, subject, "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-CA", self.cert("ca"),
-                   "-CAkey", self.key("ca"), "-addext", "basicConstraints=CA:FALSE", "-addext", "extendedKeyUsage=clientAuth")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.load_verify_locations(self.cert("ca"))
-        context.load_cert_chain(self.cert(name), self.key(name))
-        return context
+        self.issue(name, f"/O={name}" if name == GUEST else f"/CN={name}")
+        return self.client_context(name)
 
 
 class Ended(NamedTuple):
@@ -52,7 +47,7 @@ class Site:
     def __init__(self, program: str, authority: Authority, cleanup: contextlib.ExitStack) -> None:
         self.program, self.authority = program, authority
         self.directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="host-lives-"))
-        self.as_root = ["--cacert", authority.cert("ca"), "--cert", authority.cert("root"), "--key", authority.key("root")]
+        self.as_root = authority.client_flags("root")
         self.members = {name: TlsMember("daymark", program, self.directory, name, authority) for name in CLUSTERS}
         self.gateways = {name: Gateway(name, member, {GUEST: authority.guest}) for name, member in self.members.items()}
         for name, member in self.members.items():

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from harness.fixtures.gateway import Failed, call, encoded, prefix
 from harness.fixtures.members import Server, free_port, run
+from harness.fixtures.tls import EC, Certificates
 
 NAMES = ("a", "b", "c")
 TENANT = "blue"
@@ -32,14 +33,13 @@ class Member(Server):
         self.holder = stage.cleanup.enter_context(
             subprocess.Popen([*UNSHARE, *MOUNT, self.volume], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         assert self.holder.stdout and self.holder.stdout.readline(), "no volume can be mounted"
-        self.dir, self.hung_file, self.files = f"{self.volume}/data", f"{self.volume}.hung", f"{self.volume}-peer"
+        self.dir, self.hung_file = f"{self.volume}/data", f"{self.volume}.hung"
         self.relay_port, self.relay = free_port()
         self.relay.listen()
         stage.cleanup.callback(self.relay.close)
         stage.cleanup.callback(self.relay.shutdown, socket.SHUT_RDWR)
         self.issue(days=90)
-        self.flags = ["--peer-cert-file", f"{self.files}.crt", "--peer-key-file", f"{self.files}.key", "--peer-client-cert-auth",
-                      "--peer-trusted-ca-file", f"{stage.directory}/ca.crt"]
+        self.flags = stage.certificates.server_flags(name, "--peer-")
         threading.Thread(target=self.accept, daemon=True).start()
 
     def peer_url(self) -> str:
@@ -58,13 +58,7 @@ class Member(Server):
 
     def issue(self, days: int) -> None:
         """Gives it a new certificate. With 0 days, that expires at once."""
-        ca, files = f"{self.stage.directory}/ca", self.files
-        key = ["-key", f"{files}.key"] if os.path.exists(f"{files}.key") else [*NEW_KEY, "-keyout", f"{files}.key"]
-        run(["openssl", "req", "-new", *key, "-subj", f"/CN={self.name}", "-addext", "subjectAltName=IP:127.0.0.1",
-             "-out", f"{files}.csr"])
-        run(["openssl", "x509", "-req", "-in", f"{files}.csr", "-copy_extensions", "copy", "-CA", f"{ca}.crt", "-CAkey",
-             f"{ca}.key", "-days", str(days), "-out", f"{files}.new"])
-        os.replace(f"{files}.new", f"{files}.crt")
+        self.stage.certificates.issue(self.name, f"/CN={self.name}", days)
 
     def accept(self) -> None:
         with contextlib.suppress(OSError):
@@ -80,9 +74,6 @@ class Member(Server):
             back.start()
             pump(near, far, ends)
             back.join()
-
-
-NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
 
 
 def pump(source: socket.socket, target: socket.socket, ends: Sequence[Member]) -> None:
@@ -102,8 +93,7 @@ class Stage:
 
     def __init__(self, program: str, library: str, directory: str, cleanup: contextlib.ExitStack) -> None:
         self.program, self.library, self.directory, self.cleanup = program, library, directory, cleanup
-        run(["openssl", "req", "-x509", *NEW_KEY, "-subj", "/CN=ca", "-days", "90", "-keyout", f"{directory}/ca.key",
-             "-out", f"{directory}/ca.crt"])
+        self.certificates = Certificates(directory, EC, subjects={})
         self.links: list[tuple[list[Member], socket.socket]] = []
         self.members: list[Member] = []
         self.members += [Member(self, name) for name in NAMES]

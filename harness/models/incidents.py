@@ -30,8 +30,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from harness.fixtures.gateway import call, prefix
-from harness.models.incident_stage import FLOODED, NAMES, TENANT, Member, Stage
 from harness.fixtures.members import Cluster, Server, clean_up_at_sigterm, default_daymark, run
+from harness.models.incident_stage import FLOODED, NAMES, TENANT, Member, Stage
 
 # The findings that name each fault.
 OF_MEMBERS = {

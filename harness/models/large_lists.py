@@ -6,27 +6,19 @@ import concurrent.futures
 import contextlib
 import http
 import json
-import os
 import random
 import re
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from harness.fixtures.waiting import polls
-from harness.fixtures.apiserver import (
-    KUBE_APISERVER,
-    ApiServer,
-    Certificates,
-    change_of,
-    receive,
-    request,
-)
+from harness.bench.steady import BATCH, POD_BYTES, pod_text
+from harness.fixtures.apiserver import KUBE_APISERVER, ApiServer, change_of, receive, request
 from harness.fixtures.grpc_client import Connection, field
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark
-from harness.bench.steady import BATCH, POD_BYTES, pod_text
+from harness.fixtures.tls import Certificates
+from harness.fixtures.waiting import polls
 
 # The API server does not look here. It could not decode these values.
 PODS = b"/pods/"

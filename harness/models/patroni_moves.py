@@ -12,15 +12,14 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 import urllib.request
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from harness.fixtures.gateway import call
-from harness.fixtures.waiting import polls
 from harness import TOOLS
+from harness.fixtures.gateway import call
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, free_port, run
+from harness.fixtures.waiting import DEADLINE_SECONDS, polls
 
 POSTGRES = f"{TOOLS}/postgresql-15/usr/lib/postgresql/15/bin"
 # Patroni cannot send a header, so the host name selects the tenant.
@@ -84,7 +83,7 @@ class Patroni:
             self.process = subprocess.Popen([*as_user, sys.executable, "-m", "patroni", str(root / "patroni.yml")], cwd=root,
                                             env={"PATH": os.environ["PATH"], "PYTHONPATH": f"{TOOLS}/patroni"},
                                             stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        cleanup.callback(self.process.wait, WAIT_SECONDS_MAX)
+        cleanup.callback(self.process.wait, DEADLINE_SECONDS)
         cleanup.callback(self.process.terminate)
         self.wait("it leads", lambda: LEADS in self.log.read_text())
         self.started = self.sql("create table steps (name text); select pg_postmaster_start_time()")

@@ -26,16 +26,9 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
-from harness.fixtures.gateway import Failed, encoded
+from harness.fixtures.gateway import EVERYTHING, Failed, encoded
 from harness.models.preflight_defects import DEFECTS, PRECIOUS, Healthy
-from harness.models.take_over_clients import (
-    DEADLINE_SECS,
-    EVERYTHING,
-    Client,
-    Dump,
-    eventually,
-    repeated,
-)
+from harness.models.take_over_clients import DEADLINE_SECS, Client, Dump, eventually, repeated
 from harness.models.take_over_cluster import QUICK_ELECTIONS, Cluster, Member, new_parser, play_rounds
 
 # Members that wait get this long to do something wrong. They survey each other every 200 ms.

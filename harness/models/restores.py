@@ -29,9 +29,9 @@ import urllib.request
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from harness.fixtures.waiting import polls
 from harness.fixtures.gateway import Failed, call, decoded, encoded, prefix
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, free_port
+from harness.fixtures.waiting import polls
 
 # An age key pair for tests. The private key is 32 bytes of 0x42.
 PUBLIC_KEY = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj"

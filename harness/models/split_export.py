@@ -4,22 +4,14 @@ under the running API server."""
 import argparse
 import contextlib
 import json
-import os
-import sys
 import tempfile
-import time
 from typing import Any
 
-from harness.fixtures.waiting import eventually
 from harness import TOOLS
-from harness.fixtures.apiserver import (
-    KUBE_APISERVER,
-    ApiServer,
-    Certificates,
-    TlsMember,
-    request,
-)
+from harness.fixtures.apiserver import KUBE_APISERVER, ApiServer, request
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, run
+from harness.fixtures.tls import Certificates, TlsMember
+from harness.fixtures.waiting import eventually
 from harness.models.tenant_site import FleetSite
 
 ETCD = f"{TOOLS}/etcd-3.7.1"
@@ -75,8 +67,7 @@ def check(program: str, files: Certificates, cleanup: contextlib.ExitStack) -> N
 
     saved = {name: f"{files.directory}/{name}.db" for name in ("tenant-save", "etcdctl")}
     daymark("tenant", "save", "big", saved["tenant-save"], "--fleet")
-    run([f"{ETCD}/etcdctl", "snapshot", "save", saved["etcdctl"], "--endpoints", site.proxy.client_url(), "--cacert", files.cert("ca"),
-         "--cert", files.cert("api-server"), "--key", files.key("api-server")])
+    run([f"{ETCD}/etcdctl", "snapshot", "save", saved["etcdctl"], "--endpoints", site.proxy.client_url(), *files.client_flags("api-server")])
     for name, file in saved.items():
         etcd = TlsMember("etcd", f"{ETCD}/etcd", files.directory, name, files)
         run([f"{ETCD}/etcdutl", "snapshot", "restore", file, "--data-dir", etcd.dir, "--name", name,

@@ -6,14 +6,12 @@ import http.client
 import json
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from harness.fixtures.gateway import EVERYTHING, connect, send
-from harness.fixtures.waiting import polls
-from harness.fixtures.gateway import Failed, decoded, encoded
+from harness.fixtures.gateway import EVERYTHING, Failed, connect, decoded, encoded, send
 from harness.fixtures.members import Server
+from harness.fixtures.waiting import polls
 
 T = TypeVar("T")
 PASSWORDS = ("one", "two")

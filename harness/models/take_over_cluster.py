@@ -21,18 +21,10 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from harness import TOOLS
-from harness.fixtures.gateway import Failed, decoded, encoded
+from harness.fixtures.gateway import EVERYTHING, Failed, decoded, encoded
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, run
-from harness.models.take_over_clients import (
-    DEADLINE_SECS,
-    EVERYTHING,
-    Client,
-    Dump,
-    dump,
-    eventually,
-    random_call,
-    repeated,
-)
+from harness.fixtures.tls import EC, self_signed
+from harness.models.take_over_clients import DEADLINE_SECS, Client, Dump, dump, eventually, random_call, repeated
 
 VERSIONS = ("3.4", "3.5.1", "3.6.5", "3.7.1")
 # The program with which each version restores a snapshot. Debian's etcdctl belongs to 3.4.
@@ -140,8 +132,7 @@ class Cluster(abc.ABC):
         names = "abcdef"[:size + ("lasting learner" in self.variants)]
         self.members = [Member(root, name, flags, self.variants) for name in names]
         self.voters, self.majority = self.members[:size], size // 2 + 1
-        run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=peer",
-             "-addext", f"subjectAltName=IP:127.0.0.1,IP:{self.members[0].host}", "-keyout", f"{root}/peer.key", "-out", f"{root}/peer.crt"])
+        self_signed(root, "peer", *EC, "-addext", f"subjectAltName=IP:127.0.0.1,IP:{self.members[0].host}")
         # The program that has acknowledged each write.
         self.acknowledged: dict[Write, str] = {}
         self.lost_by_etcd: set[Write] = set()

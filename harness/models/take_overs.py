@@ -19,7 +19,6 @@ import os
 import random
 import signal
 import subprocess
-import sys
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -28,14 +27,7 @@ from harness import TOOLS
 from harness.fixtures.gateway import Failed, encoded
 from harness.fixtures.members import run
 from harness.models.take_over_clients import DEADLINE_SECS, eventually, repeated
-from harness.models.take_over_cluster import (
-    RESTORERS,
-    VERSIONS,
-    Cluster,
-    Member,
-    new_parser,
-    play_rounds,
-)
+from harness.models.take_over_cluster import RESTORERS, VERSIONS, Cluster, Member, new_parser, play_rounds
 
 WAITS = "waiting for a majority"
 # Daymark is killed just after it has logged one of these.

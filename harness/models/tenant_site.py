@@ -1,32 +1,17 @@
 """A fleet with TLS and authentication, for tenant_walk.py and split_export.py."""
-import base64
 import contextlib
-import http.client
-import json
 import ssl
 from collections.abc import Sequence
 from typing import Any
 
+from harness.fixtures.fleet import Fleet
 from harness.fixtures.gateway import Failed, connect, decoded, encoded, exchange, prefix
-from harness.fixtures.apiserver import Certificates, TlsMember, start_host
 from harness.fixtures.members import Server
+from harness.fixtures.tls import Certificates
 
 # The gateway identifies no user by a certificate.
 INSPECTOR = {"name": "inspector", "password": "secret"}
-FLAGS = ("--daymark-proxy-names=member", "--bcrypt-cost=4", "--auth-token-ttl=86400")
-
-
-class EcCertificates(Certificates):
-    """Their keys and handshakes cost far less than those of RSA."""
-
-    def issue(self, name: str, subject: str, *flags: str) -> None:
-        super().issue(name, subject, "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", *flags)
-
-
-class Proxy(TlsMember):
-    def command(self) -> list[str]:
-        flags = [flag for flag in self.flags if not flag.startswith("--peer-")]
-        return [self.binary, "proxy", "--listen-client-urls", self.client_url(), *flags]
+FLAGS = ("--bcrypt-cost=4", "--auth-token-ttl=86400")
 
 
 class Gateway:
@@ -54,25 +39,17 @@ class FleetSite:
 
     def __init__(self, program: str, certificates: Certificates, cleanup: contextlib.ExitStack, size: int = 1,
                  others: Sequence[str] = ()) -> None:
-        self.program = program
-        self.clusters = {name: start_host(program, name, size if name == "c1" else 1, certificates, cleanup, FLAGS)
-                         for name in ("directory", "c1", "c2", *others)}
-        self.directory = self.clusters["directory"]
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.load_verify_locations(certificates.cert("ca"))
-        certificates.issue_signed("nameless", "/O=nameless")
-        tls.load_cert_chain(certificates.cert("nameless"), certificates.key("nameless"))
+        fleet = Fleet(program, cleanup, cells=0, certificates=certificates, flags=FLAGS)
+        self.program, self.directory = program, fleet.directory
+        self.clusters = {"directory": fleet.directory, "c1": fleet.add_cell("c1", size), "c2": fleet.add_cell("c2", 1),
+                         **{name: fleet.start_cluster(name, 1) for name in others}}
+        certificates.issue("nameless", "/O=nameless")
+        tls = certificates.client_context("nameless")
         self.gateways = {name: Gateway(cluster.members[-1], tls) for name, cluster in self.clusters.items()}
         for name, gateway in self.gateways.items():
             self.clusters[name].daymark("user", "add", ":".join(INSPECTOR.values()))
             self.clusters[name].daymark("user", "grant-role", INSPECTOR["name"], "root")
             gateway.token = gateway.call("auth/authenticate", INSPECTOR)["token"]
-        for line in ("role add proxy", "role grant-permission proxy read /daymark/fleet/ --prefix", "user add member --no-password",
-                     "user grant-role member proxy", *(f"fleet add-cell {it} --at {self.clusters[it].endpoints}" for it in ("c1", "c2"))):
-            self.directory.daymark(*line.split())
-        self.proxy = Proxy("proxy", program, certificates.directory, "p", certificates, [
-            "--endpoints", self.directory.endpoints, "--cacert", certificates.cert("ca"), "--cert", certificates.cert("member"),
-            "--key", certificates.key("member")])
-        cleanup.callback(self.proxy.kill)
+        self.proxy = fleet.proxy()
         self.proxy.start()
         self.client = Gateway(self.proxy, tls)

@@ -3,7 +3,6 @@
 The verdict comes from the records and keys in the clusters, and from what a proxy serves. The walk also fails if
 walk_commands.py does not know a command, or if a message advises a command line that cannot be parsed. Needs openssl."""
 import argparse
-import base64
 import collections
 import concurrent.futures
 import contextlib
@@ -18,9 +17,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from harness.fixtures.gateway import decoded, prefix
-from harness.models.command_tree import commands, rejected_advice, rejected_in_source
 from harness.fixtures.members import clean_up_at_sigterm, default_daymark
-from harness.models.tenant_site import EcCertificates, FleetSite
+from harness.fixtures.tls import EC, Certificates
+from harness.models.command_tree import commands, rejected_advice, rejected_in_source
+from harness.models.tenant_site import FleetSite
 from harness.models.walk_commands import CELL, CURRENT, EXEMPT, OLD, POD, ROWS, SECRET, Row
 
 # These are the states of a split tenant. `restored` is from the backups, and `joined` from a file.
@@ -52,7 +52,7 @@ class Walk:
     def __init__(self, program: str, state: str, cleanup: contextlib.ExitStack) -> None:
         self.state = state
         self.directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tenant-walk-"))
-        self.site = FleetSite(program, EcCertificates(self.directory), cleanup, 3 if state == "member-down" else 1, ["outside"])
+        self.site = FleetSite(program, Certificates(self.directory, EC), cleanup, 3 if state == "member-down" else 1, ["outside"])
         self.values = {"proxy": self.site.proxy.client_url(), "outside": self.site.clusters["outside"].endpoints}
         self.trials = 0
         self.is_fresh = False

@@ -15,10 +15,10 @@ import tempfile
 import threading
 import time
 
-from harness.fixtures.waiting import polls
 from harness import TOOLS
 from harness.fixtures.gateway import Failed, call, encoded
 from harness.fixtures.members import Cluster, Server, clean_up_at_sigterm, default_daymark
+from harness.fixtures.waiting import polls
 
 WRITERS_PER_MEMBER = 4
 WAYS = ("MoveLeader", "SIGTERM")

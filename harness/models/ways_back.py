@@ -9,21 +9,12 @@ A round takes over one or three members of etcd 3.4 to 3.7, writes to Daymark, a
 Afterwards etcd has to take writes, and Daymark has to take over again. Only the paths, names and URLs of the commands are replaced."""
 import os
 import random
-import sys
 
-from harness.jobs import page
 from harness.fixtures.gateway import encoded
 from harness.fixtures.members import run
+from harness.jobs import page
 from harness.models.take_over_clients import Dump, eventually
-from harness.models.take_over_cluster import (
-    QUICK_ELECTIONS,
-    RESTORERS,
-    VERSIONS,
-    Cluster,
-    Member,
-    new_parser,
-    play_rounds,
-)
+from harness.models.take_over_cluster import QUICK_ELECTIONS, RESTORERS, VERSIONS, Cluster, Member, new_parser, play_rounds
 
 WAYS = ("by snapshot", "from the originals")
 SIZES = (1, 3)

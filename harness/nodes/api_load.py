@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 
 import yaml
+
 from harness.nodes.kube_cluster import Cluster, Manifest, Node, eventually, say
 
 FAILURES = (OSError, HTTPException)

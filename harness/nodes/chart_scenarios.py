@@ -9,10 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import yaml
+
+from harness import TOOLS
 from harness.nodes.kube_cluster import SUITE_ADDRESS, Cluster, Manifest, eventually, say
 from harness.nodes.kubeadm_scenarios import ON_DAYMARK, moment, wait_for_backup
 from harness.nodes.manual_blocks import blocks, given
-from harness.nodes.node_images import PAUSE, REGISTRY, TOOLS
+from harness.nodes.node_images import PAUSE, REGISTRY
 
 UPGRADE = "helm upgrade daymark daymark-*.tgz --reuse-values --set"
 NEW_CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"

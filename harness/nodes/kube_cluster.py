@@ -19,15 +19,10 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+
+from harness import TOOLS
 from harness.fixtures import waiting
-from harness.nodes.node_images import (
-    KUBERNETES,
-    KUBERNETES_VERSION,
-    REGISTRY,
-    REPOSITORY,
-    STOCK_ETCD,
-    TOOLS,
-)
+from harness.nodes.node_images import KUBERNETES, KUBERNETES_VERSION, REGISTRY, REPOSITORY, STOCK_ETCD
 
 Manifest = dict[str, Any]
 DEADLINE_SECONDS = 600

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import yaml
+
 from harness.nodes.api_load import PAUSE_SECONDS_MAX, under_writes
 from harness.nodes.kube_cluster import DEADLINE_SECONDS, Cluster, Manifest, Node, eventually, say
 from harness.nodes.manual_blocks import blocks, given

@@ -1,9 +1,9 @@
 """The code of the manual's guides, as it is printed. A scenario may only set the variables that a guide asks for."""
-from harness import ROOT
 import re
 import shlex
 import textwrap
 
+from harness import ROOT
 
 
 def blocks(page: str, heading: str) -> list[str]:

@@ -3,17 +3,14 @@ import json
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
-from harness import ROOT
+from harness import TOOLS
 from harness.release import oci_image
 from harness.release.file_tree import Tree
 from harness.release.make_release import make_chart
 from harness.release.release_inputs import Inputs
 
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-TOOLS = Path(os.environ.get("DAYMARK_TOOLS_DIR") or CACHE / "daymark-tools")
 KUBERNETES_VERSION = "1.34.3"
 KUBERNETES = TOOLS / f"kubernetes-{KUBERNETES_VERSION}/bin"
 REPOSITORY = "localhost/k8s"

@@ -1,8 +1,9 @@
-#!/usr/bin/python3 -B
 """Runs the manual's procedures for Kubernetes on real nodes. Each scenario gets a new cluster.
 
 Needs root, Debian 12 on x86-64, cgroups v1 with one hierarchy for each controller, about 4 GB each of memory and disk,
 and `tests/tools/install.sh nodes`. DAYMARK_BIN names the program; the default is the one that ./run.sh builds.
+
+Run it with /usr/bin/python3, which has Debian's YAML library.
 """
 import argparse
 import os
@@ -16,11 +17,8 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from harness.nodes import chart_scenarios
-from harness.nodes import kube_cluster
-from harness.nodes import kubeadm_scenarios
-from harness.nodes import node_images
-from harness.nodes import undo_scenario
+from harness.fixtures.members import default_daymark
+from harness.nodes import chart_scenarios, kube_cluster, kubeadm_scenarios, node_images, undo_scenario
 from harness.nodes.kube_cluster import Cluster, say
 
 SCENARIOS: dict[str, Callable[[Cluster], None]] = {
@@ -65,8 +63,7 @@ def passes(name: str, files: Path) -> bool:
 
 def run_inside(names: list[str], files: Path) -> int:
     kube_cluster.prepare_network()
-    target = Path(os.environ.get("CARGO_TARGET_DIR") or node_images.CACHE / "daymark-target")
-    node_images.write_release(files, Path(os.environ.get("DAYMARK_BIN") or target / "release/daymark").resolve())
+    node_images.write_release(files, Path(os.environ.get("DAYMARK_BIN") or default_daymark()).resolve())
     node_images.write_kubernetes(files)
     failed = [name for name in names if not passes(name, files)]
     return 1 if failed else 0

@@ -5,13 +5,7 @@ import time
 
 from harness.nodes.api_load import Api, Watcher, identity
 from harness.nodes.kube_cluster import Cluster, eventually, say
-from harness.nodes.kubeadm_scenarios import (
-    CONNECTION,
-    ON_DAYMARK,
-    on_all,
-    start_backup,
-    wait_for_backup,
-)
+from harness.nodes.kubeadm_scenarios import CONNECTION, ON_DAYMARK, on_all, start_backup, wait_for_backup
 from harness.nodes.manual_blocks import blocks
 from harness.nodes.node_images import PAUSE
 

@@ -3,7 +3,6 @@ tests/system/tests/packaging.rs starts this as `CHECK RELEASE`.
 
 The packager goes by Cargo's dependency tree and by markers. This check uses other evidence: the symbol table, and
 what the running binary reports."""
-from harness import ROOT
 import gzip
 import json
 import os
@@ -13,6 +12,8 @@ import sys
 import tempfile
 import tomllib
 from pathlib import Path
+
+from harness import ROOT
 
 RELEASE = Path(sys.argv[1])
 # For each library that RocksDB or a crate can link: a symbol that only it defines, and words from its licence.

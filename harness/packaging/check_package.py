@@ -12,17 +12,7 @@ import urllib.request
 from pathlib import Path
 
 import harness
-from harness.packaging.sandbox import (
-    WORK,
-    add_kernel_files,
-    attempt,
-    enter,
-    eventually,
-    released,
-    run,
-    start,
-    stop,
-)
+from harness.packaging.sandbox import WORK, add_kernel_files, attempt, enter, eventually, released, run, start, stop
 
 ROOT = WORK / "root"
 VARIABLES = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive"}

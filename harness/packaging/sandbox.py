@@ -1,15 +1,15 @@
 """What the checks of a release share. tests/system/tests/packaging.rs starts each as `CHECK RELEASE WORK [TOOL]`, as root, in
 namespaces of its own: mounts, addresses and processes end with it."""
-from harness.fixtures.waiting import polls
 import json
 import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+
+from harness.fixtures.waiting import polls
 
 RELEASE, WORK = Path(sys.argv[1]), Path(sys.argv[2])
 Command = Sequence[str | Path]

@@ -1,8 +1,9 @@
 """One entry of the list of components, and where licence texts are kept."""
-from harness import ROOT
 import dataclasses
 import urllib.parse
 from pathlib import Path
+
+from harness import ROOT
 
 COMMON_LICENCES = Path("/usr/share/common-licenses")
 # For components that come without their text.

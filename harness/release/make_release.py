@@ -5,9 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import ROOT
-from harness.release import components
-from harness.release import debian_package
-from harness.release import oci_image
+from harness.release import components, debian_package, oci_image
 from harness.release.file_tree import Tree, compress
 from harness.release.release_inputs import PACKAGING, Inputs
 
