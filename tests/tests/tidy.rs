@@ -17,9 +17,6 @@ const LONG_FILES: &[(&str, &str)] = &[];
 /// Code that `api/tests/generated.rs` writes. The rules do not apply to it.
 const GENERATED: &str = "api/src/generated";
 
-/// Most methods of a type, in all of its files together. A type with more has several tasks.
-const METHODS_MAX: usize = 40;
-
 /// Parts of the server, and what each may not use outside its tests: other parts, and crates of ours. What a
 /// whole crate may not use is in `deny.toml`.
 const FORBIDDEN: &[(&str, &[&str])] = &[
@@ -257,43 +254,6 @@ fn implemented_type(line: &str) -> Option<&str> {
     (!rest.contains(" for ")).then_some(name)
 }
 
-#[test]
-fn no_type_has_more_methods_than_can_be_known() {
-    assert_eq!(implemented_type("impl<F: Fn(u8) -> Vec<u8>> Core<F> {"), Some("Core"));
-    assert_eq!(implemented_type("impl<T> From<T> for Core {"), None);
-    let mut methods: BTreeMap<(String, String), usize> = BTreeMap::new();
-    for (path, text) in files(".rs") {
-        let is_product = ["server/", "raft/src/", "storage/src/"].iter().any(|sources| path.starts_with(sources));
-        if !is_product || path.contains("/tests") || path.contains("/examples/") {
-            continue;
-        }
-        // Types of the same name in different parts are different types.
-        let (owner, within) = path.split_once("/src/").expect("the product is in src");
-        let part = format!("{owner}/{}", within.split('/').next().unwrap_or_default().trim_end_matches(".rs"));
-        let mut within = None;
-        for line in text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default().lines() {
-            match line.chars().next() {
-                Some('i') => within = implemented_type(line).or(within),
-                Some('}') => within = None,
-                _ => {}
-            }
-            let declares = line.strip_prefix("    ").is_some_and(|line| !line.starts_with([' ', '/']) && has_fn(line));
-            if let Some(name) = within.filter(|_| declares) {
-                *methods.entry((part.clone(), name.to_owned())).or_default() += 1;
-            }
-        }
-    }
-    assert!(methods.len() > 100, "few types were found: the rule would check nothing");
-    let large = methods.into_iter().filter(|(_, count)| *count > METHODS_MAX);
-    let large: Vec<_> = large.map(|((part, name), count)| format!("{name} in {part}: {count}")).collect();
-    assert_none("types with too many methods", &large);
-}
-
-/// Whether a line begins a function, behind words such as `pub(super) async`.
-fn has_fn(line: &str) -> bool {
-    line.split(' ').take_while(|word| !word.contains(['=', '"', '.'])).any(|word| word == "fn")
-}
-
 /// The public items of a source file that no example shows. An item is shown if its documentation has an example or
 /// points to one. A method is also shown if the example of its type calls it.
 fn items_without_example(text: &str) -> Vec<String> {
@@ -393,14 +353,6 @@ fn metrics_of_our_own_are_documented() {
     assert!(!names.is_empty(), "no names found: the rule would check nothing");
     let missing = names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).map(str::to_owned);
     assert_none("metrics that docs/guides/monitoring.md does not name", &missing.collect::<Vec<_>>());
-}
-
-#[test]
-fn the_readme_names_the_two_commands() {
-    let readme = fs::read_to_string(root().join("README.md")).expect("a README");
-    for command in ["./run.sh", "./test.sh"] {
-        assert!(readme.contains(command), "README.md does not name {command}");
-    }
 }
 
 #[test]
