@@ -85,11 +85,11 @@ def repeated(attempt: Callable[[], object], pause: float) -> Iterator[None]:
         thread.join()
 
 
-def random_call(client: Client, chance: random.Random, is_3_4: bool) -> Callable[[], object]:
+def random_call(client: Client, chance: random.Random, is_3_4: bool, administers: bool) -> Callable[[], object]:
     """Returns a function that makes one call of any kind that etcd writes to its log. etcd refuses many of them.
 
     After a restart, etcd 3.4 may carry out a put that it had refused for a missing lease or an alarm, which changes all later
-    revisions. So it gets no such puts."""
+    revisions. So it gets no such puts. Only a client that `administers` revokes leases, and changes users and roles."""
     call = client.call
 
     def key() -> str:
@@ -129,10 +129,12 @@ def random_call(client: Client, chance: random.Random, is_3_4: bool) -> Callable
     ]
     of_root: list[Callable[[], object]] = [
         *[lambda: call("kv/txn", **txn(1))] * 5,
-        lambda: call("lease/revoke", ID=chance.randint(1, 3)),
         # Older versions of etcd lose a delete at the compact revision.
         lambda: chance.random() < 0.2 and call("kv/compaction", revision=call("kv/put", key=key())["header"]["revision"]),
         raise_alarm,
+    ]
+    of_root += administers * [
+        lambda: call("lease/revoke", ID=chance.randint(1, 3)),
         use_new_lease,
         lambda: call("auth/user/add", name=name(), password=chance.choice(PASSWORDS)),
         lambda: call("auth/user/changepw", name=name(), password=chance.choice(PASSWORDS)),

@@ -214,9 +214,11 @@ class Cluster(abc.ABC):
             call()
 
         with contextlib.ExitStack() as stack:
-            for user in ("root", "root", "guest") if targets else ():
+            # Versions before 3.6 disagree on a revoke that a change of the users overtakes, so a take-over refuses it.
+            may_race = self.version >= "3.6" or "users" not in self.variants
+            for user, administers in (("root", True), ("root", may_race), ("guest", False)) if targets else ():
                 client = self.client(self.random.choice(targets), user, timeout=2)
-                one_call = random_call(client, random.Random(self.random.random()), "etcd 3.4" in self.variants)
+                one_call = random_call(client, random.Random(self.random.random()), "etcd 3.4" in self.variants, administers)
                 stack.enter_context(repeated(functools.partial(counted, one_call), 0.002))
             # A slow machine gets about as many calls as a fast one. But etcd may have no quorum.
             has_enough.wait(3 if len(targets) >= self.majority else 0.2)

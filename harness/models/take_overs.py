@@ -39,13 +39,16 @@ class Round(Cluster):
     def __init__(self, has_mishaps: bool, program: str, root: str, seed: int) -> None:
         self.mishap: Callable[[Round], None] | None = MISHAPS[seed % len(MISHAPS)] if has_mishaps else None
         size, version = 3 if self.mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
-        if self.mishap is v2_keys:
+        if self.mishap in (v2_keys, outdated_revoke):
             version = VERSIONS[seed // len(MISHAPS) % 2]
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
                    "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version >= "3.6")}
         if self.mishap:
             chances = {self.mishap.__name__: 1}
         flags = ["--enable-v2=true", "--snapshot-count=40"] * (self.mishap is v2_keys)
+        if self.mishap is outdated_revoke:
+            chances |= {"users": 1, "long tail": 1}
+            flags += [f"--auth-token=jwt,sign-method=HS256,priv-key={root}/peer.key"]
         # A leader without followers has to stay in office until it has got a call.
         flags += ["--election-timeout=5000"] * (self.mishap is uncommitted_change)
         super().__init__(program, root, random.Random(seed), version, size, chances, flags)
@@ -324,13 +327,25 @@ def mounted_database(it: Round) -> None:
     it.finish(it.members)
 
 
+def outdated_revoke(it: Round) -> None:
+    """etcd has refused root's revoke, which Daymark and later patch releases would carry out."""
+    client = it.client(it.members[0])
+    client.call("lease/grant", ID=5, TTL=3600)
+    client.call("kv/put", key=encoded("leased"), lease=5)
+    it.client(it.members[0]).call("auth/role/add", name="later")
+    assert client.is_refused("old", "lease/revoke", ID=5)
+    it.kill_all()
+    it.members[0].flags.append("--force-new-cluster")
+    it.assert_refuses(it.members[0], "outdated token")
+
+
 MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories, old_member_after_restore,
-           v2_keys, mounted_database)
+           v2_keys, mounted_database, outdated_revoke)
 
 
 def main() -> None:
     parser = new_parser(__doc__, 12, "twelve pair each size with each version")
-    parser.add_argument("--mishaps", action="store_true", help="play eight fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play nine fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     play_rounds(functools.partial(Round, options.mishaps), options)
 

@@ -45,8 +45,8 @@ pub(super) struct Presence {
     pub sees: BTreeSet<u64>,
     /// Its committed state, once that is known.
     pub sample: Option<Sample>,
-    /// For each voter whose sample it has judged, whether that agrees with its data.
-    pub agrees_with: BTreeMap<u64, bool>,
+    /// The voters whose samples contradict its data.
+    pub differs_from: BTreeSet<u64>,
     /// Whether it cannot become a candidate, because other voters have other data.
     pub is_disputed: bool,
 }

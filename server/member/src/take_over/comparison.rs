@@ -2,7 +2,7 @@
 //! committed state, for which it converts its log if the database is behind. Each one judges the samples of the others,
 //! and one that is about to become a candidate counts the verdicts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,13 @@ use super::agreement::{Presence, Status};
 use super::convert::is_database_behind;
 use super::etcd_peer::EtcdPeer;
 use super::survey::{Dialer, Survey};
-use super::tally::{Standing, Tally};
+use super::tally::{Account, Standing, Tally};
 use crate::bootstrap::start_error::StartError;
 
 /// How long a decision waits for voters that could change it, and may just be changing their program or reading their data.
 const RESTART_GRACE: Duration = Duration::from_secs(10);
+/// The same if a majority agrees, but lacks the latest changes. That is usual under load, so it must not pause writes for long.
+const LATEST_CHANGES_GRACE: Duration = Duration::from_secs(3);
 /// How often the voters that still run etcd are asked. Each question makes them read their whole database.
 const ETCD_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -34,6 +36,7 @@ pub(super) struct Comparison {
     has_log: bool,
     /// The samples that `tally` has the verdicts for.
     judged: BTreeMap<u64, Sample>,
+    accounts: BTreeMap<u64, Account>,
     tally: Tally,
     is_disputed: bool,
     begun: Option<Instant>,
@@ -65,6 +68,7 @@ impl Comparison {
             awaits_log: has_others && is_voter && is_database_behind(data),
             has_log: false,
             judged: BTreeMap::new(),
+            accounts: BTreeMap::new(),
             tally: Tally::default(),
             is_disputed: false,
             begun: None,
@@ -80,10 +84,11 @@ impl Comparison {
         if !self.awaits_log {
             self.judge_voters(data, survey);
         }
+        let differing = self.tally.0.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Differs(_)));
         Presence {
             sees: survey.others.iter().map(|other| other.id).collect(),
             sample: self.own_sample.clone().filter(|_| !self.awaits_log),
-            agrees_with: self.tally.0.iter().map(|(id, verdict)| (*id, *verdict == Verdict::Agrees)).collect(),
+            differs_from: differing.map(|(id, _)| *id).collect(),
             is_disputed: self.is_disputed,
         }
     }
@@ -137,7 +142,7 @@ impl Comparison {
         let is_reading = |other: &&Status| other.presence.as_ref().is_some_and(|it| it.sample.is_none());
         let mut readers = survey.others.iter().filter(|other| voters.contains_key(&other.id)).filter(is_reading);
         let is_anybody_reading = readers.any(|other| other.sees(data.log.identity.member_id));
-        if self.tally.standing(voters.len()) != Standing::Confirmed && !is_anybody_reading {
+        if !self.is_database_confirmed(data) && !is_anybody_reading {
             let due = voters.iter().filter_map(|(id, urls)| {
                 let url = urls.iter().find(|url| survey.other_programs.contains(url))?;
                 self.asked_etcd_at.get(id).is_none_or(|at| at.elapsed() >= ETCD_INTERVAL).then_some((*id, url))
@@ -149,17 +154,22 @@ impl Comparison {
             };
             for (id, sample) in join_all(due.map(ask)).await.into_iter().flatten() {
                 self.asked_etcd_at.insert(id, Instant::now());
-                sample.iter().for_each(|sample| self.judge(id, sample));
+                sample.iter().for_each(|sample| self.judge(id, sample, &BTreeSet::new()));
             }
         }
-        let standing = self.tally.without_witnesses_of_both(&survey.others).standing(voters.len());
+        let standing = self.tally.without_witnesses_of_both(&self.accounts).standing(voters.len());
         self.is_disputed = standing == Standing::Disputed;
         let has_heard_all = self.tally.0.len() + 1 == voters.len();
+        // Those that agree may lack the changes that another voter would dispute.
+        let is_open = !has_heard_all && !self.is_database_confirmed(data);
+        let grace = if is_anybody_reading { RESTART_GRACE } else { LATEST_CHANGES_GRACE };
         let comparing = || Finding::Pending("comparing the data with the other members".into());
         match (standing, self.tally.differences(data)) {
-            // Those that agree may be behind, and lack the changes that the last voter disputes.
-            (Standing::Confirmed, _) if is_anybody_reading && begun.elapsed() < RESTART_GRACE => comparing(),
+            (Standing::Confirmed, _) if is_open && begun.elapsed() < grace => comparing(),
             (Standing::Confirmed, differences) => {
+                if is_open {
+                    tracing::warn!("the latest changes could not be compared, because no other running voter has them");
+                }
                 differences
                     .iter()
                     .for_each(|it| tracing::warn!("the majority's data will replace the differing data of {it}"));
@@ -177,18 +187,25 @@ impl Comparison {
         }
     }
 
+    /// Whether a majority has confirmed all of the database. What the log adds to it has checksums.
+    fn is_database_confirmed(&self, data: &EtcdData) -> bool {
+        let has_all = |id| self.accounts[&id].revision >= data.database.revision.cast_signed();
+        self.tally.counting(has_all).standing(data.members.voters().len()) == Standing::Confirmed
+    }
+
     fn judge_voters(&mut self, data: &EtcdData, survey: &Survey) {
         let voters = data.members.voters();
         for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
             match &other.presence {
-                Some(presence) => presence.sample.iter().for_each(|sample| self.judge(other.id, sample)),
+                Some(it) => it.sample.iter().for_each(|sample| self.judge(other.id, sample, &it.differs_from)),
                 // 0.5.0 gives no sample.
                 None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
             }
         }
     }
 
-    fn judge(&mut self, id: u64, sample: &Sample) {
+    fn judge(&mut self, id: u64, sample: &Sample, differs_from: &BTreeSet<u64>) {
+        self.accounts.insert(id, Account { revision: sample.revision, differs_from: differs_from.clone() });
         if let Some(Ok(history)) = &self.history
             && self.judged.insert(id, sample.clone()).as_ref() != Some(sample)
         {

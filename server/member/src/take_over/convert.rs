@@ -66,8 +66,8 @@ pub(super) fn convert(
     let mut state = ReplicatedState::open(&keyspace)?;
     state.set_wants_events(true);
     state.begin_entry(id);
-    let has_same_rules = data.database.minor_version == MINOR_VERSION_MAX;
-    let mut replay = Replay { state, writer, config, runtime, has_same_rules, remaining_secs: BTreeMap::new() };
+    let minor_version = data.database.minor_version;
+    let mut replay = Replay { state, writer, config, runtime, minor_version, remaining_secs: BTreeMap::new() };
     let mut changes = Vec::new();
     for entry in data.log.after(data.database.applied.index) {
         if !entry.is_membership_change {
@@ -139,8 +139,8 @@ struct Replay<'a> {
     writer: Writer,
     config: &'a Config,
     runtime: &'a Runtime,
-    /// Whether this etcd authorizes transactions exactly as Daymark does.
-    has_same_rules: bool,
+    /// That of etcd. Only the newest one authorizes requests exactly as Daymark does.
+    minor_version: u32,
     /// The last checkpoint of each lease.
     remaining_secs: BTreeMap<i64, i64>,
 }
@@ -156,7 +156,7 @@ impl Replay<'_> {
             }
             Request::Command(caller, command) => (caller, *command),
         };
-        let mut may_be_permitted = false;
+        let (mut may_be_permitted, mut may_be_denied) = (false, false);
         match &mut command {
             // etcd authorizes these before it proposes them.
             Command::Compact(_) | Command::Alarm(_) => caller = None,
@@ -176,14 +176,21 @@ impl Replay<'_> {
                 *hashed_password =
                     table::encode_hash(&hash.map_err(|_| refuse("has a password that cannot be hashed"))?);
             }
-            Command::Txn(txn) if !self.has_same_rules => {
+            // Early patch releases refuse root's outdated token if the lease has keys.
+            Command::LeaseRevoke(_) if self.minor_version < 6 && self.state.auth().is_enabled() => {
+                may_be_denied = caller.as_ref().is_some_and(|it| it.auth_revision < self.state.auth().revision());
+            }
+            Command::Txn(txn) if self.minor_version < MINOR_VERSION_MAX => {
                 may_be_permitted = authorize::command(self.state.auth(), caller.as_ref(), &always_checked(txn)).is_ok();
             }
             _ => {}
         }
-        let may_pass_alarm = may_pass_space_alarm(&command);
+        let (may_pass_alarm, revision) = (may_pass_space_alarm(&command), self.writer.latest_revision());
         match self.state.apply(&mut self.writer, caller.as_ref(), command)? {
             Ok(Reply::LeaseGrant(granted)) => _ = self.remaining_secs.remove(&granted.id),
+            Ok(_) if may_be_denied && self.writer.latest_revision() > revision => {
+                return Err(refuse("revokes a lease with an outdated token, which only some versions of etcd permit"));
+            }
             Err(Error::AnswerTooLarge(_)) => return Err(refuse("has a larger response than Daymark allows")),
             Err(Error::PermissionDenied | Error::UserNameEmpty | Error::OldAuthRevision) if may_be_permitted => {
                 return Err(refuse("is a transaction that only some versions of etcd permit"));

@@ -250,7 +250,7 @@ impl<'a> TakeOver<'a> {
             self.publish(&survey);
             match step {
                 Step::Pledge(_) => {}
-                Step::Wait if self.comparison.awaits_log() && !survey.others.is_empty() => self.convert_for_sample(),
+                Step::Wait if self.comparison.awaits_log() && self.has_majority(&survey) => self.convert_for_sample(),
                 Step::Wait => self.wait(self.reason_to_wait(&survey), &survey),
                 Step::Convert => self.convert()?,
                 Step::Compare => self.compare(&survey),
@@ -280,6 +280,12 @@ impl<'a> TakeOver<'a> {
         }
         let presence = self.comparison.presence(&self.data, survey);
         self.ports.server.bulletin.lock().status = Some(Status { presence: Some(presence), ..self.status.clone() });
+    }
+
+    /// Whether this voter and those that have answered are a majority.
+    fn has_majority(&self, survey: &Survey) -> bool {
+        let voters = &self.status.voters;
+        2 * (1 + survey.others.iter().filter(|other| voters.contains_key(&other.id)).count()) > voters.len()
     }
 
     fn reason_to_wait(&self, survey: &Survey) -> String {

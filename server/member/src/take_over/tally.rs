@@ -1,14 +1,18 @@
 //! Decides from the verdicts about the other voters whether a member's data may become the state of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use daymark_etcd_files::{EtcdData, Verdict};
-
-use super::agreement::Status;
 
 /// The verdict about each voter that was compared with this member, by id.
 #[derive(Default)]
 pub(super) struct Tally(pub BTreeMap<u64, Verdict>);
+
+/// What a voter has last said of its own data. This still holds when it stops answering.
+pub(super) struct Account {
+    pub revision: i64,
+    pub differs_from: BTreeSet<u64>,
+}
 
 /// What the other voters say about this member's data.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -32,14 +36,17 @@ impl Tally {
     }
 
     /// A voter that is behind agrees with both sides of a dispute about later changes, and so decides nothing. It counts
-    /// only once each of the `others` with different data, if it sees that voter, says that it differs from it, too.
-    pub fn without_witnesses_of_both(&self, others: &[Status]) -> Self {
-        let disputing = others.iter().filter(|other| self.0.get(&other.id).and_then(difference).is_some());
-        let may_back_them = |id: &u64| {
-            let mut presences = disputing.clone().filter_map(|other| other.presence.as_ref());
-            presences.any(|it| it.agrees_with.get(id).copied().unwrap_or(it.sees.contains(id)))
-        };
-        let counted = self.0.iter().filter(|(id, verdict)| **verdict != Verdict::Agrees || !may_back_them(id));
+    /// only against voters that are not ahead of it, or that have said that they differ from it, too.
+    pub fn without_witnesses_of_both(&self, accounts: &BTreeMap<u64, Account>) -> Self {
+        let disputing = self.0.iter().filter(|(_, verdict)| difference(verdict).is_some()).map(|(id, _)| &accounts[id]);
+        self.counting(|id| {
+            disputing.clone().all(|other| other.revision <= accounts[&id].revision || other.differs_from.contains(&id))
+        })
+    }
+
+    /// Keeps the agreement only of the voters that `counts` accepts.
+    pub fn counting(&self, counts: impl Fn(u64) -> bool) -> Self {
+        let counted = self.0.iter().filter(|(id, verdict)| **verdict != Verdict::Agrees || counts(**id));
         Self(counted.map(|(id, verdict)| (*id, verdict.clone())).collect())
     }
 
@@ -70,19 +77,17 @@ pub(super) fn label(data: &EtcdData, id: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::agreement::Presence;
     use super::*;
 
     #[test]
-    fn a_voter_that_agrees_with_both_sides_decides_nothing() {
+    fn a_voter_that_may_agree_with_both_sides_decides_nothing() {
         let tally = Tally([(1, Verdict::Agrees), (2, Verdict::Differs(String::new()))].into());
-        for (verdict, expected) in
-            [(Some(false), Standing::Confirmed), (Some(true), Standing::Disputed), (None, Standing::Disputed)]
+        for (revision, differs_from, expected) in
+            [(7, vec![0], Standing::Confirmed), (6, vec![0], Standing::Disputed), (6, vec![0, 1], Standing::Confirmed)]
         {
-            let agrees_with = verdict.map(|agrees| (1, agrees)).into_iter().collect();
-            let presence = Some(Presence { sees: [0, 1].into(), agrees_with, ..Presence::default() });
-            let others = [Status { id: 2, presence, ..Status::default() }];
-            assert_eq!(tally.without_witnesses_of_both(&others).standing(3), expected);
+            let witness = Account { revision, differs_from: BTreeSet::new() };
+            let disputing = Account { revision: 7, differs_from: differs_from.into_iter().collect() };
+            assert_eq!(tally.without_witnesses_of_both(&[(1, witness), (2, disputing)].into()).standing(3), expected);
         }
     }
 

@@ -109,6 +109,28 @@ fn a_damaged_value_is_compared_with_the_logs_of_killed_voters() {
 }
 
 #[test]
+fn a_stale_voter_does_not_confirm_a_damaged_value() {
+    let Some(etcd) = oracle_or_skip("a_stale_voter_does_not_confirm_a_damaged_value") else { return };
+    let mut cluster = Cluster::builder(3).program(&etcd).start();
+    let [stale, intact, damaged] = by_rank(&cluster);
+    cluster.kill(stale);
+    cluster.until(intact, &format!("put key {VALUE}"), |put| put.code == Some(0));
+    for place in [intact, damaged] {
+        eventually("the value is in the database", || !offsets_of_value(&database(&cluster, place)).is_empty());
+    }
+    cluster.kill(damaged);
+    damage_the_value(&cluster, damaged);
+    // The intact member still runs etcd, and is then stopped.
+    for place in [stale, damaged] {
+        spawn_taking_over(&mut cluster, &Program::daymark(), place);
+    }
+    cluster.wait_logged(damaged, &["this member's data differs"]);
+    spawn_taking_over(&mut cluster, &Program::daymark(), intact);
+    cluster.wait_logged(intact, &["this member's data differs"]);
+    assert!((0..3).all(|place| !cluster.data_dir(place).join("proxy").exists()), "etcd is locked out");
+}
+
+#[test]
 fn a_member_on_an_empty_directory_does_not_hold_up_the_others() {
     let Some(mut cluster) = etcd_cluster("a_member_on_an_empty_directory_does_not_hold_up_the_others") else { return };
     (0..3).for_each(|place| cluster.kill(place));
