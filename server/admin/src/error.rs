@@ -292,3 +292,18 @@ pub fn server_error(error: &ClientError) -> Option<ServerError> {
     let (ClientError::Refused { message, .. } | ClientError::Unavailable(message)) = error else { return None };
     ServerError::of_text(message.split(" [tenant=").next().unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_that_a_change_of_the_users_has_outdated_is_retried() {
+        let refused = |error: ServerError| ClientError::Refused {
+            code: (error.code() as i32).into(),
+            message: error.to_string(),
+        };
+        assert!(Error::from(refused(ServerError::OldAuthRevision)).is_retryable());
+        assert!(!Error::from(refused(ServerError::UserNameEmpty)).is_retryable());
+    }
+}
