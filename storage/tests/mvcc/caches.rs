@@ -121,6 +121,34 @@ fn an_index_that_does_not_last_stays_away() {
 }
 
 #[test]
+fn an_index_returns_when_a_few_large_values_have_replaced_many_small_ones() {
+    let caches = Caches::new(1 << 20, true);
+    let mut store = new(&caches);
+    store.put((0..100).map(key), b"");
+    settle(&caches);
+    store.put((0..10_000).map(key), b"");
+    assert_eq!(caches.usage().stores_too_large, 1);
+    store.write(|txn| drop(txn.delete_range(&KeyRange::all()).unwrap()));
+    for _ in 0..4 {
+        store.put((0..100).map(key), &[7; 20_000]);
+        compact(&mut store);
+    }
+    assert_eq!(caches.usage().stores_too_large, 0);
+}
+
+#[test]
+fn compacted_values_leave_the_cache_without_an_index() {
+    let caches = Caches::new(64 << 20, false);
+    let mut store = new(&caches);
+    for _ in 0..10 {
+        store.put((0..10).map(key), &[7; 10_000]);
+    }
+    assert!(caches.usage().value_bytes > 1_000_000);
+    compact(&mut store);
+    assert!(caches.usage().value_bytes < 200_000);
+}
+
+#[test]
 fn a_pin_finds_a_key_whose_deletion_is_compacted() {
     let caches = Caches::new(1 << 20, true);
     let mut store = new(&caches);

@@ -25,6 +25,9 @@ const USES_MIN: usize = 64;
 /// An index is copied once compactions have freed data of this part of its size. That bounds its garbage, the compacted
 /// values in the cache, and the cost of copying for each write.
 const GARBAGE_SHARE: u64 = 5;
+/// With keys of usual lengths, an index takes at most so many times its least size, and so much more for each change.
+const RECORD_BYTES_FACTOR: usize = 4;
+const CHANGE_BYTES_MAX: usize = 320;
 /// A larger value is cached only when it is read. Its copy would delay other writes, and saves little of a read.
 const WRITTEN_BYTES_MAX: usize = 64 << 10;
 /// One read in so many adds its values to a full cache. With all of them, a list that is larger than the cache would evict
@@ -57,6 +60,8 @@ struct IndexFeed {
     data_bytes: u64,
     /// The most data since the last compaction, and between that one and the one before.
     peak_bytes: [u64; 2],
+    /// The number of changes in the same two periods.
+    changes: [usize; 2],
     /// The data that is compacted, but still in the index.
     garbage_bytes: u64,
     /// During a build: the changes that it has yet to take.
@@ -168,6 +173,7 @@ impl StoreCaches {
                 _ => {}
             }
             self.note_use(1);
+            feed.changes[0] += 1;
         }
         (feed.revision, feed.compact_revision) = (position.current_revision, position.compact_revision);
         (feed.data_bytes, feed.peak_bytes[0]) = (data_bytes, data_bytes.max(feed.peak_bytes[0]));
@@ -180,7 +186,7 @@ impl StoreCaches {
     /// Notes a compaction that has freed `data_bytes`.
     pub fn note_compacted(&self, data_bytes: u64) {
         let mut feed = self.feed.lock();
-        feed.peak_bytes = [0, feed.peak_bytes[0]];
+        (feed.peak_bytes, feed.changes) = ([0, feed.peak_bytes[0]], [0, feed.changes[0]]);
         feed.garbage_bytes += data_bytes;
     }
 
@@ -201,6 +207,10 @@ impl StoreCaches {
                 feed.garbage_bytes = 0;
                 // The peak counts, or each compaction would bring back an index that does not last until the next one.
                 let expected = feed.density * feed.peak_bytes[0].max(feed.peak_bytes[1]) as f64;
+                // The density is that of the last failure, and a few large values may have replaced many small ones since.
+                let of_records =
+                    bytes_min * RECORD_BYTES_FACTOR + (feed.changes[0] + feed.changes[1]) * CHANGE_BYTES_MAX;
+                let expected = expected.min(of_records as f64);
                 let margin = 1.0 + f64::from(feed.failures) / 3.0;
                 if expected * margin > self.all.index_bytes_max(0) as f64 || !self.fits(feed, bytes_min) {
                     return None;
