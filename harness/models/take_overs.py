@@ -16,7 +16,9 @@ import contextlib
 import functools
 import json
 import os
+import pathlib
 import random
+import re
 import signal
 import subprocess
 import time
@@ -26,6 +28,7 @@ from collections.abc import Callable, Sequence
 from harness import TOOLS
 from harness.fixtures.gateway import Failed, encoded
 from harness.fixtures.members import run
+from harness.fixtures.waiting import polls
 from harness.models.take_over_clients import DEADLINE_SECS, eventually, repeated
 from harness.models.take_over_cluster import RESTORERS, VERSIONS, Cluster, Member, new_parser, play_rounds
 
@@ -39,14 +42,14 @@ class Round(Cluster):
     def __init__(self, has_mishaps: bool, program: str, root: str, seed: int) -> None:
         self.mishap: Callable[[Round], None] | None = MISHAPS[seed % len(MISHAPS)] if has_mishaps else None
         size, version = 3 if self.mishap else (1, 3, 5)[seed % 3], VERSIONS[seed // 3 % len(VERSIONS)]
-        if self.mishap in (v2_keys, outdated_revoke):
+        if self.mishap in (v2_keys, outdated_revoke, empty_range):
             version = VERSIONS[seed // len(MISHAPS) % 2]
         chances = {"users": 0.4, "TLS": 0.2, "--wal-dir": 0.2, "snapshots": 0.5, "long tail": 0.6, "all killed": 0.4,
                    "behind": 0.5 * (size > 1), "learner": 0.3 * (size > 1), "restored": 0.25 * (version >= "3.6")}
         if self.mishap:
             chances = {self.mishap.__name__: 1}
         flags = ["--enable-v2=true", "--snapshot-count=40"] * (self.mishap is v2_keys)
-        if self.mishap is outdated_revoke:
+        if self.mishap in (outdated_revoke, empty_range):
             chances |= {"users": 1, "long tail": 1}
             flags += [f"--auth-token=jwt,sign-method=HS256,priv-key={root}/peer.key"]
         # A leader without followers has to stay in office until it has got a call.
@@ -339,13 +342,74 @@ def outdated_revoke(it: Round) -> None:
     it.assert_refuses(it.members[0], "outdated token")
 
 
+def empty_range(it: Round) -> None:
+    """etcd has granted a permission that Daymark and later patch releases would refuse."""
+    client = it.client(it.members[0])
+    client.call("auth/role/add", name="odd")
+    client.call("auth/role/grant", name="odd", perm={"key": encoded("z"), "range_end": encoded("a")})
+    it.kill_all()
+    it.members[0].flags.append("--force-new-cluster")
+    it.assert_refuses(it.members[0], "empty key range")
+
+
+def stored(member: Member, value: bytes) -> pathlib.Path:
+    """Waits until etcd's database has `value`, and returns its path."""
+    database = pathlib.Path(member.dir, "member/snap/db")
+
+    def find() -> pathlib.Path:
+        if value not in database.read_bytes():
+            raise Failed(f"{member.name} has not stored {value!r}")
+        return database
+
+    return eventually(find)
+
+
+def skipped_entries(it: Round) -> None:
+    """A stale voter has the same keys as a member that has skipped entries, but must not confirm it."""
+    skipping, intact, stale = it.members
+    stale.stop()
+    skipping.stop()
+    before = stored(skipping, b"first").read_bytes()
+    it.start(skipping, it.etcd)
+    eventually(lambda: it.client(skipping).call("kv/put", key=encoded("skipped")))
+    database = stored(skipping, b"skipped")
+    stored(intact, b"skipped")
+    skipping.kill()
+    index = re.compile(rb"consistent_index\0{6}..", re.DOTALL)
+    latest = max(index.findall(database.read_bytes()))
+    database.write_bytes(index.sub(lambda _: latest, before))
+    it.start(stale, it.daymark)
+    it.start(skipping, it.daymark)
+    for _ in polls(DEADLINE_SECS):
+        assert not skipping.locks_etcd_out(), "its data was chosen"
+        if "data differs" in skipping.said():
+            return
+    raise AssertionError("it reports no difference")
+
+
+def damaged_member_goes_last(it: Round) -> None:
+    """Two members that are switched one after the other outvote one that still runs etcd."""
+    first, second, damaged = it.members
+    eventually(lambda: it.client(first).call("kv/put", key=encoded("old"), value=encoded("intact value")))
+    database = stored(damaged, b"intact value")
+    stored(first, b"intact value")
+    damaged.stop()
+    database.write_bytes(database.read_bytes().replace(b"intact value", b"broken value"))
+    it.start(damaged, it.etcd)
+    it.start(first, it.daymark)
+    eventually(lambda: it.client(damaged).call("kv/put", key=encoded("later")))
+    stored(second, b"later")
+    it.finish([first, second], [damaged])
+    assert it.client(damaged).call("kv/range", key=encoded("old"))["kvs"][0]["value"] == encoded("intact value")
+
+
 MISHAPS = (uncommitted_change, empty_member_and_old_copy, lost_majority, forgotten_member, wrong_directories, old_member_after_restore,
-           v2_keys, mounted_database, outdated_revoke)
+           v2_keys, mounted_database, outdated_revoke, empty_range, skipped_entries, damaged_member_goes_last)
 
 
 def main() -> None:
     parser = new_parser(__doc__, 12, "twelve pair each size with each version")
-    parser.add_argument("--mishaps", action="store_true", help="play nine fixed scenarios in turn, which must be refused in part")
+    parser.add_argument("--mishaps", action="store_true", help="play twelve fixed scenarios in turn, which must be refused in part")
     options = parser.parse_args()
     play_rounds(functools.partial(Round, options.mishaps), options)
 

@@ -147,14 +147,11 @@ impl Comparison {
                 let url = urls.iter().find(|url| survey.other_programs.contains(url))?;
                 self.asked_etcd_at.get(id).is_none_or(|at| at.elapsed() >= ETCD_INTERVAL).then_some((*id, url))
             });
-            let ask = async |(id, url): (u64, &String)| {
-                let etcd = EtcdPeer { dialer, url };
-                etcd.listing().await.ok().filter(|listing| listing.cluster_id == data.log.identity.cluster_id)?;
-                Some((id, etcd.sample(None, data.database.file.reader.byte_len()).await))
-            };
-            for (id, sample) in join_all(due.map(ask)).await.into_iter().flatten() {
+            let ask =
+                async |(id, url): (u64, &String)| Some((id, self.ask_etcd(data, EtcdPeer { dialer, url }).await?));
+            for (id, answer) in join_all(due.map(ask)).await.into_iter().flatten() {
                 self.asked_etcd_at.insert(id, Instant::now());
-                sample.iter().for_each(|sample| self.judge(id, sample, &BTreeSet::new()));
+                answer.iter().for_each(|(sample, differs_from)| self.judge(id, sample, differs_from));
             }
         }
         let standing = self.tally.without_witnesses_of_both(&self.accounts).standing(voters.len());
@@ -168,7 +165,9 @@ impl Comparison {
             (Standing::Confirmed, _) if is_open && begun.elapsed() < grace => comparing(),
             (Standing::Confirmed, differences) => {
                 if is_open {
-                    tracing::warn!("the latest changes could not be compared, because no other running voter has them");
+                    tracing::warn!(
+                        "the latest changes could not be compared, because the voters that may have them have not answered"
+                    );
                 }
                 differences
                     .iter()
@@ -187,9 +186,32 @@ impl Comparison {
         }
     }
 
+    /// Returns `None` unless `etcd` belongs to this cluster, and `Some(None)` if it gives no sample. etcd judges no samples,
+    /// so if it disputes this member's data, it is also compared at the revisions of the voters that agree.
+    async fn ask_etcd(&self, data: &EtcdData, etcd: EtcdPeer<'_>) -> Option<Option<(Sample, BTreeSet<u64>)>> {
+        etcd.listing().await.ok().filter(|listing| listing.cluster_id == data.log.identity.cluster_id)?;
+        let (history, bytes) = (self.history.as_ref()?.as_ref().ok()?, data.database.file.reader.byte_len());
+        let Ok(sample) = etcd.sample(None, bytes).await else { return Some(None) };
+        let differs = |sample: &Sample| matches!(history.judge(sample), Verdict::Differs(_));
+        let mut differs_from = BTreeSet::new();
+        if differs(&sample) {
+            for (id, _) in self.tally.0.iter().filter(|(_, verdict)| **verdict == Verdict::Agrees) {
+                if etcd.sample(Some(self.accounts[id].revision), bytes).await.is_ok_and(|earlier| differs(&earlier)) {
+                    differs_from.insert(*id);
+                }
+            }
+        }
+        Some(Some((sample, differs_from)))
+    }
+
     /// Whether a majority has confirmed all of the database. What the log adds to it has checksums.
     fn is_database_confirmed(&self, data: &EtcdData) -> bool {
-        let has_all = |id| self.accounts[&id].revision >= data.database.revision.cast_signed();
+        let has_all = |id| {
+            // A database that has skipped entries has a revision that is too low.
+            let is_behind =
+                self.judged.get(&id).and_then(|it| it.index).is_some_and(|it| it < data.database.applied.index);
+            !is_behind && self.accounts[&id].revision >= data.database.revision.cast_signed()
+        };
         self.tally.counting(has_all).standing(data.members.voters().len()) == Standing::Confirmed
     }
 

@@ -185,6 +185,8 @@ impl Replay<'_> {
             }
             _ => {}
         }
+        let may_take_any_range =
+            self.minor_version < 6 && matches!(command, Command::Auth(AuthCommand::RoleGrantPermission(_)));
         let (may_pass_alarm, revision) = (may_pass_space_alarm(&command), self.writer.latest_revision());
         match self.state.apply(&mut self.writer, caller.as_ref(), command)? {
             Ok(Reply::LeaseGrant(granted)) => _ = self.remaining_secs.remove(&granted.id),
@@ -194,6 +196,9 @@ impl Replay<'_> {
             Err(Error::AnswerTooLarge(_)) => return Err(refuse("has a larger response than Daymark allows")),
             Err(Error::PermissionDenied | Error::UserNameEmpty | Error::OldAuthRevision) if may_be_permitted => {
                 return Err(refuse("is a transaction that only some versions of etcd permit"));
+            }
+            Err(Error::InvalidAuthManagement) if may_take_any_range => {
+                return Err(refuse("grants an empty key range, which only some versions of etcd permit"));
             }
             Err(Error::NoSpace) if may_pass_alarm => {
                 return Err(refuse("is a transaction that only some versions of etcd permit during a NOSPACE alarm"));

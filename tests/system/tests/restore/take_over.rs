@@ -95,7 +95,7 @@ fn a_damaged_value_is_compared_with_the_logs_of_killed_voters() {
     }
     (0..3).for_each(|place| _ = cluster.until(place, "get later", |get| get.code == Some(0)));
     // Only a hash writes the database.
-    cluster.ask(damaged, "endpoint hashkv").expect(0, &[]);
+    cluster.hash_kv(damaged, 0);
     (0..3).for_each(|place| cluster.kill(place));
     let has_value = [first, second, damaged].map(|place| !offsets_of_value(&database(&cluster, place)).is_empty());
     assert_eq!(has_value, [false, false, true]);
