@@ -94,8 +94,8 @@ fn a_damaged_value_is_compared_with_the_logs_of_killed_voters() {
         (0..3).for_each(|place| _ = cluster.until(place, put, |put| put.code == Some(0)));
     }
     (0..3).for_each(|place| _ = cluster.until(place, "get later", |get| get.code == Some(0)));
-    // Only a hash writes the database.
-    cluster.hash_kv(damaged, 0);
+    // A snapshot makes etcd write its database.
+    cluster.ask(damaged, &format!("snapshot save {}", cluster.home().join("saved.db").display())).expect(0, &[]);
     (0..3).for_each(|place| cluster.kill(place));
     let has_value = [first, second, damaged].map(|place| !offsets_of_value(&database(&cluster, place)).is_empty());
     assert_eq!(has_value, [false, false, true]);
