@@ -7,7 +7,12 @@
 
 #![allow(rustdoc::invalid_html_tags, clippy::doc_markdown)]
 
+mod method;
 mod secret;
+
+// For the other crates of Daymark; it may change in any release.
+#[doc(hidden)]
+pub use method::Method;
 
 /// etcd's services and their messages.
 pub mod etcdserverpb {

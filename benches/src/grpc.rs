@@ -16,13 +16,16 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use daymark_api::etcdserverpb as pb;
+use daymark_api::Method;
 use daymark_client::dial::{Dialer, Stream};
 use daymark_core::error::Error as ServerError;
 use h2::{Reason, RecvStream, SendStream, client};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use percent_encoding::percent_decode;
-use prost::Message;
+use prost::{
+    Message,
+    encoding::{DecodeContext, decode_key, skip_field},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::Mutex,
@@ -48,41 +51,6 @@ const ALLOCATED_BYTES_MAX: usize = 256 << 20;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-
-/// A request message of etcd's API, which determines the gRPC method and the type of the response.
-pub trait Call: Message {
-    /// The HTTP/2 path of the method, such as `/etcdserverpb.KV/Put`.
-    const PATH: &'static str;
-    type Response: Message + Default;
-    /// Whether `response` has etcd's `ResponseHeader`. A response without one counts as a protocol error.
-    fn has_header(response: &Self::Response) -> bool;
-}
-
-macro_rules! calls {
-    ($($request:ident -> $response:ident: $path:literal;)*) => {$(
-        impl Call for pb::$request {
-            const PATH: &'static str = $path;
-            type Response = pb::$response;
-            fn has_header(response: &pb::$response) -> bool {
-                response.header.is_some()
-            }
-        }
-    )*};
-}
-
-calls! {
-    AuthenticateRequest -> AuthenticateResponse: "/etcdserverpb.Auth/Authenticate";
-    CompactionRequest -> CompactionResponse: "/etcdserverpb.KV/Compact";
-    DeleteRangeRequest -> DeleteRangeResponse: "/etcdserverpb.KV/DeleteRange";
-    PutRequest -> PutResponse: "/etcdserverpb.KV/Put";
-    RangeRequest -> RangeResponse: "/etcdserverpb.KV/Range";
-    TxnRequest -> TxnResponse: "/etcdserverpb.KV/Txn";
-    WatchRequest -> WatchResponse: "/etcdserverpb.Watch/Watch";
-    LeaseGrantRequest -> LeaseGrantResponse: "/etcdserverpb.Lease/LeaseGrant";
-    LeaseKeepAliveRequest -> LeaseKeepAliveResponse: "/etcdserverpb.Lease/LeaseKeepAlive";
-    LeaseRevokeRequest -> LeaseRevokeResponse: "/etcdserverpb.Lease/LeaseRevoke";
-    StatusRequest -> StatusResponse: "/etcdserverpb.Maintenance/Status";
-}
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,8 +97,9 @@ impl std::error::Error for CallError {}
 
 impl From<h2::Error> for CallError {
     fn from(error: h2::Error) -> Self {
-        let is_refusal = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
-        if error.is_remote() && is_refusal {
+        // h2 also reports a GOAWAY with an error to the calls that the server may have processed.
+        let refusal = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
+        if error.is_remote() && error.reason() == Some(refusal) {
             return Self::Unprocessed { leaves: error.is_go_away() };
         }
         Self::Broken(error.to_string())
@@ -258,7 +227,7 @@ pub struct Client {
 impl Client {
     /// Makes a unary call, and returns its response. The request is sent again only if the server reports that it has
     /// not processed it.
-    pub async fn call<C: Call>(&mut self, request: &C) -> Result<C::Response, CallError> {
+    pub async fn call<C: Method>(&mut self, request: &C) -> Result<C::Response, CallError> {
         let (begun, timeout) = (Instant::now(), self.timeout);
         let attempts = self.attempts(C::PATH, frame(request));
         let message = match timeout {
@@ -302,7 +271,7 @@ impl Client {
     }
 
     /// Opens a bidirectional stream, and sends `first` as its first request.
-    pub async fn stream<C: Call>(&mut self, first: &C) -> Result<Duplex<C>, CallError> {
+    pub async fn stream<C: Method>(&mut self, first: &C) -> Result<Duplex<C>, CallError> {
         let head = self.head(C::PATH);
         let (upload, messages) = self.start(head, frame(first), false).await?;
         Ok(Duplex { upload, messages, call: PhantomData })
@@ -363,7 +332,7 @@ pub struct Duplex<C> {
     call: PhantomData<C>,
 }
 
-impl<C: Call> Duplex<C> {
+impl<C: Method> Duplex<C> {
     /// Queues a request on the stream, without waiting.
     pub fn send(&mut self, request: &C) -> Result<(), CallError> {
         Ok(self.upload.send_data(frame(request), false)?)
@@ -428,10 +397,20 @@ fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallError> {
     Ok(Some(message))
 }
 
-fn decode<C: Call>(message: Bytes) -> Result<C::Response, CallError> {
+fn decode<C: Method>(message: Bytes) -> Result<C::Response, CallError> {
+    let has_header = has_header(&message);
     let response = C::Response::decode(message).map_err(|_| CallError::Protocol("answer cannot be decoded"))?;
-    // etcd's responses always have a header.
-    if C::has_header(&response) { Ok(response) } else { Err(CallError::Protocol("answer without a header")) }
+    if has_header { Ok(response) } else { Err(CallError::Protocol("answer without a header")) }
+}
+
+/// Each response that a load gets has etcd's `ResponseHeader`, as field 1.
+fn has_header(mut message: &[u8]) -> bool {
+    while let Ok((number, kind)) = decode_key(&mut message) {
+        if number == 1 || skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {
+            return number == 1;
+        }
+    }
+    false
 }
 
 fn check_status(headers: &HeaderMap) -> Result<(), CallError> {
@@ -467,6 +446,23 @@ mod tests {
         assert_eq!(messages, ["", "a", "longer than a prefix"]);
         assert!(buffer.is_empty());
         assert!(take_message(&mut BytesMut::from(&[1, 0, 0, 0, 0][..])).is_err(), "compressed");
+    }
+
+    #[tokio::test]
+    async fn a_write_is_not_repeated_after_the_server_has_failed() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let dialer = Dialer::new(&listener.local_addr().expect("bound").to_string(), None).expect("an endpoint");
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let mut server = h2::server::handshake(socket).await.expect("HTTP/2");
+                let _call = server.accept().await;
+                server.abrupt_shutdown(Reason::INTERNAL_ERROR);
+                let _ = poll_fn(|cx| server.poll_closed(cx)).await;
+            }
+        });
+        let connection = Connection::open(&Address { dialer, headers: HeaderMap::new() }).await.expect("it listens");
+        let outcome = connection.client(None).await.call(&daymark_api::etcdserverpb::PutRequest::default()).await;
+        assert!(matches!(outcome, Err(CallError::Broken(_))), "{outcome:?}");
     }
 
     #[test]

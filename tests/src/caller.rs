@@ -3,113 +3,19 @@
 
 use std::{marker::PhantomData, sync::Arc};
 
-use bytes::{Buf, Bytes, BytesMut};
-use daymark_api::{daymark::v1, etcdserverpb as pb, mvccpb::KeyValue, v3lockpb};
+use bytes::Bytes;
+use daymark_api::{Method, daymark::v1, etcdserverpb as pb, mvccpb::KeyValue};
 use daymark_client::{config::Tls, dial::Dialer};
-use h2::{RecvStream, SendStream};
-use http::{HeaderMap, Request};
+use http::HeaderMap;
 use prost::Message;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
-    connection::{Connection, status},
+    connection::{Connection, Exchange, status},
     pki::Authority,
     wait::WAIT_MAX,
     wire::frame,
 };
-
-/// A request message, which names its method.
-pub trait Method: Message {
-    /// `/package.Service/Method`.
-    const PATH: &'static str;
-    /// The response, or one message of the stream of responses.
-    type Response: Message + Default;
-}
-
-macro_rules! methods {
-    ($($service:literal { $($method:literal $request:ty => $response:ty;)* })*) => {
-        $($(impl Method for $request {
-            const PATH: &'static str = concat!("/", $service, "/", $method);
-            type Response = $response;
-        })*)*
-    };
-}
-
-methods! {
-    "etcdserverpb.KV" {
-        "Range" pb::RangeRequest => pb::RangeResponse;
-        "Put" pb::PutRequest => pb::PutResponse;
-        "DeleteRange" pb::DeleteRangeRequest => pb::DeleteRangeResponse;
-        "Txn" pb::TxnRequest => pb::TxnResponse;
-        "Compact" pb::CompactionRequest => pb::CompactionResponse;
-    }
-    "etcdserverpb.Watch" {
-        "Watch" pb::WatchRequest => pb::WatchResponse;
-    }
-    "etcdserverpb.Lease" {
-        "LeaseGrant" pb::LeaseGrantRequest => pb::LeaseGrantResponse;
-        "LeaseRevoke" pb::LeaseRevokeRequest => pb::LeaseRevokeResponse;
-        "LeaseKeepAlive" pb::LeaseKeepAliveRequest => pb::LeaseKeepAliveResponse;
-        "LeaseTimeToLive" pb::LeaseTimeToLiveRequest => pb::LeaseTimeToLiveResponse;
-        "LeaseLeases" pb::LeaseLeasesRequest => pb::LeaseLeasesResponse;
-    }
-    "etcdserverpb.Cluster" {
-        "MemberAdd" pb::MemberAddRequest => pb::MemberAddResponse;
-        "MemberRemove" pb::MemberRemoveRequest => pb::MemberRemoveResponse;
-        "MemberUpdate" pb::MemberUpdateRequest => pb::MemberUpdateResponse;
-        "MemberPromote" pb::MemberPromoteRequest => pb::MemberPromoteResponse;
-        "MemberList" pb::MemberListRequest => pb::MemberListResponse;
-    }
-    "etcdserverpb.Maintenance" {
-        "Alarm" pb::AlarmRequest => pb::AlarmResponse;
-        "Status" pb::StatusRequest => pb::StatusResponse;
-        "Defragment" pb::DefragmentRequest => pb::DefragmentResponse;
-        "Hash" pb::HashRequest => pb::HashResponse;
-        "HashKV" pb::HashKvRequest => pb::HashKvResponse;
-        "Snapshot" pb::SnapshotRequest => pb::SnapshotResponse;
-        "MoveLeader" pb::MoveLeaderRequest => pb::MoveLeaderResponse;
-        "Downgrade" pb::DowngradeRequest => pb::DowngradeResponse;
-    }
-    "etcdserverpb.Auth" {
-        "AuthEnable" pb::AuthEnableRequest => pb::AuthEnableResponse;
-        "AuthDisable" pb::AuthDisableRequest => pb::AuthDisableResponse;
-        "AuthStatus" pb::AuthStatusRequest => pb::AuthStatusResponse;
-        "Authenticate" pb::AuthenticateRequest => pb::AuthenticateResponse;
-        "UserAdd" pb::AuthUserAddRequest => pb::AuthUserAddResponse;
-        "UserGet" pb::AuthUserGetRequest => pb::AuthUserGetResponse;
-        "UserList" pb::AuthUserListRequest => pb::AuthUserListResponse;
-        "UserDelete" pb::AuthUserDeleteRequest => pb::AuthUserDeleteResponse;
-        "UserGrantRole" pb::AuthUserGrantRoleRequest => pb::AuthUserGrantRoleResponse;
-        "RoleAdd" pb::AuthRoleAddRequest => pb::AuthRoleAddResponse;
-        "RoleDelete" pb::AuthRoleDeleteRequest => pb::AuthRoleDeleteResponse;
-        "RoleGrantPermission" pb::AuthRoleGrantPermissionRequest => pb::AuthRoleGrantPermissionResponse;
-    }
-    "v3lockpb.Lock" {
-        "Lock" v3lockpb::LockRequest => v3lockpb::LockResponse;
-        "Unlock" v3lockpb::UnlockRequest => v3lockpb::UnlockResponse;
-    }
-    "daymark.v1.Bookmarks" {
-        "Create" v1::CreateRequest => v1::CreateResponse;
-        "Advance" v1::AdvanceRequest => v1::AdvanceResponse;
-        "List" v1::ListRequest => v1::ListResponse;
-        "Delete" v1::DeleteRequest => v1::DeleteResponse;
-        "Watch" v1::WatchRequest => pb::WatchResponse;
-    }
-    "daymark.v1.Replicas" {
-        "Add" v1::AddReplicaRequest => v1::ReplicasResponse;
-        "Demote" v1::DemoteRequest => v1::ReplicasResponse;
-        "List" v1::ListReplicasRequest => v1::ReplicasResponse;
-    }
-    "daymark.v1.Tenants" {
-        "Create" v1::CreateTenantRequest => v1::TenantResponse;
-        "Update" v1::UpdateTenantRequest => v1::TenantResponse;
-        "Delete" v1::DeleteTenantRequest => v1::TenantResponse;
-        "List" v1::ListTenantsRequest => v1::ListTenantsResponse;
-        "Branch" v1::BranchTenantRequest => v1::TenantResponse;
-        "Fill" v1::FillTenantRequest => v1::TenantResponse;
-        "Fence" v1::FenceRequest => v1::TenantResponse;
-    }
-}
 
 /// How a call has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -220,33 +126,12 @@ impl Caller {
 
     /// Starts any call with an encoded message.
     pub async fn send<R>(&self, path: &str, message: &[u8], is_last: bool) -> Result<Stream<R>, Refusal> {
-        let mut request = Request::post(format!("http://{}{path}", self.host));
-        request = request.header("content-type", "application/grpc").header("te", "trailers");
-        for (name, value) in
-            [("daymark-tenant", &self.tenant), ("token", &self.token), ("daymark-for", &self.forwarded)]
-        {
-            if let Some(value) = value {
-                request = request.header(name, value);
-            }
-        }
-        let mut sender = self.connection.sender.clone().ready().await.map_err(Refusal::broken)?;
-        let request = request.body(()).expect("valid headers");
-        let (response, mut requests) = sender.send_request(request, false).map_err(Refusal::broken)?;
-        // The server may have refused already, and may say so by a reset.
-        let _ = requests.send_data(frame(0, message), is_last);
-        let response = timeout(WAIT_MAX, response).await.map_err(Refusal::broken)?.map_err(Refusal::broken)?;
-        let has_ended = status(response.headers()).is_some();
-        if has_ended {
-            Refusal::check(response.headers())?;
-        }
-        Ok(Stream {
-            requests,
-            body: response.into_body(),
-            buffer: BytesMut::new(),
-            has_ended,
-            response: PhantomData,
-            _connection: self.connection.clone(),
-        })
+        let headers = [("daymark-tenant", &self.tenant), ("token", &self.token), ("daymark-for", &self.forwarded)];
+        let headers: Vec<_> = headers.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?))).collect();
+        let started = self.connection.start(&self.host, path, &headers, frame(0, message), is_last);
+        let exchange = timeout(WAIT_MAX, started).await.map_err(Refusal::broken)?.map_err(Refusal::broken)?;
+        exchange.trailers.as_ref().map_or(Ok(()), Refusal::check)?;
+        Ok(Stream { exchange, response: PhantomData, _connection: self.connection.clone() })
     }
 
     /// Creates a tenant, whether authentication is enabled or not.
@@ -298,10 +183,7 @@ impl Caller {
 
 /// The responses of a call. Dropping this cancels the call.
 pub struct Stream<R> {
-    requests: SendStream<Bytes>,
-    body: RecvStream,
-    buffer: BytesMut,
-    has_ended: bool,
+    exchange: Exchange,
     response: PhantomData<R>,
     _connection: Arc<Connection>,
 }
@@ -310,28 +192,15 @@ impl<R: Message + Default> Stream<R> {
     /// Sends another request.
     pub fn send(&mut self, request: &impl Message) {
         // If the stream has ended, `next` says why.
-        let _ = self.requests.send_data(frame(0, &request.encode_to_vec()), false);
+        let _ = self.exchange.requests.send_data(frame(0, &request.encode_to_vec()), false);
     }
 
     /// The next response, still encoded. `None` if the call has ended with OK.
     pub async fn next_bytes(&mut self) -> Result<Option<Bytes>, Refusal> {
-        loop {
-            let length = self.buffer.get(1..5).map(|mut length| 5 + length.get_u32() as usize);
-            if let Some(length) = length.filter(|length| *length <= self.buffer.len()) {
-                return Ok(Some(self.buffer.split_to(length).split_off(5).freeze()));
-            }
-            if self.has_ended {
-                return Ok(None);
-            }
-            if let Some(data) = timeout(WAIT_MAX, self.body.data()).await.map_err(Refusal::broken)? {
-                let data = data.map_err(Refusal::broken)?;
-                let _ = self.body.flow_control().release_capacity(data.len());
-                self.buffer.extend_from_slice(&data);
-            } else {
-                self.has_ended = true;
-                Refusal::check(&self.body.trailers().await.map_err(Refusal::broken)?.unwrap_or_default())?;
-            }
-        }
+        let message =
+            timeout(WAIT_MAX, self.exchange.next()).await.map_err(Refusal::broken)?.map_err(Refusal::broken)?;
+        self.exchange.trailers.as_ref().map_or(Ok(()), Refusal::check)?;
+        Ok(message)
     }
 
     /// The next response. `None` if the call has ended with OK.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use h2::{RecvStream, client::SendRequest};
+use h2::{RecvStream, SendStream, client::SendRequest};
 use http::{HeaderMap, HeaderValue, Request};
 use percent_encoding::percent_decode;
 use tokio::{
@@ -32,11 +32,14 @@ pub enum Shape {
 /// What came back: a message, or gRPC's code and text.
 pub type Answer = Result<Bytes, (u16, String)>;
 
+/// Why a call has got no gRPC status.
+pub(crate) type Broken = Box<dyn std::error::Error + Send + Sync>;
+
 /// A connection to one server.
 pub struct Connection {
     /// How long an answer may take.
     pub patience: Duration,
-    pub(crate) sender: SendRequest<Bytes>,
+    sender: SendRequest<Bytes>,
     driver: JoinHandle<()>,
 }
 
@@ -69,67 +72,82 @@ impl Connection {
 
     /// Calls a method with one message. `headers` are those beside gRPC's own.
     pub async fn ask(&self, path: &str, shape: Shape, headers: &[(&'static str, Bytes)], message: &[u8]) -> Answer {
-        match timeout(self.patience, self.exchange(path, shape, headers, message)).await {
+        let answer = async {
+            let mut exchange = self.start("localhost", path, headers, frame(0, message), shape != Shape::Bidi).await?;
+            let message = exchange.next().await?;
+            if let Some(message) = message.clone().filter(|_| shape != Shape::Unary) {
+                return Ok(Ok(message));
+            }
+            Ok::<_, Broken>(match exchange.end().await? {
+                Some((0, _)) => Ok(message.unwrap_or_default()),
+                other => Err(other.unwrap_or((0, "no status".to_owned()))),
+            })
+        };
+        match timeout(self.patience, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(broken)) => Err((0, format!("broken: {broken}"))),
             Err(_) => Err((0, format!("no answer within {:?}", self.patience))),
         }
     }
 
-    async fn exchange(
+    /// Sends the head of a call and `body`, and waits for the head of the response. `headers` may replace gRPC's own.
+    pub(crate) async fn start(
         &self,
+        host: &str,
         path: &str,
-        shape: Shape,
-        headers: &[(&'static str, Bytes)],
-        message: &[u8],
-    ) -> Result<Answer, Box<dyn std::error::Error + Send + Sync>> {
-        let mut request = Request::post(format!("http://localhost{path}")).body(())?;
+        headers: &[(&'static str, impl AsRef<[u8]>)],
+        body: Bytes,
+        is_last: bool,
+    ) -> Result<Exchange, Broken> {
+        let mut request = Request::post(format!("http://{host}{path}")).body(())?;
         let fields = request.headers_mut();
         fields.insert("content-type", HeaderValue::from_static("application/grpc"));
         fields.insert("te", HeaderValue::from_static("trailers"));
         for (name, value) in headers {
-            fields.insert(*name, HeaderValue::from_bytes(value)?);
+            fields.insert(*name, HeaderValue::from_bytes(value.as_ref())?);
         }
-        let (answer, mut body) = self.sender.clone().ready().await?.send_request(request, false)?;
+        let (response, mut requests) = self.sender.clone().ready().await?.send_request(request, false)?;
         // The server may have refused already, and may say so by a reset.
-        let _ = body.send_data(frame(0, message), shape != Shape::Bidi);
-        let answer = answer.await?;
-        match status(answer.headers()) {
-            Some((0, _)) => return Ok(Ok(Bytes::new())),
-            Some(status) => return Ok(Err(status)),
-            None => {}
-        }
-        let (message, trailers) = read(answer.into_body(), shape).await?;
-        Ok(match (message, trailers.as_ref().and_then(status)) {
-            (Some(message), None) if shape != Shape::Unary => Ok(message),
-            (message, Some((0, _))) => Ok(message.unwrap_or_default()),
-            (_, Some(status)) => Err(status),
-            (_, None) => Err((0, "no status".to_owned())),
-        })
+        let _ = requests.send_data(body, is_last);
+        let (head, responses) = response.await?.into_parts();
+        let trailers = Some(head.headers).filter(|headers| headers.contains_key("grpc-status"));
+        Ok(Exchange { requests, http_status: head.status.as_u16(), trailers, responses, buffer: BytesMut::new() })
     }
 }
 
-/// The first message, and the trailers if that is not enough.
-async fn read(mut body: RecvStream, shape: Shape) -> Result<(Option<Bytes>, Option<HeaderMap>), h2::Error> {
-    let mut bytes = BytesMut::new();
-    let mut message = None;
-    while let Some(data) = body.data().await {
-        let data = data?;
-        body.flow_control().release_capacity(data.len())?;
-        if message.is_none() {
-            bytes.extend_from_slice(&data);
-            message = first_message(&mut bytes);
-        }
-        if message.is_some() && shape != Shape::Unary {
-            return Ok((message, None));
-        }
-    }
-    Ok((message, body.trailers().await?))
+/// A call whose response has begun.
+pub(crate) struct Exchange {
+    pub requests: SendStream<Bytes>,
+    pub http_status: u16,
+    /// Set once the call has ended and all its messages are read.
+    pub trailers: Option<HeaderMap>,
+    responses: RecvStream,
+    buffer: BytesMut,
 }
 
-fn first_message(bytes: &mut BytesMut) -> Option<Bytes> {
-    let length = bytes.get(1..5)?.get_u32() as usize;
-    (bytes.len() >= 5 + length).then(|| bytes.split_to(5 + length).split_off(5).freeze())
+impl Exchange {
+    /// The next message, or `None` at the end of the call.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, h2::Error> {
+        while self.trailers.is_none() {
+            let length = self.buffer.get(1..5).map(|mut length| 5 + length.get_u32() as usize);
+            if let Some(length) = length.filter(|length| *length <= self.buffer.len()) {
+                return Ok(Some(self.buffer.split_to(length).split_off(5).freeze()));
+            }
+            if let Some(data) = self.responses.data().await.transpose()? {
+                let _ = self.responses.flow_control().release_capacity(data.len());
+                self.buffer.extend_from_slice(&data);
+            } else {
+                self.trailers = Some(self.responses.trailers().await?.unwrap_or_default());
+            }
+        }
+        Ok(None)
+    }
+
+    /// Skips the remaining messages, and returns gRPC's code and text.
+    pub async fn end(&mut self) -> Result<Option<(u16, String)>, h2::Error> {
+        while self.next().await?.is_some() {}
+        Ok(self.trailers.as_ref().and_then(status))
+    }
 }
 
 pub(crate) fn status(headers: &HeaderMap) -> Option<(u16, String)> {

@@ -1,12 +1,12 @@
 //! gRPC below the generated clients: one call as bytes over a fresh HTTP/2 connection, so that requests can be wrong in
 //! every way that a client library would prevent.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Request};
-use percent_encoding::percent_decode;
 use tokio::{net::TcpStream, runtime::Runtime, time::timeout};
+
+use crate::connection::{Broken, Connection};
 
 const CALL_MAX: Duration = Duration::from_secs(10);
 
@@ -82,53 +82,15 @@ pub struct Outcome {
 /// Makes a call over a connection of its own.
 pub async fn call(endpoint: &str, call: &Call) -> Outcome {
     let attempt = timeout(CALL_MAX, attempt(endpoint, call)).await;
-    match attempt.unwrap_or_else(|_| Err(io::Error::other("no answer in time"))) {
+    match attempt.unwrap_or_else(|_| Err("no answer in time".into())) {
         Ok(outcome) => outcome,
         Err(error) => Outcome { http: 0, code: None, message: error.to_string() },
     }
 }
 
-async fn attempt(endpoint: &str, call: &Call) -> io::Result<Outcome> {
-    let stream = TcpStream::connect(endpoint).await?;
-    let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
-    let driver = tokio::spawn(connection);
-    let outcome = exchange(sender, endpoint, call).await;
-    driver.abort();
-    outcome.map_err(io::Error::other)
-}
-
-async fn exchange(
-    sender: h2::client::SendRequest<Bytes>,
-    endpoint: &str,
-    call: &Call,
-) -> Result<Outcome, Box<dyn std::error::Error + Send + Sync>> {
-    let mut request = Request::post(format!("http://{endpoint}{}", call.path)).body(())?;
-    let headers = request.headers_mut();
-    headers.insert("content-type", HeaderValue::from_static("application/grpc"));
-    headers.insert("te", HeaderValue::from_static("trailers"));
-    for (name, value) in &call.headers {
-        headers.insert(*name, HeaderValue::from_bytes(value)?);
-    }
-    let mut sender = sender.ready().await?;
-    let (answer, mut body) = sender.send_request(request, false)?;
-    // The server may have refused already, and may say so by a reset.
-    let _ = body.send_data(call.body.clone(), true);
-    let answer = answer.await?;
-    let http = answer.status().as_u16();
-    if let Some(outcome) = status(http, answer.headers()) {
-        return Ok(outcome);
-    }
-    let mut body = answer.into_body();
-    while let Some(data) = body.data().await {
-        let length = data?.len();
-        let _ = body.flow_control().release_capacity(length);
-    }
-    let trailers = body.trailers().await?.unwrap_or_default();
-    Ok(status(http, &trailers).unwrap_or(Outcome { http, code: None, message: String::new() }))
-}
-
-fn status(http: u16, headers: &HeaderMap) -> Option<Outcome> {
-    let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok();
-    let message = headers.get("grpc-message").map_or(&b""[..], HeaderValue::as_bytes);
-    Some(Outcome { http, code, message: percent_decode(message).decode_utf8_lossy().into_owned() })
+async fn attempt(endpoint: &str, call: &Call) -> Result<Outcome, Broken> {
+    let connection = Connection::try_over(TcpStream::connect(endpoint).await?).await?;
+    let mut exchange = connection.start(endpoint, &call.path, &call.headers, call.body.clone(), true).await?;
+    let (code, message) = exchange.end().await?.unzip();
+    Ok(Outcome { http: exchange.http_status, code, message: message.unwrap_or_default() })
 }

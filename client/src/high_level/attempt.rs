@@ -7,7 +7,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use daymark_api::{
+    Method,
+    etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
+};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
@@ -19,7 +22,6 @@ use crate::low_level::{
     config::REQUEST_TIMEOUT,
     error::ClientError,
     member::{Channel, Member},
-    methods::Method,
     refusal::Refusal,
     retry,
     unary::{self, EncodedCall},

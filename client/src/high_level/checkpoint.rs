@@ -13,6 +13,7 @@ use std::{
 };
 
 use daymark_api::{
+    Method,
     daymark::v1::{AdvanceRequest, CreateRequest, DeleteRequest, ListRequest},
     etcdserverpb::LeaseGrantRequest,
     mvccpb::{self, KeyValue, event::EventType},
@@ -35,7 +36,6 @@ use crate::low_level::{
     bookmark::{Bookmark, Bookmarks, Lag, State, must_list_again},
     key_range::KeyRange,
     lease::Lease,
-    methods::Method,
     watch::Update,
 };
 

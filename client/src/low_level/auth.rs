@@ -2,6 +2,7 @@
 //! `Client::auth` returns it. To log in as a user, see `Config::with_user` instead.
 
 use daymark_api::{
+    Method,
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{
         AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
@@ -12,7 +13,7 @@ use daymark_api::{
     },
 };
 
-use super::{channel::Pool, error::Result, key_range::KeyRange, methods::Method, unary};
+use super::{channel::Pool, error::Result, key_range::KeyRange, unary};
 
 /// What a permission allows.
 ///

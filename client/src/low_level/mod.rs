@@ -20,7 +20,6 @@ pub mod lock;
 pub(crate) mod login;
 pub mod maintenance;
 pub(crate) mod member;
-pub(crate) mod methods;
 pub mod raw;
 pub(crate) mod refusal;
 pub(crate) mod retry;

@@ -6,6 +6,7 @@
 //! crate that awaits it.
 
 use bytes::{Buf, BufMut, Bytes};
+use daymark_api::Method;
 use futures_util::future::BoxFuture;
 use tonic::{
     Response, Status,
@@ -18,7 +19,6 @@ use super::{
     channel::{ANSWER_BYTES_MAX, Pool},
     error::Result,
     member::Channel,
-    methods::Method,
     retry,
 };
 

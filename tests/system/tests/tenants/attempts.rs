@@ -7,9 +7,9 @@
 use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
-use daymark_api::{daymark::v1, etcdserverpb as pb, v3lockpb};
+use daymark_api::{Method, daymark::v1, etcdserverpb as pb, v3lockpb};
 use daymark_tests::{
-    caller::{Caller, Method, Refusal, get, put},
+    caller::{Caller, Refusal, get, put},
     seed, setting,
 };
 use futures_util::future::join_all;
