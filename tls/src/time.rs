@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use time::{Date, UtcDateTime};
+
 use crate::der::{Element, GENERALIZED_TIME, UTC_TIME};
 
 /// A point in time, as whole seconds since the Unix epoch.
@@ -18,24 +20,19 @@ impl Time {
         let place = text.find(['Z', '+', '-'])?;
         let (digits, zone) = text.split_at(place);
         let digits = digits.as_bytes();
-        let number = |range: std::ops::Range<usize>| -> Option<i64> {
-            let digits = digits.get(range)?;
-            let is_number = digits.iter().all(u8::is_ascii_digit);
-            is_number.then(|| digits.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')))
+        let number = |at: usize| match *digits.get(at..at + 2)? {
+            [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => Some((tens - b'0') * 10 + (ones - b'0')),
+            _ => None,
         };
-        let (year, rest) = match (element.tag, digits.len()) {
-            (UTC_TIME, 10 | 12) => (number(0..2).map(|year| if year < 50 { 2000 + year } else { 1900 + year })?, 2),
-            (GENERALIZED_TIME, 14) => (number(0..4)?, 4),
+        let (century, at) = match (element.tag, digits.len()) {
+            (UTC_TIME, 10 | 12) => (if number(0)? < 50 { 20 } else { 19 }, 0),
+            (GENERALIZED_TIME, 14) => (number(0)?, 2),
             _ => return None,
         };
-        let [month, day, hour, minute] = [0, 2, 4, 6].map(|place| number(rest + place..rest + place + 2));
-        let (month, day, hour, minute) = (month?, day?, hour?, minute?);
-        let second = if digits.len() > rest + 8 { number(rest + 8..rest + 10)? } else { 0 };
-        let is_time = hour < 24 && minute < 60 && second < 60;
-        if !(1..=12).contains(&month) || day < 1 || day > days_of(year, month) || !is_time {
-            return None;
-        }
-        let local = days_until(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second;
+        let [year, month, day, hour, minute] = [0, 2, 4, 6, 8].map(|place| number(at + place));
+        let second = if digits.len() > at + 10 { number(at + 10)? } else { 0 };
+        let date = Date::from_calendar_date(i32::from(century) * 100 + i32::from(year?), month?.try_into().ok()?, day?);
+        let local = date.ok()?.with_hms(hour?, minute?, second).ok()?.as_utc().unix_timestamp();
         Some(Self(local - distance(zone)?))
     }
 }
@@ -54,43 +51,14 @@ fn distance(zone: &str) -> Option<i64> {
     (hours < 24 && minutes < 60).then_some(if sign == "-" { -seconds } else { seconds })
 }
 
-fn is_leap(year: i64) -> bool {
-    year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
-}
-
-fn days_of(year: i64, month: i64) -> i64 {
-    match month {
-        2 if is_leap(year) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// Days from 1970-01-01 to this date.
-fn days_until(year: i64, month: i64, day: i64) -> i64 {
-    let before = year - 1;
-    let leap_days = before / 4 - before / 100 + before / 400 - (1969 / 4 - 1969 / 100 + 1969 / 400);
-    let months: i64 = (1..month).map(|month| days_of(year, month)).sum();
-    (year - 1970) * 365 + leap_days + months + day - 1
-}
-
 /// Shows a time as `2026-12-31 23:59:59 UTC`.
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (days, second) = (self.0.div_euclid(86_400), self.0.rem_euclid(86_400));
-        // This estimate is never later than the right year.
-        let mut year = 1970 + days.div_euclid(365).min(days.div_euclid(366));
-        while days_until(year + 1, 1, 1) <= days {
-            year += 1;
-        }
-        let mut month = 1;
-        while month < 12 && days_until(year, month + 1, 1) <= days {
-            month += 1;
-        }
-        let day = days - days_until(year, month, 1) + 1;
-        let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-        write!(f, "{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+        // An offset can take the last day of the year 9999 beyond the calendar.
+        let time = UtcDateTime::from_unix_timestamp(self.0).unwrap_or(UtcDateTime::MAX);
+        let (year, month, day) = time.to_calendar_date();
+        let (hour, minute, second) = time.as_hms();
+        write!(f, "{year:04}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC", u8::from(month))
     }
 }
 

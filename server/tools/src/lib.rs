@@ -19,6 +19,8 @@ mod connection;
 pub mod etcd_snapshot;
 mod fleet;
 pub mod migrate;
+#[allow(clippy::disallowed_methods, reason = "it is not simulated")]
+mod page_server;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
 mod times;

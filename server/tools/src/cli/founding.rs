@@ -1,20 +1,16 @@
 //! Decides for `daymark member ensure` whether a member with an empty volume may found its cluster, and whether one
 //! with data may continue alone. Both need proof that no other initial member has data.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::Context;
 use daymark_core::values::{Founders, Url};
 use daymark_diagnostics::health::metrics::Metrics;
 use futures_util::future::join_all;
-use http::{Request, Response, StatusCode};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
 use super::connection::Connection;
+use crate::page_server;
 
 /// It is 0 until a member gets its first entry from a leader, and never again.
 const LAST_INDEX: &str = "daymark_raft_last_index";
@@ -25,10 +21,6 @@ const WAITING: &str = "daymark_member_ensure_waiting";
 pub const LOST_MAJORITY: &str = "If a majority has lost its data for good, recover from one voter that has data \
                                  (recovery.pod in the Helm chart, or else --recover); only without such a voter restore \
                                  a backup";
-
-/// The longest time for which a connection stays open.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Two empty members of three are a quorum, and the same flags give them the ids of the old cluster. If the third is
 /// silent, they cannot tell a first start from the loss of two volumes. So silence proves nothing: every other initial
@@ -67,7 +59,9 @@ impl Founding {
     pub async fn listen(address: SocketAddr, founders: &Founders, own_urls: &[String]) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(address).await.with_context(|| format!("could not listen on {address}"))?;
         let founding = Self::new(address.port(), founders, own_urls);
-        tokio::spawn(serve(listener, founding.page(own_urls)));
+        let page = founding.page(own_urls);
+        // All other paths fail, so that no health check takes this process for the member.
+        tokio::spawn(page_server::serve(listener, move |path| (path == "/metrics").then(|| page.clone())));
         Ok(founding)
     }
 
@@ -146,27 +140,6 @@ impl Founding {
             }
             Some(_) => Evidence::Empty,
         }
-    }
-}
-
-/// Answers `/metrics` with `page`. All other paths fail, so that no health check takes this process for the member.
-async fn serve(listener: TcpListener, page: String) {
-    let answer = move |request: Request<Incoming>| {
-        let mut response = Response::new(String::new());
-        match request.uri().path() {
-            "/metrics" => response.body_mut().push_str(&page),
-            _ => *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE,
-        }
-        std::future::ready(Ok::<_, Infallible>(response))
-    };
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
-            continue;
-        };
-        let service = service_fn(answer.clone());
-        let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection));
     }
 }
 
