@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks the code of every language, tests included, and builds the documentation. Fails on any finding. Installs the
 # tools, pinned.
-#   scripts/lint.sh [CHECK...]    of: shell python javascript go workflows manifests dependencies suites rust documentation
+#   scripts/lint.sh [CHECK...]    of: shell python javascript go workflows manifests dependencies suites links rust documentation
 #   scripts/lint.sh advisories    known vulnerabilities of crates; runs only if named, because it needs github.com
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -105,6 +105,14 @@ check_manifests() {
 
 check_suites() { python3 -B -m harness.long.suites --check; }
 
+# Links between the documents, and to their headings. Those to other sites are not checked.
+check_links() {
+    local dir=$tools_dir/lychee-0.23.0
+    install_conda "$dir" 'take bin/lychee' \
+        lychee=0.23.0=he64ecbb_0@0b1bc4b4a8fde5bf474f5b63c64fe356b3f47034f1d485fedd630b2d17de8fb5
+    sources '*.md' | xargs "$dir/bin/lychee" --offline --include-fragments --no-progress
+}
+
 check_rust() {
     prepare_build
     # --all-targets would leave out the system tests.
@@ -120,7 +128,7 @@ check_documentation() {
     RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps
 }
 
-[ $# -gt 0 ] || set -- shell python javascript go workflows manifests dependencies suites rust documentation
+[ $# -gt 0 ] || set -- shell python javascript go workflows manifests dependencies suites links rust documentation
 for check; do
     declare -F "check_$check" >/dev/null || fail "there is no check $check: the head of $0 lists them"
     stage "lints: $check" "check_$check"

@@ -1,4 +1,4 @@
-//! The rules of the house that a machine can check: headers, who may name whom, leftovers, sizes, links. Reads the
+//! The rules of the house that a machine can check: headers, who may name whom, leftovers, sizes. Reads the
 //! sources only; knows nothing of what they do.
 
 use std::{
@@ -302,46 +302,6 @@ fn no_file_names_what_is_three_modules_above() {
     let climbs = ["super"; 3].join("::");
     let found = files(".rs").into_iter().filter(|(_, text)| text.contains(&climbs)).map(|(path, _)| path);
     assert_none("files that climb three modules", &found.collect::<Vec<_>>());
-}
-
-#[test]
-fn links_between_documents_resolve() {
-    let mut broken = Vec::new();
-    for (path, text) in files(".md") {
-        let folder = root().join(&path).parent().expect("a file has a folder").to_path_buf();
-        for piece in text.split("](").skip(1) {
-            let target = piece.split([')', '#']).next().unwrap_or_default();
-            let outside = target.is_empty() || target.contains("://") || target.starts_with("mailto:");
-            if !outside && !folder.join(target).exists() {
-                broken.push(format!("{path}: {target}"));
-            }
-        }
-    }
-    assert_none("links to nowhere", &broken);
-}
-
-#[test]
-fn links_to_headings_resolve() {
-    let anchor = |heading: &str| -> String {
-        let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
-        kept.map(|letter| if letter == ' ' { '-' } else { letter.to_ascii_lowercase() }).collect()
-    };
-    let mut broken = Vec::new();
-    for (path, text) in files(".md") {
-        let targets = text.split("](").skip(1).filter_map(|piece| piece.split(')').next()?.split_once('#'));
-        for (file, wanted) in
-            targets.filter(|(file, _)| file.is_empty() || (file.ends_with(".md") && !file.contains("://")))
-        {
-            let own = root().join(&path);
-            let page =
-                fs::read_to_string(if file.is_empty() { own } else { own.with_file_name(file) }).unwrap_or_default();
-            let mut headings = page.lines().filter(|line| line.starts_with('#'));
-            if !headings.any(|heading| anchor(heading.trim_start_matches('#')) == wanted) {
-                broken.push(format!("{path}: {file}#{wanted}"));
-            }
-        }
-    }
-    assert_none("links to headings that do not exist", &broken);
 }
 
 #[test]
