@@ -4,8 +4,8 @@
     python3 -m harness.known_bugs vote-not-synced   one bug
 
 Tests run until the first fails: those that the patch names, then those of the quick crates, then the rest if --tests
-asks for it. A test counts only if it passes without the patch. The copy starts with what is compiled in the
-usual target directory, and changes neither that nor the checkout. See docs/development/known-bugs.md.
+asks for it. A test counts only if it passes without the patch. The copy has its own target directory,
+so the first run builds everything. See docs/development/known-bugs.md.
 """
 import argparse
 import pathlib
@@ -18,7 +18,7 @@ import time
 from typing import NamedTuple
 
 from harness import ROOT
-from harness.fixtures.checkout_copy import TARGET, CheckoutCopy
+from harness.fixtures.checkout import TARGET, CheckoutCopy
 from harness.fixtures.members import clean_up_at_sigterm
 from harness.long.suites import ci_filter
 
@@ -80,7 +80,7 @@ class Copy:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.work: pathlib.Path = options.work.resolve()
-        self.copy = CheckoutCopy(self.work, ["release" if options.optimised else "debug"])
+        self.copy = CheckoutCopy(self.work)
         self.source = self.copy.checkout
         self.logs = self.work / "logs"
         self.logs.mkdir(exist_ok=True)
@@ -204,8 +204,8 @@ def main() -> None:
     parser.add_argument("--work", type=pathlib.Path, default=f"{TARGET}-known-bugs",
                         help="the folder for the copy, its build and the logs (default: %(default)s)")
     options = parser.parse_args()
-    if ROOT.is_relative_to(options.work.resolve()):
-        parser.error("--work must not contain the checkout")
+    if ROOT.is_relative_to(options.work.resolve()) or options.work.resolve().is_relative_to(ROOT):
+        parser.error("--work must be outside the checkout, and must not contain it")
     folder = ROOT / "tests/known-bugs"
     patches = [pathlib.Path(bug).resolve() if bug.endswith(".patch") else folder / f"{bug}.patch" for bug in options.bugs]
     for patch in patches:

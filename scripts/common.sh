@@ -165,11 +165,14 @@ target_owner() { cat "$CARGO_TARGET_DIR/built-from" 2>/dev/null || true; }
 # claim_target_dir: Cargo compares only the times of files, so it would take another checkout's more recent build of
 # our crates for this one's. Those are compiled again; the libraries are kept.
 claim_target_dir() {
-    local checkout owner
+    local checkout owner profile
     checkout=$(realpath "$scripts_dir/..") owner=$(target_owner)
     [ "$owner" != "$checkout" ] || return 0
     if [ -n "$owner" ]; then
-        rm -rf "$CARGO_TARGET_DIR"/{debug,release}/.fingerprint/daymark-*
+        for profile in dev release; do
+            (cd "$checkout" && cargo clean --quiet --workspace --profile "$profile" --target-dir "$CARGO_TARGET_DIR" </dev/null) ||
+                fail "the build of $owner could not be removed from $CARGO_TARGET_DIR"
+        done
         # Plain Cargo does not ask who owns the directory, so in that checkout it goes back to ./target.
         [ ! -w "$owner/.cargo/local.toml" ] || sed -i '/^build\.target-dir = /d' "$owner/.cargo/local.toml"
     fi

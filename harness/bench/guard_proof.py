@@ -14,7 +14,7 @@ import sys
 import tempfile
 from typing import NamedTuple
 
-from harness.fixtures.checkout_copy import CheckoutCopy
+from harness.fixtures.checkout import CheckoutCopy
 from harness.fixtures.members import clean_up_at_sigterm
 
 SWITCH = "DAYMARK_GUARD_FAULT"
@@ -71,7 +71,7 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     clean_up_at_sigterm()
     with tempfile.TemporaryDirectory(prefix="daymark-guard-proof-") as work:
-        copy = CheckoutCopy(pathlib.Path(work), ["release"])
+        copy = CheckoutCopy(pathlib.Path(work))
         for name, fault in FAULTS.items():
             add_fault(copy.checkout, name, fault)
         subprocess.run(["./run.sh", "--version"], cwd=copy.checkout, env=copy.environment, check=True)

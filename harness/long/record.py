@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from harness import ROOT
-from harness.fixtures.checkout_copy import ask_git
+from harness.fixtures.checkout import ask_git
 
 RECORD = "tests/long/record.toml"
 HEADER = "# Written by ./test.sh --long: the last run of each suite in each size. See docs/development/long-suites.md.\n"

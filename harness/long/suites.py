@@ -1,4 +1,4 @@
-"""Runs the long suites of tests/long/suites.toml on a copy of the checkout. See docs/development/long-suites.md.
+"""Runs the long suites of tests/long/suites.toml. See docs/development/long-suites.md.
 
     ./test.sh --long                        a slice of every suite
     ./test.sh --long SUITE...               a slice of each of these
@@ -19,11 +19,10 @@ import sys
 import time
 import tomllib
 from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TextIO
 
 from harness import ROOT
-from harness.fixtures.checkout_copy import TARGET, CheckoutCopy
+from harness.fixtures.checkout import ENVIRONMENT, TARGET, ask_git, lock
 from harness.long import record
 
 SUITES = "tests/long/suites.toml"
@@ -75,12 +74,12 @@ class Job(NamedTuple):
         words += ["--", *self.arguments] if self.arguments else []
         return shlex.join(words)
 
-    def environment(self, copy: CheckoutCopy) -> dict[str, str]:
-        kept = {name: value for name, value in copy.environment.items() if name in INHERITED or not name.startswith("DAYMARK_")}
-        places = {"CHECKOUT": copy.checkout, "CARGO_TARGET_DIR": copy.target}
+    def environment(self) -> dict[str, str]:
+        kept = {name: value for name, value in ENVIRONMENT.items() if name in INHERITED or not name.startswith("DAYMARK_")}
+        places = {"CHECKOUT": ROOT, "CARGO_TARGET_DIR": TARGET}
         own = {name: string.Template(value).substitute(places) for name, value in self.suite.env.items()}
         # As in CI, a skip is a failure.
-        return kept | own | {"CI": "true", "DAYMARK_SEED": str(self.seed), "CURSOR": str(self.cursor or 0)}
+        return kept | own | {"CI": "true", "CARGO_TARGET_DIR": str(TARGET), "DAYMARK_SEED": str(self.seed), "CURSOR": str(self.cursor or 0)}
 
 
 class Stopped(Exception):
@@ -94,9 +93,9 @@ def stop(number: int, _frame: object) -> None:
     raise Stopped(number)
 
 
-def read_suites(checkout: Path) -> dict[str, Suite]:
+def read_suites() -> dict[str, Suite]:
     try:
-        table = tomllib.loads((checkout / SUITES).read_text(encoding="utf-8"))
+        table = tomllib.loads((ROOT / SUITES).read_text(encoding="utf-8"))
         return {name: Suite(name, **entry) for name, entry in table["suite"].items()}
     except (tomllib.TOMLDecodeError, TypeError) as error:
         raise SystemExit(f"error: {SUITES}: {error}") from error
@@ -104,7 +103,7 @@ def read_suites(checkout: Path) -> dict[str, Suite]:
 
 def ci_filter() -> str:
     """All tests that no suite claims for itself. So every test belongs to a level."""
-    claimed = (f"(package(={SYSTEM_TESTS}) & ({suite.only}))" for suite in read_suites(ROOT).values() if suite.only)
+    claimed = (f"(package(={SYSTEM_TESTS}) & ({suite.only}))" for suite in read_suites().values() if suite.only)
     return " - ".join(["all()", *claimed])
 
 
@@ -147,11 +146,11 @@ def plan(suites: dict[str, Suite], options: argparse.Namespace) -> list[Job]:
     return jobs
 
 
-def succeeds(command: list[str], job: Job, copy: CheckoutCopy) -> bool:
+def succeeds(command: list[str], job: Job, turn: TextIO) -> bool:
     """Runs a step in a process group of its own. A signal for this script is passed on, and the step gets time to clean up."""
-    # The step inherits the lock, so that the copy stays as it is even if this script is killed.
-    with subprocess.Popen(command, cwd=copy.checkout, env=job.environment(copy), stdin=subprocess.DEVNULL, process_group=0,
-                          pass_fds=[copy.lock.fileno()]) as step:
+    # The step inherits the lock, so that the next run waits for it even if this script is killed.
+    with subprocess.Popen(command, cwd=ROOT, env=job.environment(), stdin=subprocess.DEVNULL, process_group=0,
+                          pass_fds=[turn.fileno()]) as step:
         try:
             return step.wait() == 0
         except Stopped as stopped:
@@ -168,45 +167,49 @@ def why_unrecorded(job: Job) -> str:
     return ""
 
 
-def run_job(job: Job, copy: CheckoutCopy) -> tuple[bool, str]:
+def sources() -> tuple[str, str]:
+    """The commit, and the uncommitted changes apart from the record."""
+    return ask_git("rev-parse", "--short=12", "HEAD"), ask_git("status", "--porcelain", "--", ".", f":!{record.RECORD}")
+
+
+def run_job(job: Job, turn: TextIO) -> tuple[bool, str]:
     """Returns whether the suite has passed, and that in words."""
-    suite = job.suite
+    suite, (commit, changes) = job.suite, sources()
     print(f"==> long suite {suite.name} ({job.size}, seed {job.seed}): {suite.about}", file=sys.stderr, flush=True)
     # No test has failed, so the record stays as it is.
-    if suite.tools and not succeeds(["tests/tools/install.sh", *suite.tools], job, copy):
+    if suite.tools and not succeeds(["tests/tools/install.sh", *suite.tools], job, turn):
         return False, f"FAILED: its tools could not be installed. To repeat it: {job.command_line()}"
     build = "./test.sh --system --no-run" if suite.only or suite.again else suite.build
-    if build and not succeeds(["bash", "-euc", build], job, copy):
+    if build and not succeeds(["bash", "-euc", build], job, turn):
         return False, f"FAILED: it could not be built. To repeat it: {job.command_line()}"
     began = time.monotonic()
-    has_passed = all(succeeds(step, job, copy) for step in suite.steps(job.arguments))
+    has_passed = all(succeeds(step, job, turn) for step in suite.steps(job.arguments))
     minutes = round((time.monotonic() - began) / 60, 1)
     took = f"{minutes} min"
     if why := why_unrecorded(job):
         took += f"; not recorded, because {why}"
     else:
         record.write_run(suite.name, job.size, record.Run(
-            outcome="passed" if has_passed else "failed", date=record.now(), commit=copy.commit[:12] or None, minutes=minutes,
-            seed=job.seed, cursor=job.cursor, note="with uncommitted changes" if set(copy.uncommitted) - {record.RECORD} else None))
+            outcome="passed" if has_passed else "failed", date=record.now(), commit=commit or None, minutes=minutes,
+            seed=job.seed, cursor=job.cursor, note="with uncommitted changes" if changes or sources() != (commit, "") else None))
     return has_passed, f"passed in {took}" if has_passed else f"FAILED after {took}. To repeat it: {job.command_line()}"
 
 
 def run_suites(options: argparse.Namespace) -> int:
-    if not plan(read_suites(ROOT), options):
+    if not plan(read_suites(), options):
         print("No suite is due.")
         return 0
-    copy = CheckoutCopy(Path(f"{TARGET}-long"), ["release", "debug"])
-    print(f"==> the suites run in {copy.checkout}; you can go on working in the checkout", file=sys.stderr, flush=True)
+    turn = lock(TARGET / "long-suites.lock")
     began = time.monotonic()
     lines: list[str] = []
     failed = 0
     try:
         # Planned again, because this run may have waited for another one.
-        for job in plan(read_suites(copy.checkout), options):
+        for job in plan(read_suites(), options):
             # The first one always runs, or a suite that is longer than the usual time would never get its turn.
             if options.minutes and lines and (time.monotonic() - began) / 60 + job.suite.minutes > options.minutes:
                 continue
-            has_passed, how = run_job(job, copy)
+            has_passed, how = run_job(job, turn)
             print(f"==> long suite {job.suite.name} {how}", file=sys.stderr, flush=True)
             lines.append(f"  {job.suite.name:16} {how}")
             failed += not has_passed
@@ -286,7 +289,7 @@ def parse_arguments(words: list[str], suites: dict[str, Suite]) -> argparse.Name
 
 def main() -> int | str:
     """Returns the exit status, or the message of a failure."""
-    suites = read_suites(ROOT)
+    suites = read_suites()
     options = parse_arguments(sys.argv[1:], suites)
     chosen = [suites[name] for name in options.names or suites]
     match options.mode:

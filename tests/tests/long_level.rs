@@ -1,5 +1,5 @@
-//! `./test.sh --long` with toy suites, in a checkout without git: what runs, what is recorded, and that the copy is
-//! isolated and never stale. `tests/system/tests/long_history.rs` has the tests that need git.
+//! `./test.sh --long` with toy suites, in a checkout without git: what runs, and what is recorded.
+//! `tests/system/tests/long_history.rs` has the tests that need git.
 
 use daymark_tests::toy_checkout::ToyCheckout;
 
@@ -120,64 +120,17 @@ fn mistakes_are_named() {
 }
 
 #[test]
-fn the_copy_follows_the_checkout_only_between_runs() {
-    // The copy is inside the checkout here, and must not contain itself.
-    ToyCheckout::create().passes(
-        r#"export CARGO_TARGET_DIR=target
-        mkdir .cargo default.etcd folder; touch .cargo/local.toml default.etcd/db folder/gone
-        echo old >file; ln -s file link
-        DURING="echo new >'$PWD/file'; grep old link; test -L link; touch litter" ./test.sh --long
-        test ! -e litter; rm -r folder
-        DURING='grep new link; for name in litter folder target-long default.etcd .cargo/local.toml; do
-            test ! -e $name; done' ./test.sh --long"#,
-    );
-}
-
-#[test]
-fn the_copy_reuses_builds_but_never_a_stale_one() {
-    let checkout = ToyCheckout::create();
-    checkout.passes(
-        r#"printf '[package]\nname = "daymark-toy"\nedition = "2024"\n[workspace]' >Cargo.toml
-        mkdir src; echo 'fn main() { println!("version 1{}", env!("INPUT")) }' >src/main.rs; echo a >input
-        echo 'fn main() { println!("cargo:rerun-if-changed=input");
-            print!("cargo:rustc-env=INPUT={}", std::fs::read_to_string("input").unwrap()) }' >build.rs
-        touch -d '1 hour ago' src/main.rs build.rs input"#,
-    );
-    // A file that is edited during a run is older than what that run builds later.
-    for (change, version, compiles) in [
-        ("cargo build --offline", "1a", false),
-        ("sed -i s/1/2/ src/main.rs; touch -d '1 minute ago' src/main.rs", "2a", true),
-        ("true", "2a", false),
-        ("echo b >input; touch -d '1 minute ago' input", "2b", true),
-        ("sed -i s/2/3/ src/main.rs; echo c >input; cargo build --offline", "3c", false),
-        // Another checkout builds into the same directory.
-        (
-            "cp -r . ../b; cd ../b; sed -i s/3/4/ src/main.rs; cargo build --offline; pwd >../target/built-from",
-            "3c",
-            true,
-        ),
-    ] {
-        checkout.passes(change);
-        let printed = checkout.passes("DURING='cargo run --offline' ./test.sh --long one");
-        assert!(printed.contains(&format!("version {version}\n")), "{change}: {printed}");
-        assert_eq!(printed.contains("Compiling"), compiles, "{change}: {printed}");
-    }
-}
-
-#[test]
 fn a_second_run_waits_and_an_interrupt_is_no_failure() {
     let checkout = ToyCheckout::create();
     checkout.passes(
-        r#"echo old >file
-        DURING='trap "cp file \"$TOP/seen\"; exit 1" INT; touch "$TOP/started"
-            while [ -e file ]; do sleep 0.1 || true; done' ./test.sh --long one &
+        r#"DURING='trap "sleep 0.5; touch ../ended; exit 1" INT; touch ../started
+            while [ -e test.sh ]; do sleep 0.1 || true; done' ./test.sh --long one &
         first=$!
         until [ -e ../started ]; do sleep 0.1; done
-        echo new >file
-        DURING='grep new file' ./test.sh --long two &>../second &
+        DURING='test -e ../ended' ./test.sh --long two &>../second &
         until grep -qs 'waiting for another run' ../second; do sleep 0.1; done
         kill -INT $first; wait $first || status=$?
-        test "$status" = 130; grep old ../seen; wait $!"#,
+        test "$status" = 130; wait $!"#,
     );
     assert_eq!(checkout.due(), "one (never run)");
 }

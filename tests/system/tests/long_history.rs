@@ -1,4 +1,4 @@
-//! `./test.sh --long` with toy suites in a git clone: the age in commits, the history in the copy, and releases.
+//! `./test.sh --long` with toy suites in a git clone: the age in commits, uncommitted changes, and releases.
 
 use daymark_tests::toy_checkout::ToyCheckout;
 
@@ -21,22 +21,37 @@ fn a_suite_is_due_after_sixty_commits() {
     // This clone lacks the recorded commit.
     checkout.passes(r#"cd ..; mv work origin; git clone -q --depth 60 "file://$TOP/origin" work"#);
     assert_eq!(checkout.due(), "one (60 commits old)");
-    checkout.passes("DURING='git fetch -q --unshallow origin; git show HEAD~60:file' ./test.sh --long --due");
+    checkout.passes("./test.sh --long --due");
     assert_eq!(checkout.due(), "");
 }
 
 #[test]
-fn the_copy_has_the_history_and_the_uncommitted_changes() {
+fn the_record_tells_whether_a_commit_was_tested() {
     repository().passes(
         r#"git worktree add -q --detach ../other; cd ../other; head=$(git rev-parse --short=12 HEAD)
         ./test.sh --long two; ./test.sh --long two
-        echo second >file; touch new ignored~; before=$(git status --porcelain)
-        DURING='test -z "$(git status --porcelain)"; test -e new; test ! -e ignored~
-            git show HEAD:file | grep second; git show HEAD~:file | grep first' ./test.sh --long one
-        test "$head $before" = "$(git rev-parse --short=12 HEAD) $(git status --porcelain)"
-        grep "^one.*$head.*uncommitted" tests/long/record.toml
-        grep "^two.*$head" tests/long/record.toml | grep -v uncommitted"#,
+        grep "^two.*$head" tests/long/record.toml | grep -v uncommitted
+        DURING='echo second >file' ./test.sh --long one
+        DURING='git checkout file' ./test.sh --long two
+        test "$(grep -c "$head.*uncommitted" tests/long/record.toml)" = 2"#,
     );
+}
+
+#[test]
+fn a_copy_for_patches_never_runs_a_stale_build() {
+    let copy = r#"python3 -Bc 'import pathlib; from harness.fixtures.checkout import CheckoutCopy
+CheckoutCopy(pathlib.Path("../home").resolve())'; cd ../home/checkout; cargo run --offline"#;
+    let checkout = ToyCheckout::create();
+    checkout.passes(r#"printf '[package]\nname = "toy"\n[workspace]' >Cargo.toml; mkdir src"#);
+    for (version, compiles) in [(1, true), (2, true), (2, false)] {
+        // The edit is older than the last build of the copy.
+        let edit = format!(
+            r#"echo 'fn main() {{ println!("version {version}") }}' >src/main.rs; touch -d '1 hour ago' src/*"#
+        );
+        let printed = checkout.passes(&format!("{edit}; {copy}"));
+        assert!(printed.contains(&format!("version {version}\n")), "{printed}");
+        assert_eq!(printed.contains("Compiling"), compiles, "{printed}");
+    }
 }
 
 #[test]
