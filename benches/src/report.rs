@@ -138,6 +138,7 @@ impl ProcessCost {
 
 /// The settings and results of one run.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(Default))]
 pub struct Report {
     /// The name of the sub-command, such as "put".
     pub command: &'static str,

@@ -209,7 +209,8 @@ pub async fn connect(address: &Address, timeout: Duration) -> Result<Client> {
     Ok(connection.client(Some(timeout)).await)
 }
 
-async fn metrics(address: &Address) -> Option<Metrics> {
+/// The page of metrics, if the server shows it.
+pub async fn metrics(address: &Address) -> Option<Metrics> {
     let stream = address.dialer.connect().await.ok()?;
     let (_, page) = http::get(&address.dialer, stream, "/metrics", "daymark-bench").await.ok()?;
     Some(Metrics::parse(&page))

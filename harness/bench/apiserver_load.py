@@ -1,6 +1,6 @@
-"""The load `api-server` of compare.py: a kube-apiserver on three members, with TLS and client certificates as
-kubeadm sets them up. Clients create ConfigMaps at a fixed rate and then update each once, while watchers check every
-event. It treats etcd and Daymark alike."""
+"""Measures etcd and Daymark under a real kube-apiserver, on three members with TLS and client certificates as kubeadm sets them
+up. Clients create ConfigMaps at a fixed rate and then update each once, while watchers check every event. Needs
+`tests/tools/install.sh api-server`."""
 import base64
 import concurrent.futures
 import contextlib
@@ -13,8 +13,8 @@ import tempfile
 import time
 from collections.abc import Sequence
 
-from harness.fixtures.apiserver import CONFIG_MAPS, DATA_BYTES, ApiServer, Change, change_of, metric, receive, request
-from harness.fixtures.members import Server
+from harness.fixtures.apiserver import CONFIG_MAPS, DATA_BYTES, KUBE_APISERVER, ApiServer, Change, change_of, metric, receive, request
+from harness.fixtures.members import Results, Server, clean_up_at_sigterm, comparison_parser
 from harness.fixtures.tls import Certificates, TlsMember
 
 # Two cores sustain this rate with either store, beside the API server and its clients.
@@ -117,7 +117,7 @@ def apply_load(api: ApiServer, threads: concurrent.futures.Executor, connections
     }
 
 
-def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: int, ending: signal.Signals) -> dict[str, float]:
+def measure(kind: str, binary: str, root: str | None, seconds: int, ending: signal.Signals) -> dict[str, float]:
     """Starts a new cluster and an API server, creates for `seconds`, updates for as long, and returns the figures."""
     with contextlib.ExitStack() as cleanup:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory(dir=root))
@@ -126,7 +126,7 @@ def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: 
         connections = cleanup.enter_context(contextlib.ExitStack())
         certificates = Certificates(directory)
         members = [TlsMember(kind, binary, directory, f"m{number}", certificates) for number in range(3)]
-        api = ApiServer(api_server_binary, directory, members, certificates)
+        api = ApiServer(KUBE_APISERVER, directory, members, certificates)
         for member in members:
             cleanup.callback(member.stop, ending)
         # After SIGTERM the API server would wait for its watchers.
@@ -137,3 +137,21 @@ def measure(kind: str, binary: str, api_server_binary: str, root: str, seconds: 
             member.wait()
         api.start()
         return apply_load(api, threads, connections, WRITES_PER_SECOND * seconds)
+
+
+def main() -> None:
+    parser = comparison_parser(__doc__)
+    parser.add_argument("--seconds", type=int, default=10, help="of the creates, and of the updates")
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    clean_up_at_sigterm()
+    results = Results()
+    for kind in ("etcd", "daymark") * options.rounds:
+        results.add(kind, "api-server", measure(kind, getattr(options, kind), options.dir, options.seconds, signal.SIGKILL))
+    if options.json:
+        results.write(options.json, {"seconds": options.seconds})
+    print(results.table("etcd", "daymark"))
+
+
+if __name__ == "__main__":
+    main()

@@ -10,8 +10,7 @@ import tempfile
 from typing import NamedTuple
 
 from harness import TOOLS
-from harness.bench.table import number
-from harness.fixtures.members import Cluster, Results, Server, bench, clean_up_at_sigterm, default_daymark, machine, version_of
+from harness.fixtures.members import Cluster, Results, Server, bench, clean_up_at_sigterm, default_daymark, machine, number, version_of
 from harness.fixtures.relay import Relay
 
 # The most puts a second are measured at this round trip, with so many clients.

@@ -14,14 +14,13 @@ import pathlib
 import time
 from collections.abc import Callable
 
-from harness import TOOLS
-from harness.bench.objects import PODS_IN_NAMESPACE
 from harness.bench.steady import COUNT_ONLY, KEYS_ONLY, LEASE_BYTES, POD_BYTES, REVISION, Store, wait_for_rest
 from harness.fixtures.grpc_client import field
-from harness.fixtures.members import Results, clean_up_at_sigterm, default_daymark
+from harness.fixtures.members import Results, clean_up_at_sigterm, comparison_parser
 
 ROUND_SECONDS_MIN = 0.2
 RENEWALS = 30
+PODS_IN_NAMESPACE = 100
 # Fields of WatchCreateRequest.
 START_REVISION, PREV_KV = 3, 6
 
@@ -119,16 +118,12 @@ def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], re
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = comparison_parser(__doc__)
     parser.add_argument("--pods", type=int, default=120_000, help="the size of the store; the other loads grow with it")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tenant", action="store_true", help="also measure Daymark with its objects in a tenant")
     parser.add_argument("--budget-mib", type=int, default=0, help="Daymark's memory budget, for a store that exceeds it")
-    parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
-    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
     parser.add_argument("--earlier", metavar="FILE", help="compare with this Daymark instead of etcd")
-    parser.add_argument("--dir", help="where the data directories are made")
-    parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds")
     parser.add_argument("--load", action="append", choices=LOADS, help="default: all")
     options = parser.parse_args()
     clean_up_at_sigterm()

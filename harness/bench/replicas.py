@@ -11,8 +11,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 
-from harness.bench.table import number
-from harness.fixtures.members import Cluster, Server, bench, clean_up_at_sigterm, default_daymark, machine
+from harness.fixtures.members import Cluster, Server, bench, clean_up_at_sigterm, default_daymark, machine, number
 from harness.fixtures.relay import Relay
 
 REPLICAS = 4

@@ -12,8 +12,7 @@ import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from harness import TOOLS
-from harness.fixtures.members import ETCD_TUNING, Results, Server, bench, clean_up_at_sigterm, default_daymark, figures, run
+from harness.fixtures.members import ETCD_TUNING, Results, Server, bench, clean_up_at_sigterm, comparison_parser, figures, run
 
 # With four network threads, the first one runs Raft and a part of the connections.
 SERIAL_THREADS = ("apply", "wal", "raft", "net-0")
@@ -62,7 +61,7 @@ def put(options: argparse.Namespace, threads: int) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = comparison_parser(__doc__)
     parser.add_argument("--load", action="append", choices=("mix", "threads"), help="default: both")
     parser.add_argument("--nodes", type=int, default=1000, help="of the mix")
     parser.add_argument("--threads", type=int, default=4)
@@ -70,10 +69,6 @@ def main() -> None:
     parser.add_argument("--conns", type=int, default=20, help="of the puts")
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
-    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
-    parser.add_argument("--dir", help="where the data directories are made")
-    parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds")
     options = parser.parse_args()
     clean_up_at_sigterm()
     results = Results()

@@ -1,7 +1,9 @@
 """Compares the CPU time of etcd and Daymark on a store that has been in use, including the background work that each
 operation causes. Prints the medians in microseconds per object.
 
-  pods      batched updates with compactions and scrapes; then a sort, a filter, a snapshot, its restore, and a new member
+  idle      the memory of an empty member
+  pods      batched updates with compactions and scrapes; then a sort, a filter, a snapshot, a start after kill -9, a restore,
+            and a new member
   past      a snapshot with history
 
 reads.py measures lists and watches.
@@ -15,10 +17,9 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 
-from harness import TOOLS
 from harness.fixtures.gateway import call, encoded
 from harness.fixtures.grpc_client import Connection, field
-from harness.fixtures.members import ETCD_TUNING, Results, Server, clean_up_at_sigterm, default_daymark, run
+from harness.fixtures.members import ETCD_TUNING, Results, Server, clean_up_at_sigterm, comparison_parser, run
 from harness.fixtures.waiting import polls
 
 POD_BYTES = 5120
@@ -126,6 +127,10 @@ class Store:
         run([self.options.daymark, "etcdctl", "--endpoints", self.server.address(), *tenant, "snapshot", "save", f"{self.root}/saved"])
         wait_for_rest(self.server)
 
+    def restart_seconds(self) -> float:
+        self.server.kill()
+        return self.server.start()
+
     def restore_cost(self) -> float:
         """Of the command, and of the restored member until it is at rest."""
         member = self.member("restored")
@@ -150,20 +155,26 @@ class Store:
         return time.monotonic() - begun
 
 
+def idle(store: Store) -> Figures:
+    wait_for_rest(store.server)
+    return {"resident_mb": store.server.resident_bytes() / 1e6}
+
+
 def pods(store: Store) -> Figures:
     count = store.options.pods
     store.fill(count, POD_BYTES)
     # Daymark begins to collect replaced values at the end of this first turnover.
     store.turn_over()
-    idle = store.cost(lambda: time.sleep(IDLE_SECONDS)) / IDLE_SECONDS
+    at_rest = store.cost(lambda: time.sleep(IDLE_SECONDS)) / IDLE_SECONDS
     begun = time.monotonic()
-    update = store.cost(store.turn_over) - idle * (time.monotonic() - begun)
+    update = store.cost(store.turn_over) - at_rest * (time.monotonic() - begun)
     recent = field(MIN_MOD_REVISION, store.revision())
     return {"update": update,
             "disk_mb": store.server.disk_bytes() / 1e6,
             "sort_with_limit": store.cost(lambda: store.read(field(LIMIT, 1) + NEWEST_FIRST, POD_BYTES), 3),
             "filter": store.cost(lambda: store.read(recent, POD_BYTES), 3),
             "snapshot": store.cost(store.save),
+            "restart_seconds": store.restart_seconds(),
             "restore": store.restore_cost(),
             "join_seconds": store.join_seconds()}
 
@@ -177,20 +188,16 @@ def past(store: Store) -> Figures:
     return {"snapshot": store.cost(store.save)}
 
 
-LOADS = {"pods": pods, "past": past}
+LOADS = {"idle": idle, "pods": pods, "past": past}
 KINDS: Sequence[str] = ("etcd", "daymark")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = comparison_parser(__doc__)
     parser.add_argument("--pods", type=int, default=40_000, help="the size of the store; the other loads grow with it")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tenant", action="store_true", help="keep Daymark's objects in a tenant, up to the snapshot")
     parser.add_argument("--only", choices=KINDS, help="measure one store, as for a profile")
-    parser.add_argument("--daymark", metavar="FILE", default=default_daymark())
-    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd")
-    parser.add_argument("--dir", help="where the data directories are made")
-    parser.add_argument("--json", metavar="FILE", help="write the figures of all rounds")
     parser.add_argument("--load", action="append", choices=LOADS, help="default: all")
     options = parser.parse_args()
     clean_up_at_sigterm()

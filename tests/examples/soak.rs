@@ -1,4 +1,4 @@
-//! Runs the load of a store in long use, and prints its figures as JSON. `harness/bench/compare.py` calls this.
+//! Runs the load of a store in long use, and prints its figures as JSON. `harness/bench/soak.py` calls this.
 //!
 //! Arguments: the endpoints, separated by commas; the quota in bytes; how many times the quota is written.
 

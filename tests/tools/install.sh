@@ -9,10 +9,9 @@
 #   consumers      the Go consumer of bookmarks, and the packages for the Python one
 #   traces         the OTLP receiver of the OpenTelemetry Collector
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
-#   measuring      these and etcd's load generator, for harness/bench/compare.py and the guard
+#   measuring      these and etcd's load generator, for harness/bench/generators.py and the guard
 #   etcd-3.6       etcd and etcdutl 3.6.5, for the generated take-overs
 #   mixes          the generator of loads under a memory limit, with etcd and strace
-#   client-crate   the load generator of that name, fully optimised
 #   api-server     kube-apiserver
 #   kubectl        kubectl
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
@@ -238,16 +237,6 @@ install_rust_client() {
     stamp "$source"/Cargo.* "$source"/src/* >"$dir/built-from"
 }
 
-install_rust_load() {
-    local source="$here/tests/clients/rust" dir="$tools_dir/client-rust-load"
-    is_built "$dir" "$source"/Cargo.* "$source"/examples/load.rs && return 0
-    install_packages protobuf-compiler libprotobuf-dev
-    say "building the load by the Rust client etcd-client"
-    (cd "$source" && CARGO_TARGET_DIR="$dir/target" CARGO_PROFILE_RELEASE_OPT_LEVEL=3 cargo build --release --locked --example load) \
-        </dev/null >&2 || fail "the load by etcd-client could not be built"
-    stamp "$source"/Cargo.* "$source"/examples/load.rs >"$dir/built-from"
-}
-
 # install_requirements FILE DIR
 install_requirements() {
     local source=$1 dir=$2
@@ -383,7 +372,7 @@ install_api_server() {
     [ -x "$dir/kube-apiserver" ] && [ -x "$dir/bin/kube-controller-manager" ] && return 0
     rm -rf "$dir"
     [ "$(uname -m)" = x86_64 ] ||
-        fail "kube-apiserver is pinned for x86-64 only: put another on PATH, and give it to compare.py with --kube-apiserver"
+        fail "kube-apiserver is pinned for x86-64 only: the tests that need it cannot run here"
     install_conda "$dir" 'take bin/kube-apiserver bin/kube-controller-manager' \
         kubernetes-server=1.34.3=h6950dcc_0@631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907
     ln -sf bin/kube-apiserver "$dir/kube-apiserver"
@@ -440,7 +429,6 @@ for group; do
     etcd-3.6) install_go; install_etcd_3_6 ;;
     measuring) install_go; install_etcd_3_7; install_benchmark ;;
     mixes) install_packages strace; install_go; install_etcd_3_7; install_mixes ;;
-    client-crate) install_rust_load ;;
     api-server) install_packages openssl; install_api_server ;;
     kubectl)
         install_conda "$tools_dir/kubectl-1.34.3" 'take bin/kubectl' \

@@ -1,9 +1,10 @@
 //! `daymark bench compare` runs the same loads on two stores in turn, and reports how they differ. The first store is
 //! the baseline, normally etcd, and the second is the candidate, normally Daymark.
 //!
-//! `plan` has the loads, `side` runs one of them on one store, `results` and `stats` compare the runs, and `page` and
-//! `plots` make the HTML report.
+//! `plan` has the loads, `side` runs one of them on one store, `capacity` searches for a limit, `results` and `stats`
+//! compare the runs, and `page` and `plots` make the HTML report.
 
+mod capacity;
 mod machine;
 mod page;
 mod plan;
@@ -12,6 +13,7 @@ mod results;
 mod servers;
 mod side;
 mod stats;
+mod upkeep;
 
 use std::{
     fs::{self, File},
@@ -33,7 +35,7 @@ use crate::{
 use machine::Machine;
 use plan::{Case, Preset, Settings};
 use results::{Contender, Pair, Results, number};
-use servers::{Program, QUOTA_FLAG};
+use servers::Program;
 use side::Side;
 
 const INTERRUPTED: &str = "the comparison was interrupted";
@@ -47,16 +49,16 @@ pub struct CompareArgs {
     /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes.
     #[arg(long, value_delimiter = ',')]
     loads: Vec<String>,
-    /// How often each load runs on each side. Default: 6 for `quick`, otherwise 4.
+    /// How often each load runs on each side. Default: 6 for `quick`, 3 for `capacity`, otherwise 4.
     #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 30 for `capacity`.
+    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 600 for `capacity`.
     #[arg(long, value_parser = seconds)]
     seconds: Option<Duration>,
-    /// Nodes of the Kubernetes mix. Default: 5000 for `quick`, 2000 for `steady`. For `capacity` it is the most that
-    /// are tried, by default 50000.
-    #[arg(long, value_parser = value_parser!(u32).range(1..=2_000_000))]
-    nodes: Option<u32>,
+    /// Nodes of the Kubernetes mix. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, it replaces the search
+    /// for the first size to try; give one number, or one for each side, as in 4000,16000.
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=2_000_000))]
+    nodes: Vec<u32>,
     /// Threads of the load generator in the loads at full speed. Default: a quarter of the cores, at most 8.
     #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
     threads: Option<u32>,
@@ -104,7 +106,7 @@ impl CompareArgs {
             Preset::Quick => (6, 3.0, 1, 5000),
             Preset::Million => (4, 0.0, 1, 0),
             Preset::Steady => (4, 300.0, 1, 2000),
-            Preset::Capacity => (4, 30.0, 3, 50_000),
+            Preset::Capacity => (3, 600.0, 3, 0),
         };
         if has_clusters {
             ensure!(
@@ -119,14 +121,17 @@ impl CompareArgs {
         }
         ensure!(has_clusters || self.pid.is_empty(), "--pid is for existing clusters, which need --to");
         let is_fixed = self.preset == Preset::Million;
-        ensure!(!is_fixed || (self.seconds, self.nodes) == (None, None), "this preset has no --seconds and no --nodes");
+        let is_sized = self.seconds.is_some() || !self.nodes.is_empty();
+        ensure!(!is_fixed || !is_sized, "this preset has no --seconds and no --nodes");
+        let is_capacity = self.preset == Preset::Capacity;
+        ensure!(self.nodes.len() <= 1 + usize::from(is_capacity), "--nodes takes one number, or two for the capacity");
         ensure!(self.seconds < Some(Duration::from_secs(86_400)), "--seconds must be less than a day");
         Ok(Settings {
             preset: self.preset,
             rounds: self.rounds.unwrap_or(rounds),
             seconds: self.seconds.map_or(seconds, |seconds| seconds.as_secs_f64()),
             members: (!has_clusters).then(|| self.started.members.unwrap_or(members)),
-            nodes: self.nodes.unwrap_or(nodes),
+            nodes: self.nodes.first().copied().filter(|_| !is_capacity).unwrap_or(nodes),
             threads: self.threads.unwrap_or((machine::cores() as u32 / 4).clamp(1, 8)),
         })
     }
@@ -149,8 +154,12 @@ impl CompareArgs {
         let daymark = daymark.map_or_else(std::env::current_exe, Ok).context("cannot find this program")?;
         let (members, directory) =
             (settings.members.unwrap_or(1), self.directory().join(format!("daymark-compare-{name}")));
-        let side =
-            |(path, flags)| Side::Started { program: Program { path, flags }, members, directory: directory.clone() };
+        let has_tls = settings.preset == Preset::Capacity;
+        let side = |(path, flags)| Side::Started {
+            program: Program { path, flags, has_tls },
+            members,
+            directory: directory.clone(),
+        };
         Ok([(etcd.unwrap_or("etcd".into()), etcd_flag), (daymark, daymark_flag)].map(side))
     }
 
@@ -195,8 +204,12 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         stopped: None,
         rows: Vec::new(),
         pairs: Vec::new(),
+        beyond_capacity: [None, None],
     };
-    let outcome = take_turns(&sides, &mut results);
+    let outcome = match args.preset {
+        Preset::Capacity => find_capacities(&sides, &args.nodes, &mut results),
+        _ => take_turns(&sides, &mut results),
+    };
     if results.pairs.is_empty() {
         return outcome;
     }
@@ -229,13 +242,9 @@ fn contenders(sides: &[Side; 2], products: [Option<Product>; 2]) -> [Contender; 
         label: if names[0] == names[1] { format!("{} {}", names[at], ["A", "B"][at]) } else { names[at].to_owned() },
         product: products[at].clone(),
         source: match &sides[at] {
-            Side::Started { program, .. } => {
-                format!("{} {QUOTA_FLAG} {}", program.path.display(), program.flags.join(" "))
-            }
+            Side::Started { program, .. } => format!("{} {}", program.path.display(), program.settings().join(" ")),
             Side::Existing { target, .. } => target.config.endpoints.join(","),
-        }
-        .trim_end()
-        .to_owned(),
+        },
     })
 }
 
@@ -285,6 +294,21 @@ fn take_turns(sides: &[Side; 2], results: &mut Results) -> Result<()> {
             results.pairs.push(Pair { load: case.name, round, reports });
         }
     }
+    Ok(())
+}
+
+/// Each side needs hours and much of the machine's memory, so they do not alternate.
+fn find_capacities(sides: &[Side; 2], first_nodes: &[u32], results: &mut Results) -> Result<()> {
+    say(&format!("{}. The report is written once both capacities are known.", results.title()));
+    let find = |side: usize, first: Option<&u32>| {
+        let label = &results.sides[side].label;
+        say(label);
+        sides[side].capacity(&results.settings, first.copied()).with_context(|| format!("capacity of {label}"))
+    };
+    let (baseline, candidate) = (find(0, first_nodes.first())?, find(1, first_nodes.last())?);
+    let (load, runs) = (results.loads[0].name, baseline.passed.into_iter().zip(candidate.passed));
+    results.pairs = runs.zip(1..).map(|(reports, round)| Pair { load, round, reports: reports.into() }).collect();
+    results.beyond_capacity = [baseline.failed, candidate.failed];
     Ok(())
 }
 

@@ -3,10 +3,10 @@
 use anyhow::Result;
 
 use super::{
-    plan::{Case, Metric},
+    plan::{Case, Metric, Preset},
     plots,
     results::{Results, number},
-    stats::{self, CONFIDENCE_PERCENT},
+    stats,
 };
 
 const RESOURCES: [Metric; 4] =
@@ -25,7 +25,14 @@ pub fn html(results: &Results) -> Result<String> {
     let measured = results.loads.iter().filter(|case| results.pairs_of(case.name).next().is_some());
     let loads = measured.map(|case| load(results, case)).collect::<Result<String>>()?;
     let (style, overview, setup) = (include_str!("page.css"), plots::overview(&results.rows)?, setup(results));
-    let date = &results.date;
+    let (date, interval) = (&results.date, results.interval_name());
+    let method = match results.settings.preset {
+        Preset::Capacity => "The baseline runs first, and all rounds of a side use the same cluster.",
+        _ => {
+            "Each round runs each load on both sides, one right after the other, and the side that begins alternates. \
+             Intervals come from a paired t-test on the logarithms of the ratios."
+        }
+    };
     Ok(format!(
         r#"<!doctype html>
 <html lang=en>
@@ -37,9 +44,10 @@ pub fn html(results: &Results) -> Result<String> {
 <p class=quiet>{date} · {machine}</p>
 <p class=conclusion>{conclusion}</p>
 {notes}
-<figure class=wide>{overview}
-<figcaption>{baseline} is better to the left, and {candidate} to the right. Lines are {CONFIDENCE_PERCENT} % confidence
-intervals. Grey rows name no winner.</figcaption></figure>
+<figure class=wide>
+{overview}
+<figcaption>{baseline} is better to the left, and {candidate} to the right. Each line is the
+{interval}. Grey rows name no winner.</figcaption></figure>
 {table}
 <p class=quiet>{legend} More operations and nodes are better; otherwise, less is better.</p>
 <h2>Loads</h2>
@@ -47,9 +55,8 @@ intervals. Grey rows name no winner.</figcaption></figure>
 {loads}
 <h2>Setup</h2>
 {setup}
-<p>Each round runs each load on both sides, one right after the other, and the side that begins alternates. Values are
-geometric means over the rounds. Intervals come from a paired t-test on the logarithms of the ratios. In a load with a
-fixed rate, latency counts from the time at which an operation was due.</p>
+<p>{method} Values are geometric means over the rounds. In a load with a fixed rate, latency counts from the time at
+which an operation was due.</p>
 </html>
 "#
     ))
@@ -62,6 +69,9 @@ fn load(results: &Results, case: &Case) -> Result<String> {
         figures += &figure(plots::rounds(results, case.name, row.metric)?, &format!("{}, by round", row.metric.name()));
     }
     figures += &figure(plots::latencies(results, case.name)?, "latency, ms");
+    if let Some(svg) = plots::slowest(results, case.name)? {
+        figures += &figure(svg, "the slowest operation in each second of the first round, ms");
+    }
     let commands = case.prepare.iter().chain([&case.command]);
     let commands: String = commands.map(|line| format!("<br><code>daymark bench {}</code>", escape(line))).collect();
     let head = [""].into_iter().chain(RESOURCES.map(Metric::name)).chain(["generator busy, %"]);
@@ -79,7 +89,8 @@ fn load(results: &Results, case: &Case) -> Result<String> {
 fn setup(results: &Results) -> String {
     let (settings, machine) = (&results.settings, &results.machine);
     let clusters = settings.members.map_or("existing clusters".to_owned(), |members| {
-        format!("a new cluster of {members} for each run, on the machine of the load generator, without TLS")
+        let kind = if settings.preset == Preset::Capacity { "size, with" } else { "run, without" };
+        format!("a new cluster of {members} for each {kind} TLS, on the machine of the load generator")
     });
     let sides = results.sides.iter().map(|side| [side.name(), side.source.clone()]);
     let others = [

@@ -24,7 +24,7 @@ pub enum Preset {
     Million,
     /// The Kubernetes mix on a store that has all its objects and has aged. About an hour.
     Steady,
-    /// The most Kubernetes nodes that three members carry. One to three hours.
+    /// The most Kubernetes nodes that three members with TLS carry in every round. Three hours or more.
     Capacity,
 }
 
@@ -36,7 +36,7 @@ pub struct Settings {
     pub seconds: f64,
     /// Members of each cluster; `None` for existing clusters.
     pub members: Option<u32>,
-    /// The nodes of the Kubernetes mix; for the capacity, the most that are tried.
+    /// The nodes of the Kubernetes mix; 0 if the preset has none, or varies them.
     pub nodes: u32,
     pub threads: u32,
 }
@@ -92,7 +92,7 @@ impl Metric {
             Self::P99Millis => Some(report.latency_micros.p99 / 1e3),
             Self::EventP99Millis => report.watch.map(|watch| watch.latency_micros.p99 / 1e3),
             Self::CacheFillSeconds => report.kinds.get("cache fill").map(|fill| fill.latency_micros.max / 1e6),
-            Self::Nodes => report.settings["nodes"].as_f64().filter(|_| report.verdict.passed),
+            Self::Nodes => report.settings["nodes"].as_f64(),
             Self::CpuMicros => sum(|server| server.cpu_micros_per_op),
             Self::PeakMegabytes => sum(|server| server.resident_bytes_peak as f64 / 1e6),
             Self::WrittenMegabytes => sum(|server| server.written_bytes as f64 / 1e6),
@@ -212,9 +212,9 @@ impl Settings {
                     "steady",
                     &format!(
                         "A control plane with all objects of {nodes} nodes, which were first aged by updates and \
-                         compactions. The run includes a compaction and the start of an API server."
+                         compactions. The run includes scrapes, a snapshot, a compaction and the start of an API server."
                     ),
-                    self.control_plane(nodes),
+                    control_plane(nodes, seconds),
                     &[
                         P50Millis,
                         P99Millis,
@@ -229,18 +229,19 @@ impl Settings {
             }],
             Preset::Capacity => vec![case(
                 "capacity",
-                "The nodes N of a control plane grow by a quarter, and its new objects are aged, until two runs in a \
-                 row fail. A run passes if no call fails, and the p99 stays below 100 ms for writes and 1 s for events.",
-                self.control_plane("N"),
+                "A control plane with all objects of N nodes, which were first aged by updates and compactions. Each \
+                 run includes scrapes, a snapshot, compactions and the start of an API server. N is lowered in steps \
+                 until no call fails in any round, and the p99 stays below 100 ms for writes and 1 s for events.",
+                control_plane("N", seconds),
                 &[Nodes],
             )],
         }
     }
+}
 
-    /// The load of a control plane with all its objects.
-    pub fn control_plane(&self, nodes: impl std::fmt::Display) -> String {
-        format!("kubernetes --nodes {nodes} --duration {}", self.seconds)
-    }
+/// The load of a control plane with all its objects.
+pub fn control_plane(nodes: impl std::fmt::Display, seconds: f64) -> String {
+    format!("kubernetes --nodes {nodes} --duration {seconds}")
 }
 
 /// The load that grows a store from the objects of `before` nodes to those of `nodes`, and ages it in proportion.

@@ -18,6 +18,8 @@ const COLOURS: [RGBColor; 2] = [RGBColor(0xc2, 0x57, 0x1a), RGBColor(0x1f, 0x62,
 const GREY: RGBColor = RGBColor(0x80, 0x80, 0x80);
 const GRID: RGBColor = RGBColor(0xe4, 0xe4, 0xe4);
 const SMALL_SIZE: (u32, u32) = (300, 200);
+/// A shorter run gets no plot over time.
+const LONG_RUN_SECONDS: usize = 30;
 /// The axis of the overview ends at 2 to this power, in either direction.
 const DOUBLINGS_MAX: f64 = 6.0;
 
@@ -38,6 +40,7 @@ fn plot(size: (u32, u32), left: u32, [x, y]: [Axis; 2], draw: &dyn Fn(&mut Chart
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+        area.fill(&WHITE)?;
         let mut builder = ChartBuilder::on(&area);
         builder.margin(8).margin_right(20).x_label_area_size(22).y_label_area_size(left);
         let mut chart = builder.build_cartesian_2d(x.range, y.range)?;
@@ -122,14 +125,32 @@ pub fn latencies(results: &Results, load: &str) -> Result<String> {
         };
         (0..NAMES.len()).filter_map(point).collect::<Vec<_>>()
     });
+    let name = whole(|at| Some((*NAMES.get(usize::try_from(at).ok()?)?).to_owned()));
+    let x = Axis { range: -0.3..4.3, ticks_max: NAMES.len() + 1, label: &name };
+    plot(SMALL_SIZE, 52, [x, decades(&sides)], &|chart| curves(chart, &sides))
+}
+
+/// The highest latency in each second of the first round, in milliseconds on a logarithmic axis. `None` for a short run.
+pub fn slowest(results: &Results, load: &str) -> Result<Option<String>> {
+    let Some(pair) = results.pairs_of(load).next() else { return Ok(None) };
+    let sides = pair.reports.each_ref().map(|report| {
+        let seconds = report.slowest_micros_by_second.iter().enumerate().filter(|(_, micros)| **micros > 0.0);
+        seconds.map(|(second, micros)| (second as f64, (micros / 1e3).log10())).collect::<Vec<_>>()
+    });
+    let seconds = pair.reports.iter().map(|report| report.slowest_micros_by_second.len()).max().unwrap_or(0);
+    let x = Axis { range: 0.0..seconds as f64, ticks_max: 12, label: &|second| format!("{second} s") };
+    let draw =
+        |chart: &mut Chart| sides.iter().zip(COLOURS).try_for_each(|(side, colour)| line(chart, side.clone(), colour));
+    (seconds >= LONG_RUN_SECONDS).then(|| plot((920, 260), 52, [x, decades(&sides)], &draw)).transpose()
+}
+
+/// The vertical axis for points that are powers of ten.
+fn decades(sides: &[Vec<(f64, f64)>; 2]) -> Axis<'static> {
     let powers = || sides.iter().flatten().map(|(_, power)| *power);
     let low = powers().reduce(f64::min).unwrap_or(0.0).floor();
     let high = powers().fold(low + 1.0, f64::max).ceil();
-    let name = whole(|at| Some((*NAMES.get(usize::try_from(at).ok()?)?).to_owned()));
-    let millis = whole(|power| Some(tick(&10_f64.powi(power))));
-    let x = Axis { range: -0.3..4.3, ticks_max: NAMES.len() + 1, label: &name };
-    let y = Axis { range: low..high, ticks_max: (high - low) as usize + 1, label: &millis };
-    plot(SMALL_SIZE, 52, [x, y], &|chart| curves(chart, &sides))
+    let label = &|at: &f64| whole(|power| Some(tick(&10_f64.powi(power))))(at);
+    Axis { range: low..high, ticks_max: (high - low) as usize + 1, label }
 }
 
 /// A number without zeros at the end of its fraction.

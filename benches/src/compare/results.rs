@@ -6,8 +6,9 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use super::{
+    capacity,
     machine::Machine,
-    plan::{Case, Metric, Settings},
+    plan::{Case, Metric, Preset, Settings},
     stats::{self, CONFIDENCE_PERCENT, PAIRS_MIN, Ratio},
 };
 use crate::{report::Report, store::Product};
@@ -31,6 +32,8 @@ pub struct Results {
     /// What a reader has to know to trust the rows.
     pub notes: Vec<String>,
     pub pairs: Vec<Pair>,
+    /// For the capacity: the run with the fewest nodes that each side has not carried.
+    pub beyond_capacity: [Option<Report>; 2],
 }
 
 /// What was compared.
@@ -75,6 +78,8 @@ pub enum Finding {
     Negligible,
     /// The load generator has held back the side that does not look better.
     GeneratorLimited,
+    /// The side that does not look better has carried the most nodes that were tried.
+    LimitNotReached,
     OperationsFailed,
     TooFewRounds,
     /// A value is 0 or missing.
@@ -97,6 +102,16 @@ impl Finding {
         } else {
             Self::Noise
         }
+    }
+
+    /// Each capacity is only known to within a step, which takes the place of a confidence interval.
+    fn of_capacities(nodes: [f64; 2], has_limit: [bool; 2], generator_limited: [bool; 2]) -> (Ratio, Self) {
+        // The sizes are rounded to whole nodes.
+        let (estimate, margin) = (nodes[1] / nodes[0], capacity::STEP * 1.01);
+        let ratio = Ratio { estimate, interval: Some([estimate / margin, estimate * margin]) };
+        let finding = Self::of(Metric::Nodes, Some(ratio), generator_limited);
+        let is_known = (0..2).all(|side| has_limit[side] || finding.winner() == Some(side));
+        (ratio, if is_known { finding } else { Self::LimitNotReached })
     }
 
     /// The side that is better.
@@ -134,9 +149,14 @@ impl Results {
                     let reasons = reasons.join("; ");
                     self.notes.push(format!("{label} did not carry {load} in {count} of {rounds} rounds: {reasons}."));
                 }
-                let is_at_end = |row: &Row| row.values.iter().any(|nodes| nodes[side] >= self.settings.nodes.into());
-                if self.rows.iter().any(|row| row.metric == Metric::Nodes && is_at_end(row)) {
-                    self.notes.push(format!("{label} carried the most nodes that were tried. Raise --nodes."));
+                if self.settings.preset == Preset::Capacity {
+                    self.notes.push(match &self.beyond_capacity[side] {
+                        Some(run) => {
+                            let (nodes, reasons) = (&run.settings["nodes"], run.verdict.reasons.join("; "));
+                            format!("{label} did not carry {nodes} nodes: {reasons}.")
+                        }
+                        None => format!("{label} carried the most nodes that were tried. Raise --nodes."),
+                    });
                 }
             }
         }
@@ -160,6 +180,14 @@ impl Results {
         if rounds == 0 || (values.is_empty() && metric.is_of_processes()) {
             return None;
         }
+        let means = [0, 1].map(|side| stats::mean(&self.values(load, side, |report| metric.of(report))));
+        if metric == Metric::Nodes {
+            let beyond = self.beyond_capacity.each_ref().map(Option::as_ref);
+            let generator_limited = beyond.map(|run| run.is_some_and(|run| run.generator_limited));
+            let (ratio, finding) =
+                Finding::of_capacities(*values.first()?, beyond.map(|run| run.is_some()), generator_limited);
+            return Some(Row { load, metric, values, means, ratio: Some(ratio), generator_limited, finding });
+        }
         let generator_limited = [0, 1].map(|side| {
             !metric.is_of_processes() && 2 * self.count(load, side, |report| report.generator_limited) >= rounds
         });
@@ -167,7 +195,6 @@ impl Results {
         let has_failures = [0, 1].iter().any(|side| self.count(load, *side, |report| report.failed > 0) > 0);
         let finding =
             if has_failures { Finding::OperationsFailed } else { Finding::of(metric, ratio, generator_limited) };
-        let means = [0, 1].map(|side| stats::mean(&self.values(load, side, |report| metric.of(report))));
         Some(Row { load, metric, values, means, ratio, generator_limited, finding })
     }
 
@@ -176,10 +203,17 @@ impl Results {
         format!("{candidate} compared with {baseline}")
     }
 
+    pub fn interval_name(&self) -> String {
+        match self.settings.preset {
+            Preset::Capacity => "interval of one step".to_owned(),
+            _ => format!("{CONFIDENCE_PERCENT} % interval"),
+        }
+    }
+
     /// The head of the table and its rows.
     pub fn cells(&self) -> Vec<[String; 7]> {
         let [baseline, candidate] = self.sides.each_ref().map(|side| side.label.as_str());
-        let interval = format!("{CONFIDENCE_PERCENT} % interval");
+        let interval = self.interval_name();
         let head = ["load", "measurement", baseline, candidate, "ratio", &interval, "better"].map(str::to_owned);
         let cells = |row: &Row| {
             let mean = |side: usize| number(row.means[side]) + if row.generator_limited[side] { "*" } else { "" };
@@ -190,6 +224,7 @@ impl Results {
                 Finding::Noise => "(noise)",
                 Finding::Negligible => "(within 5 %)",
                 Finding::GeneratorLimited => "(generator limit)",
+                Finding::LimitNotReached => "(limit not reached)",
                 Finding::OperationsFailed => "(calls failed)",
                 Finding::TooFewRounds => "(too few rounds)",
                 Finding::NoRatio => "(no ratio)",
@@ -218,9 +253,12 @@ impl Results {
     /// How to read the table.
     pub fn legend(&self) -> String {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
+        let interval = match self.settings.preset {
+            Preset::Capacity => "The sizes that are tried differ by steps of 25 %.".to_owned(),
+            _ => format!("An interval needs {PAIRS_MIN} rounds, and more rounds narrow it."),
+        };
         format!(
-            "The ratio is {candidate} divided by {baseline}. A difference is noise if its interval includes 1.\n\
-             An interval needs {PAIRS_MIN} rounds, and more rounds narrow it."
+            "The ratio is {candidate} divided by {baseline}. A difference is noise if its interval includes 1.\n{interval}"
         )
     }
 
@@ -284,6 +322,14 @@ mod tests {
         assert_eq!(finding(Metric::PerSecond, double, [false, true]), Finding::CandidateIsBetter);
         assert_eq!(finding(Metric::PerSecond, double, [true, false]), Finding::GeneratorLimited);
         assert_eq!(finding(Metric::PerSecond, [0.9, 1.0, 1.1], [true; 2]), Finding::GeneratorLimited);
+    }
+
+    #[test]
+    fn a_capacity_wins_by_more_than_a_step_over_a_known_limit() {
+        let finding = |nodes, has_limit| Finding::of_capacities(nodes, has_limit, [false; 2]).1;
+        assert_eq!(finding([782.0, 978.0], [true; 2]), Finding::Noise);
+        assert_eq!(finding([782.0, 1223.0], [true, false]), Finding::CandidateIsBetter);
+        assert_eq!(finding([782.0, 1223.0], [false, true]), Finding::LimitNotReached);
     }
 
     #[test]

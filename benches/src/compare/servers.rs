@@ -13,13 +13,15 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use daymark_client::dial::Dialer;
+use daymark_client::{Config, config::Tls, dial::Dialer};
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal};
 
 use crate::{grpc::Address, interrupt, proc::Usage, store};
 
-/// Large enough for every preset. It is the only setting that differs from the defaults.
-pub const QUOTA_FLAG: &str = "--quota-backend-bytes=34359738368";
+/// Large enough for every preset.
+const QUOTA_FLAG: &str = "--quota-backend-bytes=34359738368";
+/// Each member makes its own certificates.
+const TLS_FLAGS: [&str; 2] = ["--auto-tls", "--peer-auto-tls"];
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
@@ -27,22 +29,35 @@ const PROBE_PAUSE: Duration = Duration::from_millis(20);
 const START_ATTEMPTS: u32 = 2;
 const LOG_LINES_SHOWN: usize = 10;
 
-/// Members are at rest if each uses less than this share of a core during this time.
-const REST_CPU_SHARE: f64 = 0.1;
-const REST_PERIOD: Duration = Duration::from_millis(250);
+/// Members are at rest if each uses less than this share of a core for some time. After a long load that is seconds,
+/// because RocksDB's compactions have pauses between them.
+const REST_CPU_SHARE: f64 = 0.05;
+const REST_PERIOD_MIN: Duration = Duration::from_millis(250);
+const REST_PERIOD_MAX: Duration = Duration::from_secs(4);
 
 /// How to start a member.
 #[derive(Clone, Debug)]
 pub struct Program {
     pub path: PathBuf,
     pub flags: Vec<String>,
+    /// Whether clients and peers use TLS.
+    pub has_tls: bool,
+}
+
+impl Program {
+    /// All flags that differ from the defaults, except for names and addresses.
+    pub fn settings(&self) -> Vec<&str> {
+        let tls = TLS_FLAGS.into_iter().filter(|_| self.has_tls);
+        [QUOTA_FLAG].into_iter().chain(tls).chain(self.flags.iter().map(String::as_str)).collect()
+    }
 }
 
 /// A running cluster.
 pub struct Servers {
     directory: PathBuf,
     processes: Vec<Child>,
-    pub endpoints: Vec<String>,
+    /// How a client reaches the members.
+    pub config: Config,
 }
 
 impl Servers {
@@ -63,8 +78,10 @@ impl Servers {
         DirBuilder::new().mode(0o700).create(directory).with_context(|| {
             format!("cannot create {}; give --dir a directory that you can write to", directory.display())
         })?;
-        let mut servers = Self { directory: directory.to_owned(), processes: Vec::new(), endpoints: Vec::new() };
-        let urls = free_urls(2 * members)?;
+        let mut config = Config::new([""; 0]);
+        config.tls = program.has_tls.then(|| Tls { insecure_skip_verify: true, ..Tls::default() });
+        let mut servers = Self { directory: directory.to_owned(), processes: Vec::new(), config };
+        let urls = free_urls(if program.has_tls { "https" } else { "http" }, 2 * members)?;
         let (client_urls, peer_urls) = urls.split_at(members as usize);
         let founders: Vec<_> = peer_urls.iter().enumerate().map(|(place, url)| format!("m{place}={url}")).collect();
         for (place, (client_url, peer_url)) in client_urls.iter().zip(peer_urls).enumerate() {
@@ -72,7 +89,7 @@ impl Servers {
             command.args(["--name", &format!("m{place}"), "--data-dir"]).arg(directory.join(format!("m{place}")));
             command.args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url]);
             command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
-            command.args(["--initial-cluster", &founders.join(","), QUOTA_FLAG]).args(&program.flags);
+            command.args(["--initial-cluster", &founders.join(",")]).args(program.settings());
             // They may describe a real member on this machine, with its data directory.
             let settings =
                 std::env::vars_os().map(|(name, _)| name).filter(|name| name.as_bytes().starts_with(b"ETCD_"));
@@ -91,7 +108,7 @@ impl Servers {
                 format!("cannot run {}; --etcd and --daymark name the programs", program.path.display())
             })?;
             servers.processes.push(process);
-            servers.endpoints.push(client_url.clone());
+            servers.config.endpoints.push(client_url.clone());
         }
         Ok(servers)
     }
@@ -119,8 +136,9 @@ impl Servers {
 
     fn wait_until_ready(&mut self) -> Result<()> {
         let begun = Instant::now();
-        for place in 0..self.endpoints.len() {
-            let address = Address { dialer: Dialer::new(&self.endpoints[place], None)?, headers: Default::default() };
+        for place in 0..self.processes.len() {
+            let dialer = Dialer::new(&self.config.endpoints[place], self.config.tls.as_ref())?;
+            let address = Address { dialer, headers: Default::default() };
             let probe = async || Ok(store::has_other_keys(&mut store::connect(&address, PROBE_TIMEOUT).await?).await?);
             loop {
                 let outcome = interrupt::block_on(probe());
@@ -157,19 +175,19 @@ impl Drop for Servers {
     }
 }
 
-fn free_urls(count: u32) -> Result<Vec<String>> {
+fn free_urls(scheme: &str, count: u32) -> Result<Vec<String>> {
     let listeners = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
-    listeners.iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect()
+    listeners.iter().map(|listener| Ok(format!("{scheme}://{}", listener.local_addr()?))).collect()
 }
 
 /// Waits for the background work that earlier writes have caused in these processes, for at most `limit`.
 pub fn wait_for_rest(pids: &[u32], limit: Duration) {
     let cpu_seconds = || pids.iter().flat_map(|pid| Usage::of(*pid)).map(|usage| usage.cpu_seconds()).sum::<f64>();
-    let begun = Instant::now();
+    let (begun, period) = (Instant::now(), (limit / 20).clamp(REST_PERIOD_MIN, REST_PERIOD_MAX));
     while begun.elapsed() < limit && !interrupt::is_requested() {
         let before = cpu_seconds();
-        thread::sleep(REST_PERIOD);
-        if cpu_seconds() - before <= REST_CPU_SHARE * REST_PERIOD.as_secs_f64() * pids.len() as f64 {
+        thread::sleep(period);
+        if cpu_seconds() - before <= REST_CPU_SHARE * period.as_secs_f64() * pids.len() as f64 {
             return;
         }
     }

@@ -8,12 +8,12 @@ use std::{path::PathBuf, thread, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use daymark_client::Config;
 
 use super::{
+    capacity::{self, Capacity, ControlPlane},
     plan::{self, Case, Preset, Settings},
-    say,
     servers::{Program, Servers, wait_for_rest},
+    upkeep,
 };
 use crate::{
     cli::{Command, CommonArgs, Target},
@@ -21,10 +21,6 @@ use crate::{
     report::Report,
     store::{self, Scope, Store},
 };
-
-/// Where the search for the capacity begins, and how it goes on.
-const FIRST_NODES: u32 = 500;
-const NODES_STEP: f64 = 1.25;
 
 /// A store that is compared.
 #[allow(clippy::large_enum_variant, reason = "a comparison has two")]
@@ -70,22 +66,28 @@ impl Side {
     pub fn measure(&self, case: &Case, settings: &Settings) -> Result<Report> {
         let bytes = if matches!(self, Self::Existing { .. }) { bytes_max(case)? } else { 0 };
         self.with_cluster(bytes, |cluster| {
-            if settings.preset == Preset::Capacity {
-                return cluster.find_capacity(settings);
-            }
             if let Some(line) = &case.prepare {
-                cluster.prepare(line, settings)?;
+                cluster.prepare(line, Duration::from_secs_f64(settings.seconds))?;
             }
-            cluster.run(&case.command)
+            match settings.preset {
+                Preset::Steady => cluster.play(settings.nodes, settings.seconds, true),
+                _ => cluster.run(&case.command),
+            }
         })
+    }
+
+    /// See [`capacity::find`].
+    pub fn capacity(&self, settings: &Settings, first_nodes: Option<u32>) -> Result<Capacity> {
+        capacity::find(settings, first_nodes, |trial| self.with_cluster(0, |cluster| trial(cluster)))
     }
 
     fn with_cluster<T>(&self, bytes: u64, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
         match self {
             Self::Started { program, members, directory } => {
                 let mut servers = Servers::start(program, *members, directory)?;
-                let target = Target { config: Config::new(&servers.endpoints), ..Target::default() };
-                let outcome = Cluster::survey(target, servers.pids(), "").and_then(|cluster| work(&cluster));
+                let target = Target { config: servers.config.clone(), ..Target::default() };
+                let outcome = Cluster::survey(target, servers.pids(), "")
+                    .and_then(|cluster| work(&Cluster { directory: Some(directory.clone()), ..cluster }));
                 servers.check_running()?;
                 outcome
             }
@@ -118,6 +120,8 @@ struct Cluster {
     /// Its target, its processes and the scope.
     args: CommonArgs,
     store: Store,
+    /// Where its files are, if the comparison has started it.
+    directory: Option<PathBuf>,
 }
 
 impl Cluster {
@@ -128,7 +132,7 @@ impl Cluster {
         let store = Store::survey(&args)?;
         // A lone client uses the first endpoint, and would be slower at a follower.
         args.target.config.endpoints.sort_by_key(|endpoint| Some(endpoint) != store.leader.as_ref());
-        Ok(Self { args, store })
+        Ok(Self { args, store, directory: None })
     }
 
     fn run(&self, line: &str) -> Result<Report> {
@@ -144,39 +148,28 @@ impl Cluster {
         Ok(Report { product: self.store.product.clone(), ..report })
     }
 
-    fn prepare(&self, line: &str, settings: &Settings) -> Result<()> {
+    /// Runs a load that is not measured, and waits at most `rest_max` for the background work that it has caused.
+    fn prepare(&self, line: &str, rest_max: Duration) -> Result<()> {
         let report = self.run(line)?;
         // At full speed, a few of the writes that age a store may time out.
         ensure!(report.failed * 100 < report.succeeded, "cannot write the data: {:?}", report.errors);
-        wait_for_rest(&self.args.pid, Duration::from_secs_f64(settings.seconds));
+        wait_for_rest(&self.args.pid, rest_max);
         Ok(())
     }
+}
 
-    /// Returns the largest run that has passed, or else the first, which has failed.
-    fn find_capacity(&self, settings: &Settings) -> Result<Report> {
-        let probe = |before, nodes| {
-            self.prepare(&plan::ageing(before, nodes), settings)?;
-            let run = || {
-                let report = self.run(&settings.control_plane(nodes))?;
-                say(&format!("    {nodes} nodes: {}", report.verdict));
-                anyhow::Ok(report)
-            };
-            run().and_then(|report| if report.verdict.passed { Ok(report) } else { run() })
-        };
-        let mut nodes = FIRST_NODES.min(settings.nodes);
-        let mut carried = probe(0, nodes)?;
-        while carried.verdict.passed && nodes < settings.nodes {
-            let more = ((f64::from(nodes) * NODES_STEP).ceil() as u32).min(settings.nodes);
-            match probe(nodes, more) {
-                Ok(report) if report.verdict.passed => (nodes, carried) = (more, report),
-                Ok(report) => return Ok(Report { generator_limited: report.generator_limited, ..carried }),
-                Err(error) if interrupt::is_requested() => return Err(error),
-                Err(error) => {
-                    say(&format!("    {more} nodes: {error:#}"));
-                    break;
-                }
-            }
-        }
-        Ok(carried)
+impl ControlPlane for Cluster {
+    fn grow(&self, before: u32, nodes: u32) -> Result<()> {
+        // etcd's compactions fall behind at full speed, and would stall the beginning of the next run.
+        self.prepare(&plan::ageing(before, nodes), Duration::from_millis(100) * (nodes - before))
+    }
+
+    fn play(&self, nodes: u32, seconds: f64, backs_up: bool) -> Result<Report> {
+        // The leader may have changed. As the last endpoint it serves the lists, and a follower sends the snapshot.
+        let mut cluster = Self::survey(self.args.target.clone(), self.args.pid.clone(), "")?;
+        cluster.args.target.config.endpoints.reverse();
+        let file = self.directory.as_ref().filter(|_| backs_up).map(|directory| directory.join("snapshot.db"));
+        let backup = file.as_deref().map(|file| (Duration::from_secs_f64(seconds / 10.0), file));
+        upkeep::beside(&cluster.args, backup, || cluster.run(&plan::control_plane(nodes, seconds)))
     }
 }

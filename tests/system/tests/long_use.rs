@@ -56,7 +56,7 @@ fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// `python3 -m harness.bench.compare soak` is the long form.
+/// `python3 -m harness.bench.soak` is the long form.
 #[test]
 fn a_soak_fits_where_it_fits_into_etcd() {
     const QUOTA_BYTES: u64 = 32 << 20;

@@ -70,14 +70,14 @@ fn a_used_store_is_compared_with_etcd() {
     if etcd::oracle_or_skip("a_used_store_is_compared_with_etcd").is_none() {
         return;
     }
-    let (_, costs) = script("steady", &["--pods=400", "--rounds=1", "--load=past"]);
+    let (_, costs) = script("steady", &["--pods=400", "--rounds=1", "--load=past", "--load=idle"]);
     let (_, reads) = script("reads", &["--pods=1600", "--rounds=1", "--load=pods", "--load=leases"]);
     let (_, serial) = script("serial", &["--nodes=20", "--rounds=1", "--seconds=1"]);
-    let sizes = ["--no-search", "--etcd-nodes=20", "--daymark-nodes=20", "--seconds=3", "--probe-seconds=1"];
-    let (_, capacity) = script("capacity", &[&sizes[..], &["--runs=1", "--stages"]].concat());
+    let (_, generators) = script("generators", &["--puts=3000", "--rounds=1"]);
     for side in ["etcd", "daymark"] {
         assert!(first(&reads, "leases", "catch_up", side) > 0.0 && first(&serial, "mix", "busiest_us", side) > 0.0);
-        assert!(first(&costs, "past", "snapshot", side) > 0.0 && first(&capacity, "capacity", "nodes", side) > 0.0);
+        assert!(first(&costs, "past", "snapshot", side) > 0.0 && first(&costs, "idle", "resident_mb", side) > 0.0);
+        assert!(first(&generators, side, "cpu_us", "benchmark") > 0.0);
     }
 }
 
@@ -92,30 +92,6 @@ fn distant_members_are_compared_with_etcd() {
         assert!(first(&report, "100 ms; each second 3 puts of 1 MB, leader, distant client", "p50, ms", side) >= 200.0);
         assert!(first(&report, "100 ms; 4,000 clients, 1 KiB, leader", "puts a second", side) > 0.0);
     }
-}
-
-#[test]
-fn every_load_runs_beside_etcd() {
-    if etcd::oracle_or_skip("every_load_runs_beside_etcd").is_none() {
-        return;
-    }
-    let (printed, report) = script("compare", &["--size", "tiny"]);
-    let (head, rows) = printed.split_once("|---|---|---|---|---|\n").expect("a table");
-    assert!(head.contains("etcd 3.7.1"), "{printed}");
-    assert_eq!(rows.lines().filter(|row| row.split('|').count() == 7).count(), 56, "{printed}");
-    for side in ["etcd", "daymark"] {
-        for load in
-            ["updates-1000", "three-members-updates-3000", "one-client", "official-puts", "puts", "gets", "lists"]
-        {
-            assert!(first(&report, load, "seconds", side) > 0.0);
-        }
-        assert!(first(&report, "restart", "after_kill_seconds", side) > 0.0);
-        assert!(first(&report, "idle", "cpu_ms", side) > 0.0);
-    }
-    for load in ["updates-1000", "three-members-updates-3000"] {
-        assert!(first(&report, load, "cpu_us", "floor") > 0.0);
-    }
-    assert!(first(&report, "event-latency", "p50_us", "floor") > 0.0);
 }
 
 #[test]
@@ -151,7 +127,7 @@ fn a_small_database_is_aged_and_measured() {
 #[test]
 fn the_log_of_a_server_that_does_not_start_is_shown() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ended = command("compare", &["--etcd", "/bin/ls", "one-client"], dir.path()).output().expect("it runs");
+    let ended = command("generators", &["--etcd", "/bin/ls"], dir.path()).output().expect("it runs");
     let errors = String::from_utf8_lossy(&ended.stderr);
     // `ls` refuses the first flag.
     assert!(!ended.status.success() && errors.contains("--name"), "{errors}");
@@ -160,8 +136,8 @@ fn the_log_of_a_server_that_does_not_start_is_shown() {
 #[test]
 fn a_script_that_is_terminated_leaves_nothing_behind() {
     let binary = Program::daymark().binary;
-    let compared = ["--etcd", binary.to_str().expect("plain path"), "puts"];
-    for (name, arguments) in [("compare", &compared[..]), ("aged", &["--size", "1G"][..])] {
+    let compared = ["--etcd", binary.to_str().expect("plain path")];
+    for (name, arguments) in [("generators", &compared[..]), ("aged", &["--size", "1G"][..])] {
         let dir = tempfile::tempdir().expect("a directory");
         let mut bounded = command(name, arguments, dir.path()).stdout(Stdio::null()).spawn().expect("it runs");
         let (mut script, mut started) = (0, Vec::new());

@@ -1,5 +1,5 @@
 // etcd's own load generator, benchmark 3.7.1, as its authors released it. Built by tests/tools/install.sh when
-// harness/bench/compare.py asks for it; go.sum pins every byte.
+// harness/bench/generators.py asks for it; go.sum pins every byte.
 module daymark/tests/tools/benchmark
 
 go 1.26
