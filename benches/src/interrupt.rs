@@ -2,7 +2,8 @@
 //! that the command still prints its partial results and cleans up.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write},
     sync::{
         OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -54,6 +55,7 @@ pub fn listen() -> io::Result<()> {
             let first = Instant::now();
             EXIT_CODE.get_or_init(|| code);
             request();
+            let _ = writeln!(io::stderr(), "Ending. A second signal skips the report and the cleanup.");
             // `timeout` sends each signal twice.
             while signals.recv().await.is_some() && first.elapsed() < GRACE {}
             std::process::exit(code.into());

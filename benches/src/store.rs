@@ -11,9 +11,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use daymark_admin::cluster::http;
-use daymark_api::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, RangeRequest, StatusRequest};
-use daymark_client::{ClientError, KeyRange, Refusal};
-use daymark_core::{error::Error as ServerError, version};
+use daymark_api::etcdserverpb::{RangeRequest, StatusRequest};
+use daymark_client::{ClientError, KeyRange, Refusal, kv::GetOptions};
+use daymark_core::version;
 use daymark_diagnostics::health::{finding::size, metrics::Metrics};
 use serde::Serialize;
 use tokio::{runtime, time::timeout};
@@ -26,9 +26,17 @@ use crate::{
 
 /// What all keys begin with in a store that is in use.
 pub const PREFIX: &str = "/daymark-bench/";
-/// The keys that loads leave. The random keys of `bench put` cannot be told from those of an application.
-const OWN_PREFIXES: [&str; 5] =
-    [PREFIX, "/registry/bench-kubernetes/", "/registry/bench/", "bench-resume", "bench-watch"];
+/// The prefixes of the keys that loads leave. The random keys of `bench put` cannot be told from those of an application.
+const OWN_PREFIXES: [&str; 6] = [
+    PREFIX,
+    "/registry/bench-kubernetes/",
+    "/registry/bench/",
+    "bench-resume/",
+    "bench-resume-others/",
+    "bench-watch/",
+];
+/// The one key of `bench watch-get`.
+pub const WATCHED_KEY: &str = "bench-watch-get";
 
 /// The share of the quota up to which a load may fill a store that is in use.
 const QUOTA_PERCENT_MAX: u64 = 80;
@@ -36,7 +44,6 @@ const QUOTA_PERCENT_MAX: u64 = 80;
 const UNKNOWN_ROOM_BYTES: u64 = 64 << 20;
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Keys in one delete. A larger one would hold up the writes of the application.
 const DELETED_KEYS_MAX: i64 = 5000;
 
@@ -230,16 +237,17 @@ async fn product(args: &CommonArgs, metrics: &Metrics, api_version: Option<Strin
     }
 }
 
-/// Whether the store has a key outside [`OWN_PREFIXES`].
+/// Whether the store has a key that no load has written.
 pub async fn has_other_keys(client: &mut Client) -> Result<bool, CallError> {
     // In etcd's protocol one zero byte stands for the first key, and as an end for "no end".
     let zero = Bytes::from_static(&[0]);
     let mut next = RangeRequest { key: zero.clone(), range_end: zero, limit: 1, keys_only: true, ..Default::default() };
     while let Some(first) = client.call(&next).await?.kvs.first() {
-        let Some(own) = OWN_PREFIXES.into_iter().find(|own| first.key.starts_with(own.as_bytes())) else {
-            return Ok(true);
+        next.key = match OWN_PREFIXES.into_iter().find(|own| first.key.starts_with(own.as_bytes())) {
+            Some(own) => KeyRange::prefix(own).into_wire().1,
+            None if first.key == WATCHED_KEY => format!("{WATCHED_KEY}\0").into(),
+            None => return Ok(true),
         };
-        next.key = KeyRange::prefix(own).into_wire().1;
     }
     Ok(false)
 }
@@ -248,30 +256,28 @@ pub async fn has_other_keys(client: &mut Client) -> Result<bool, CallError> {
 pub fn clean_up(args: &CommonArgs) -> Result<()> {
     let Scope { prefix, leases, .. } = &args.scope;
     assert!(prefix.starts_with(PREFIX), "{prefix:?} may hold keys of others");
-    let addresses = target::addresses(args)?;
-    let (key, range_end) = KeyRange::prefix(prefix.clone()).into_wire();
-    let page = RangeRequest { key, range_end, limit: DELETED_KEYS_MAX, keys_only: true, ..Default::default() };
     let mut leases = leases.take();
-    let mut clean_up_at = async |address| {
-        let mut client = connect(address, CLEANUP_TIMEOUT).await?;
-        while let Some(last) = client.call(&page).await?.kvs.last() {
-            let range_end = [&last.key[..], &[0]].concat().into();
-            client.call(&DeleteRangeRequest { key: page.key.clone(), range_end, prev_kv: false }).await?;
+    // Unlike the client of the loads, the library finds a member that works, and logs in there.
+    let mut attempt = async || {
+        let client = args.target.client()?;
+        let page = || GetOptions { limit: DELETED_KEYS_MAX, keys_only: true, ..GetOptions::default() };
+        while let Some(last) = client.kv().get_with(KeyRange::prefix(prefix.clone()), page()).await?.kvs.last() {
+            client.kv().delete(KeyRange::between(prefix.clone(), [&last.key[..], &[0]].concat())).await?;
         }
         while let Some(&id) = leases.last() {
-            match client.call(&LeaseRevokeRequest { id }).await {
-                Err(error) if !error.is(&ServerError::LeaseNotFound) => return Err(error.into()),
+            match client.lease().revoke(id).await {
+                Err(error) if error.refusal() != Some(Refusal::LeaseNotFound) => return Err(error.into()),
                 _ => leases.pop(),
             };
         }
         anyhow::Ok(())
     };
     runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut outcome = Ok(());
-        for address in &addresses {
-            outcome = clean_up_at(address).await;
-            if outcome.is_ok() {
-                break;
+        let mut outcome = attempt().await;
+        // The library does not repeat a write whose member has failed.
+        for _ in &args.target.config.endpoints {
+            if outcome.is_err() {
+                outcome = attempt().await;
             }
         }
         outcome

@@ -78,6 +78,14 @@ fn the_keys_of_earlier_loads_are_not_those_of_an_application() {
 }
 
 #[test]
+fn a_key_that_resembles_those_of_a_load_is_one_of_an_application() {
+    for key in ["bench-watchdog/config", "bench-watch-getter", "bench-resumes"] {
+        let error = bench(&serve(&with_key(key), 100 * MIB), "kubernetes --nodes 1 --duration 0.1").0.expect_err(key);
+        assert!(error.contains("would compact"), "{key}: {error}");
+    }
+}
+
+#[test]
 fn reads_find_the_keys_that_were_put_under_the_prefix() {
     let server = serve(&with_key("application"), 100 * MIB);
     assert_eq!(bench(&server, "put --total 50").0, Ok(()));

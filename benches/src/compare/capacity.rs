@@ -1,7 +1,8 @@
 //! Finds how many Kubernetes nodes a store carries. Short probes on a growing store give a first estimate. Long runs on a
 //! new cluster then have to pass in every round, or else the estimate is lowered by a step.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
+use serde::Serialize;
 
 use super::{plan::Settings, say};
 use crate::{interrupt, report::Report};
@@ -25,66 +26,94 @@ pub trait ControlPlane {
 pub type Trial<'a> = &'a mut dyn FnMut(&dyn ControlPlane) -> Result<()>;
 
 /// What a store has carried.
-#[derive(Default)]
 pub struct Capacity {
     /// One run for each round, all with the same number of nodes.
     pub passed: Vec<Report>,
-    /// The run with the fewest nodes that has failed. Without one, the store may carry more.
-    pub failed: Option<Report>,
+    /// The fewest nodes that have failed. Without any, the store may carry more.
+    pub failed: Option<Failure>,
+}
+
+/// A size that a store has not carried.
+#[derive(Serialize)]
+pub struct Failure {
+    pub nodes: u32,
+    pub why: String,
+    pub generator_limited: bool,
+}
+
+/// A run that has ended, but has not passed.
+#[derive(Debug)]
+struct Missed {
+    reasons: Vec<String>,
+    generator_limited: bool,
+}
+
+impl std::fmt::Display for Missed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reasons.join("; "))
+    }
+}
+
+impl std::error::Error for Missed {}
+
+/// Fails unless the run passes.
+fn carry(plane: &dyn ControlPlane, nodes: u32, seconds: f64, backs_up: bool) -> Result<Report> {
+    let report = plane.play(nodes, seconds, backs_up)?;
+    let p99 = report.latency_micros.p99 / 1e3;
+    say(&format!("    {nodes} nodes for {seconds} s, with a p99 of {p99:.1} ms: {}", report.verdict));
+    ensure!(
+        report.verdict.passed,
+        Missed { reasons: report.verdict.reasons, generator_limited: report.generator_limited }
+    );
+    Ok(report)
+}
+
+/// A store that stalls or crashes has not carried that size either, but may carry a smaller one.
+fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
+    if interrupt::is_requested() {
+        return Err(error);
+    }
+    let (missed, why) = (error.downcast_ref::<Missed>(), format!("{error:#}"));
+    if missed.is_none() {
+        say(&format!("    {nodes} nodes: {why}"));
+    }
+    Ok(Failure { nodes, why, generator_limited: missed.is_some_and(|missed| missed.generator_limited) })
 }
 
 /// Begins the long runs with `first` nodes, or else with what the probes find.
 pub fn find(settings: &Settings, first: Option<u32>, on_new: impl Fn(Trial) -> Result<()>) -> Result<Capacity> {
-    let (mut nodes, mut found) = (first.unwrap_or(FIRST_NODES), Capacity::default());
-    let play = |plane: &dyn ControlPlane, nodes, seconds, backs_up| {
-        let report = plane.play(nodes, seconds, backs_up)?;
-        let p99 = report.latency_micros.p99 / 1e3;
-        say(&format!("    {nodes} nodes for {seconds} s, with a p99 of {p99:.1} ms: {}", report.verdict));
-        anyhow::Ok(report)
-    };
-    // A store that stalls or runs out of memory has not carried that size, but may carry a smaller one.
-    let on_new = |trial: Trial| match on_new(trial) {
-        Err(error) if interrupt::is_requested() => Err(error),
-        outcome => Ok(outcome.inspect_err(|error| say(&format!("    {error:#}"))).is_ok()),
-    };
+    let (mut nodes, mut failed) = (first.unwrap_or(FIRST_NODES), None);
     if first.is_none() {
-        on_new(&mut |plane| {
-            let (mut stored, mut next) = (0, FIRST_NODES);
+        let (mut stored, mut next) = (0, FIRST_NODES);
+        let probed = on_new(&mut |plane| {
             while next <= PROBED_NODES_MAX {
                 plane.grow(stored, next)?;
-                let probe = || play(plane, next, settings.seconds.min(PROBE_SECONDS_MAX), false);
+                let probe = || carry(plane, next, settings.seconds.min(PROBE_SECONDS_MAX), false);
                 // One disturbed probe would cap the whole search.
-                let report = probe().and_then(|report| if report.verdict.passed { Ok(report) } else { probe() })?;
-                if !report.verdict.passed {
-                    found.failed = Some(report);
-                    break;
-                }
+                probe().or_else(|error| if error.is::<Missed>() { probe() } else { Err(error) })?;
                 (nodes, stored, next) = (next, next, (f64::from(next) * STEP).ceil() as u32);
             }
             Ok(())
-        })?;
+        });
+        failed = probed.err().map(|error| failure(next, error)).transpose()?;
     }
-    loop {
-        found.passed.clear();
-        let has_run = on_new(&mut |plane| {
+    while nodes > 0 {
+        let mut passed = Vec::new();
+        let confirmed = on_new(&mut |plane| {
             say(&format!("    storing and ageing the objects of {nodes} nodes"));
             plane.grow(0, nodes)?;
-            for _ in 0..settings.rounds {
-                let report = play(plane, nodes, settings.seconds, true)?;
-                if !report.verdict.passed {
-                    found = Capacity { passed: Vec::new(), failed: Some(report) };
-                    break;
-                }
-                found.passed.push(report);
-            }
+            passed =
+                (0..settings.rounds).map(|_| carry(plane, nodes, settings.seconds, true)).collect::<Result<_>>()?;
             Ok(())
-        })?;
-        if has_run && !found.passed.is_empty() {
-            return Ok(found);
-        }
+        });
+        let Err(error) = confirmed else {
+            say(&format!("    it carries {nodes} nodes"));
+            return Ok(Capacity { passed, failed });
+        };
+        failed = Some(failure(nodes, error)?);
         nodes = (f64::from(nodes) / STEP) as u32;
-        ensure!(nodes > 0, "it does not carry a single node");
     }
+    bail!("it does not carry a single node")
 }
 
 #[cfg(test)]
@@ -116,15 +145,28 @@ mod tests {
         }
     }
 
+    fn settings() -> Settings {
+        Settings { preset: Preset::Capacity, rounds: 3, seconds: 600.0, members: Some(3), nodes: 0, threads: 1 }
+    }
+
+    #[test]
+    fn a_crash_is_a_limit() {
+        let has_crashed = Cell::new(false);
+        let found = find(&settings(), Some(20), |trial| {
+            ensure!(has_crashed.replace(true), "a member has ended");
+            trial(&Tiring::default())
+        });
+        let failure = found.expect("fewer nodes").failed.expect("the crash");
+        assert_eq!((failure.nodes, failure.why.as_str()), (20, "a member has ended"));
+    }
+
     #[test]
     fn a_capacity_has_passed_every_round() {
-        let settings =
-            Settings { preset: Preset::Capacity, rounds: 3, seconds: 600.0, members: Some(3), nodes: 0, threads: 1 };
         for (first, carried, failed) in [(None, 978, Some(1223)), (Some(1250), 1000, Some(1250)), (Some(10), 10, None)]
         {
-            let found = find(&settings, first, |trial| trial(&Tiring::default())).expect("some nodes");
+            let found = find(&settings(), first, |trial| trial(&Tiring::default())).expect("some nodes");
             assert_eq!(found.passed.iter().map(|run| run.succeeded).collect::<Vec<_>>(), [carried; 3]);
-            assert_eq!(found.failed.map(|run| run.succeeded), failed);
+            assert_eq!(found.failed.map(|failure| failure.nodes), failed);
         }
     }
 }

@@ -70,7 +70,7 @@ pub struct CompareArgs {
     html: PathBuf,
     #[command(flatten, next_help_heading = "Servers that the command starts")]
     started: StartedArgs,
-    /// Process ids of the members at --endpoints, if they run on this machine. Adds CPU time, memory and disk traffic.
+    /// Process ids of the members at --endpoints, if they run on this machine. Adds CPU time and disk traffic.
     #[arg(long, value_delimiter = ',', requires = "to_pid", help_heading = "Existing clusters")]
     pid: Vec<u32>,
     /// The same for the members at --to.
@@ -182,7 +182,10 @@ impl CompareArgs {
 /// then are still reported.
 pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let settings = args.settings(clusters.is_some())?;
-    ensure!(args.json != args.html, "--json and --html name the same file");
+    ensure!(
+        std::path::absolute(&args.json)? != std::path::absolute(&args.html)?,
+        "--json and --html name the same file"
+    );
     [&args.json, &args.html].into_iter().try_for_each(|path| check_writable(path))?;
     let now = jiff::Timestamp::now();
     let machine = Machine::describe(clusters.is_none().then(|| args.directory()).as_deref());
@@ -206,6 +209,7 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         pairs: Vec::new(),
         beyond_capacity: [None, None],
     };
+    say(&sides[0].footprint());
     let outcome = match args.preset {
         Preset::Capacity => find_capacities(&sides, &args.nodes, &mut results),
         _ => take_turns(&sides, &mut results),

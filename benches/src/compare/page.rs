@@ -77,7 +77,8 @@ fn load(results: &Results, case: &Case) -> Result<String> {
     let head = [""].into_iter().chain(RESOURCES.map(Metric::name)).chain(["generator busy, %"]);
     let mut rows = vec![(head.map(str::to_owned).collect(), None)];
     for (side, contender) in results.sides.iter().enumerate() {
-        let means = RESOURCES.map(|metric| stats::mean(&results.values(case.name, side, |report| metric.of(report))));
+        let mean = |metric: Metric| stats::mean(&results.values(case.name, side, |report| metric.of(report)));
+        let means = RESOURCES.map(|metric| mean(metric).filter(|_| results.settings.measures(metric)));
         let busy = results.values(case.name, side, |report| Some(100.0 * report.cost.harness_busy_share));
         let numbers = means.into_iter().chain([stats::mean(&busy)]).map(number);
         rows.push(([contender.label.clone()].into_iter().chain(numbers).collect(), None));

@@ -114,6 +114,11 @@ pub struct Case {
 }
 
 impl Settings {
+    /// The peak memory of an existing cluster is that of its own data and past, not of a load.
+    pub fn measures(&self, metric: Metric) -> bool {
+        metric != Metric::PeakMegabytes || self.members.is_some()
+    }
+
     /// The loads, whose keys begin with `prefix`.
     pub fn cases(&self, prefix: &str) -> Vec<Case> {
         use Metric::*;

@@ -32,8 +32,8 @@ pub struct Results {
     /// What a reader has to know to trust the rows.
     pub notes: Vec<String>,
     pub pairs: Vec<Pair>,
-    /// For the capacity: the run with the fewest nodes that each side has not carried.
-    pub beyond_capacity: [Option<Report>; 2],
+    /// For the capacity: the fewest nodes that each side has not carried.
+    pub beyond_capacity: [Option<capacity::Failure>; 2],
 }
 
 /// What was compared.
@@ -137,6 +137,7 @@ impl Results {
     /// Computes the rows from the runs, and adds notes about those.
     pub fn conclude(&mut self) {
         let cases = self.loads.iter().flat_map(|case| case.metrics.iter().map(|metric| (case.name, *metric)));
+        let cases = cases.filter(|(_, metric)| self.settings.measures(*metric));
         self.rows = cases.filter_map(|(load, metric)| self.row(load, metric)).collect();
         for load in self.loads.iter().map(|case| case.name) {
             for (side, Contender { label, .. }) in self.sides.iter().enumerate() {
@@ -151,10 +152,7 @@ impl Results {
                 }
                 if self.settings.preset == Preset::Capacity {
                     self.notes.push(match &self.beyond_capacity[side] {
-                        Some(run) => {
-                            let (nodes, reasons) = (&run.settings["nodes"], run.verdict.reasons.join("; "));
-                            format!("{label} did not carry {nodes} nodes: {reasons}.")
-                        }
+                        Some(failure) => format!("{label} did not carry {} nodes: {}.", failure.nodes, failure.why),
                         None => format!("{label} carried the most nodes that were tried. Raise --nodes."),
                     });
                 }

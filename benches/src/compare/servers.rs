@@ -97,13 +97,7 @@ impl Servers {
             let log = File::create(servers.log(place))?;
             // In a group of its own, it gets no Ctrl-C from the terminal.
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
-            let parent = getpid();
-            let die_with_parent = move || {
-                set_parent_process_death_signal(Some(Signal::KILL))?;
-                if getppid() == Some(parent) { Ok(()) } else { Err(ErrorKind::Interrupted.into()) }
-            };
-            // SAFETY: between fork and exec, the closure makes two system calls, and neither allocates nor locks.
-            unsafe { command.pre_exec(die_with_parent) };
+            die_with_thread(&mut command);
             let process = command.spawn().with_context(|| {
                 format!("cannot run {}; --etcd and --daymark name the programs", program.path.display())
             })?;
@@ -173,6 +167,17 @@ impl Drop for Servers {
             super::say(&format!("warning: cannot remove {}: {error}", self.directory.display()));
         }
     }
+}
+
+/// Lets the kernel kill the process when the thread that starts it ends, as it does if this process is killed.
+pub fn die_with_thread(command: &mut Command) {
+    let parent = getpid();
+    let prepare = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        if getppid() == Some(parent) { Ok(()) } else { Err(ErrorKind::Interrupted.into()) }
+    };
+    // SAFETY: between fork and exec, the closure makes two system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(prepare) };
 }
 
 fn free_urls(scheme: &str, count: u32) -> Result<Vec<String>> {

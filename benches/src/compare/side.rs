@@ -20,6 +20,7 @@ use crate::{
     interrupt,
     report::Report,
     store::{self, Scope, Store},
+    target,
 };
 
 /// A store that is compared.
@@ -59,7 +60,20 @@ impl Side {
 
     /// Checks that the side works, and that an existing cluster has room for `bytes`. Returns what it says of itself.
     pub fn examine(&self, bytes: u64) -> Result<Store> {
-        self.with_cluster(bytes, |cluster| Ok(cluster.store.clone()))
+        self.with_cluster(bytes, |cluster| {
+            for address in target::addresses(&cluster.args)? {
+                interrupt::block_on(store::connect(&address, interrupt::GRACE))?;
+            }
+            Ok(cluster.store.clone())
+        })
+    }
+
+    /// What remains if the comparison is killed.
+    pub fn footprint(&self) -> String {
+        match self {
+            Self::Started { directory, .. } => format!("The data is in {}.", directory.display()),
+            Self::Existing { prefix, .. } => format!("The keys are under {prefix}."),
+        }
     }
 
     /// Runs one load, and cleans up.
@@ -107,7 +121,10 @@ impl Side {
                     thread::sleep(interrupt::GRACE);
                 }
                 store::clean_up(&cluster.args).with_context(|| {
-                    format!("keys may remain at {endpoints}: remove them with `daymark del --prefix {prefix}`")
+                    format!(
+                        "keys may remain: remove them with `daymark del --prefix {prefix} --endpoints {endpoints}` and \
+                         the flags for TLS, user and tenant. The leases expire by themselves"
+                    )
                 })?;
                 outcome
             }

@@ -70,6 +70,7 @@ async fn save(endpoint: &str, file: &Path) -> Result<()> {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_bytes().starts_with(b"ETCDCTL_")) {
         command.env_remove(name);
     }
+    super::servers::die_with_thread(&mut command);
     let mut job = Job(command.env_remove("DAYMARK_TENANT").spawn()?);
     while job.0.try_wait()?.is_none() {
         sleep(POLL_PERIOD).await;

@@ -21,12 +21,11 @@ use crate::{
     grpc::{CallError, Client, Connection},
     interrupt,
     report::Report,
-    store::{Growth, put_bytes},
+    store::{Growth, WATCHED_KEY, put_bytes},
     target,
     watchers::Watchers,
 };
 
-const WATCHED_KEY: &str = "bench-watch-get";
 /// Longer than any run.
 const ENDLESS: Duration = Duration::from_secs(u32::MAX as u64);
 

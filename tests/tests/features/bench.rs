@@ -111,7 +111,10 @@ async fn a_comparison_leaves_existing_clusters_as_they_were() {
     assert!(files(directory.path()).is_empty() && revision(&clusters[0]) == 3);
 
     let small = format!("{both} --nodes=2 --rounds=1 --seconds=0.2 --loads=lone-put,watch,kubernetes");
-    compare(directory.path(), &small).run().expect(0, &["kubernetes", "(too few rounds)"]);
+    let pids = format!("--pid={0} --to-pid={0}", std::process::id());
+    compare(directory.path(), &format!("{small} {pids}")).run().expect(0, &["kubernetes", "(too few rounds)"]);
+    let rows = json(&directory.path().join(REPORTS[1]))["rows"].to_string();
+    assert!(rows.contains("cpu_micros") && !rows.contains("peak_megabytes"), "the peak may be from any time: {rows}");
     assert_untouched();
 
     let before = revision(&clusters[0]);
@@ -123,6 +126,26 @@ async fn a_comparison_leaves_existing_clusters_as_they_were() {
     assert_untouched();
 }
 
+#[tokio::test]
+async fn a_comparison_cleans_up_as_a_user_after_the_leader_has_died() {
+    let (mut cluster, directory) = (members(3).start(), tempfile::tempdir().expect("a directory"));
+    let (leader, all) = (cluster.leader().await.expect("a leader"), cluster.endpoints().join(","));
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        ok(&cluster, line);
+    }
+    let keys = |cluster: &Cluster| {
+        let line = "get /daymark-bench/ --prefix --limit=1 --keys-only --user=root:secret";
+        cluster.ask((leader + 1) % 3, line).expect(0, &[]).stdout.trim().to_owned()
+    };
+    let line = format!("--endpoints={all} --to={all} --user=root:secret --loads=watch --rounds=1 --seconds=100");
+    let mut running = Running::start(&mut compare(directory.path(), &line));
+    eventually("the load runs", || !keys(&cluster).is_empty());
+    cluster.kill(leader);
+    running.terminate();
+    assert_eq!(running.end().await.code(), Some(143), "{}", running.said());
+    assert_eq!(keys(&cluster), "", "{}", running.said());
+}
+
 #[test]
 fn a_comparison_rejects_what_it_cannot_do() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -132,6 +155,7 @@ fn a_comparison_rejects_what_it_cannot_do() {
         ("--etcd=ls --dir=.", "--name"),
         ("--dir=missing", "give --dir a directory"),
         ("--html=missing/page.html", "cannot write missing/page.html"),
+        ("--json=./same --html=same", "name the same file"),
         ("--loads=puts", "choose from put, lone-put"),
         ("--endpoints=127.0.0.1:1", "name the second one with --to"),
         ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --members=3", "do not apply to existing clusters"),
