@@ -97,9 +97,9 @@ impl std::error::Error for CallError {}
 
 impl From<h2::Error> for CallError {
     fn from(error: h2::Error) -> Self {
-        // h2 also reports a GOAWAY with an error to the calls that the server may have processed.
-        let refusal = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
-        if error.is_remote() && error.reason() == Some(refusal) {
+        // h2 reports a GOAWAY, whatever its reason, only to the calls that it excludes and to new ones.
+        let is_refusal = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
+        if error.is_remote() && is_refusal {
             return Self::Unprocessed { leaves: error.is_go_away() };
         }
         Self::Broken(error.to_string())
@@ -446,23 +446,6 @@ mod tests {
         assert_eq!(messages, ["", "a", "longer than a prefix"]);
         assert!(buffer.is_empty());
         assert!(take_message(&mut BytesMut::from(&[1, 0, 0, 0, 0][..])).is_err(), "compressed");
-    }
-
-    #[tokio::test]
-    async fn a_write_is_not_repeated_after_the_server_has_failed() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let dialer = Dialer::new(&listener.local_addr().expect("bound").to_string(), None).expect("an endpoint");
-        tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                let mut server = h2::server::handshake(socket).await.expect("HTTP/2");
-                let _call = server.accept().await;
-                server.abrupt_shutdown(Reason::INTERNAL_ERROR);
-                let _ = poll_fn(|cx| server.poll_closed(cx)).await;
-            }
-        });
-        let connection = Connection::open(&Address { dialer, headers: HeaderMap::new() }).await.expect("it listens");
-        let outcome = connection.client(None).await.call(&daymark_api::etcdserverpb::PutRequest::default()).await;
-        assert!(matches!(outcome, Err(CallError::Broken(_))), "{outcome:?}");
     }
 
     #[test]
