@@ -4,7 +4,7 @@
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, builder::ArgPredicate};
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ use crate::loads::{
 pub use crate::target::Target;
 use crate::{
     report::Report,
-    store::{Growth, Scope, Store},
+    store::{self, Growth, Scope, Store},
 };
 
 /// The number of operations without --total and --duration.
@@ -256,7 +256,12 @@ pub fn run(mut command: Command, target: Target) -> Result<()> {
         product = store.product;
     }
     let common = common.clone();
-    Report { product, ..command.measure()? }.publish(&common)
+    let published = command.measure().and_then(|report| Report { product, ..report }.publish(&common));
+    if common.scope.prefix.is_empty() {
+        return published;
+    }
+    // The application may need them: a tenant can have a limit.
+    published.and(store::revoke_leases(&common).context("leases of the load remain until they expire"))
 }
 
 /// Parses the value of a flag as a number of seconds, which may have a fraction and must be greater than 0.

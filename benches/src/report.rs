@@ -383,7 +383,9 @@ impl Report {
             let prefix = &self.key_prefix;
             line(
                 "keys",
-                format!("under {prefix}, beside other keys; remove them with `daymark del --prefix {prefix}`"),
+                format!(
+                    "under {prefix}, beside other keys; remove them with `daymark del --prefix {prefix}` and the same connection flags"
+                ),
             );
         }
         line("verdict", self.verdict.to_string());

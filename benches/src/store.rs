@@ -4,6 +4,7 @@
 //! Each load states its [`Growth`]. [`Store::survey`] asks the servers, and [`Store::admit`] decides.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -182,11 +183,22 @@ impl Store {
 
     /// Decides what a load may use. Fails if it would harm the store.
     pub fn admit(&self, args: &CommonArgs, growth: Growth) -> Result<Scope> {
-        let address = &target::addresses(args)?[0];
-        // A store that does not show all its keys may have others.
-        if !interrupt::block_on(async {
-            Ok(has_other_keys(&mut connect(address, SURVEY_TIMEOUT).await?).await.unwrap_or(true))
-        })? {
+        let addresses = target::addresses(args)?;
+        // The endpoints may belong to different stores. One that does not show all its keys may have others.
+        let is_in_use = interrupt::block_on(async {
+            for (place, address) in addresses.iter().enumerate() {
+                let mut client = match connect(address, SURVEY_TIMEOUT).await {
+                    // A load with few connections does not need it.
+                    Err(_) if place > 0 => continue,
+                    client => client?,
+                };
+                if has_other_keys(&mut client).await.unwrap_or(true) {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        })?;
+        if !is_in_use {
             return Ok(Scope::default());
         }
         ensure!(
@@ -252,8 +264,31 @@ pub async fn has_other_keys(client: &mut Client) -> Result<bool, CallError> {
     Ok(false)
 }
 
+/// Fails unless all endpoints answer, and belong to one cluster.
+pub fn check_one_cluster(args: &CommonArgs) -> Result<()> {
+    let (addresses, mut ids) = (target::addresses(args)?, BTreeSet::new());
+    let read = RangeRequest { key: format!("{}none", args.scope.prefix).into(), ..Default::default() };
+    interrupt::block_on(async {
+        for address in &addresses {
+            let answer = connect(address, SURVEY_TIMEOUT).await?.call(&read).await;
+            ids.extend(answer.with_context(|| format!("cannot read from {address}"))?.header.map(|it| it.cluster_id));
+        }
+        ensure!(ids.len() <= 1, "these endpoints belong to different clusters");
+        Ok(())
+    })
+}
+
 /// Deletes the keys and revokes the leases of `args.scope`. An interrupt does not end this.
 pub fn clean_up(args: &CommonArgs) -> Result<()> {
+    release(args, true)
+}
+
+/// As [`clean_up`], but leaves the keys that have no lease.
+pub fn revoke_leases(args: &CommonArgs) -> Result<()> {
+    release(args, false)
+}
+
+fn release(args: &CommonArgs, deletes_keys: bool) -> Result<()> {
     let Scope { prefix, leases, .. } = &args.scope;
     assert!(prefix.starts_with(PREFIX), "{prefix:?} may hold keys of others");
     let mut leases = leases.take();
@@ -261,7 +296,9 @@ pub fn clean_up(args: &CommonArgs) -> Result<()> {
     let mut attempt = async || {
         let client = args.target.client()?;
         let page = || GetOptions { limit: DELETED_KEYS_MAX, keys_only: true, ..GetOptions::default() };
-        while let Some(last) = client.kv().get_with(KeyRange::prefix(prefix.clone()), page()).await?.kvs.last() {
+        while deletes_keys
+            && let Some(last) = client.kv().get_with(KeyRange::prefix(prefix.clone()), page()).await?.kvs.last()
+        {
             client.kv().delete(KeyRange::between(prefix.clone(), [&last.key[..], &[0]].concat())).await?;
         }
         while let Some(&id) = leases.last() {

@@ -22,9 +22,14 @@ pub struct Verdict {
 impl Verdict {
     pub fn of(report: &Report) -> Self {
         let mut reasons = Vec::from_iter(report.stopped.clone());
-        let ended = report.succeeded + report.failed;
-        if report.failed > 0 {
-            reasons.push(format!("{} of {ended} operations failed", report.failed));
+        let missing = report.watch.map_or(0, |watch| watch.events_missing);
+        let failed = report.failed.saturating_sub(missing);
+        let ended = report.succeeded + failed;
+        if failed > 0 {
+            reasons.push(format!("{failed} of {ended} operations failed"));
+        }
+        if missing > 0 {
+            reasons.push(format!("{missing} events are missing"));
         }
         let allowed_seconds = ended as f64 / report.rate * (1.0 + LATE_SHARE_MAX) + LATE_SECONDS_MAX;
         if report.rate > 0.0 && report.stopped.is_none() && report.elapsed_seconds > allowed_seconds {

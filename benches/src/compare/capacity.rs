@@ -4,7 +4,7 @@
 use anyhow::{Result, bail, ensure};
 use serde::Serialize;
 
-use super::{plan::Settings, say};
+use super::{plan::Settings, say, servers::Ended};
 use crate::{interrupt, report::Report};
 
 /// The factor between two sizes that are tried, and so the precision of the result.
@@ -77,6 +77,7 @@ fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
     if missed.is_none() {
         say(&format!("    {nodes} nodes: {why}"));
     }
+    let why = error.downcast_ref::<Ended>().map_or(why, |ended| format!("a member has ended with {}", ended.status));
     Ok(Failure { nodes, why, generator_limited: missed.is_some_and(|missed| missed.generator_limited) })
 }
 

@@ -146,6 +146,10 @@ impl CompareArgs {
     fn sides(&self, clusters: Option<[Target; 2]>, settings: &Settings, name: &str) -> Result<[Side; 2]> {
         if let Some([baseline, candidate]) = clusters {
             self.pid.iter().chain(&self.to_pid).try_for_each(|pid| Usage::of(*pid).map(drop))?;
+            for (target, pids) in [(&baseline, &self.pid), (&candidate, &self.to_pid)] {
+                let is_complete = pids.is_empty() || pids.len() >= target.config.endpoints.len();
+                ensure!(is_complete, "--pid and --to-pid need the process of every member");
+            }
             let prefix = format!("{}{name}/", store::PREFIX);
             let side = |(target, pids)| Side::Existing { target, pids, prefix: prefix.clone() };
             return Ok([(baseline, self.pid.clone()), (candidate, self.to_pid.clone())].map(side));
@@ -199,7 +203,7 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let mut results = Results {
         date: now.strftime("%Y-%m-%d %H:%M UTC").to_string(),
         generator_version: version::VERSION,
-        notes: caveats(&machine, &settings, &products),
+        notes: caveats(&machine, &settings, &sides, &products),
         sides: contenders(&sides, products),
         machine,
         settings,
@@ -247,13 +251,16 @@ fn contenders(sides: &[Side; 2], products: [Option<Product>; 2]) -> [Contender; 
         product: products[at].clone(),
         source: match &sides[at] {
             Side::Started { program, .. } => format!("{} {}", program.path.display(), program.settings().join(" ")),
-            Side::Existing { target, .. } => target.config.endpoints.join(","),
+            Side::Existing { target, .. } => {
+                let tenant = target.tenant.as_ref().map(|name| format!(", tenant {name}"));
+                target.config.endpoints.join(",") + &tenant.unwrap_or_default()
+            }
         },
     })
 }
 
 /// What distorts the results, as far as that is known before the runs.
-fn caveats(machine: &Machine, settings: &Settings, products: &[Option<Product>; 2]) -> Vec<String> {
+fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], products: &[Option<Product>; 2]) -> Vec<String> {
     let mut notes = Vec::new();
     if cfg!(debug_assertions) {
         notes.push("This build of Daymark is not optimised.".to_owned());
@@ -263,6 +270,19 @@ fn caveats(machine: &Machine, settings: &Settings, products: &[Option<Product>; 
     }
     if matches!(machine.file_system.as_deref(), Some("tmpfs" | "ramfs")) {
         notes.push("The data was in memory, where a sync costs nothing. Give --dir a directory on a disk.".to_owned());
+    }
+    if let [Side::Existing { target: baseline, .. }, Side::Existing { target: candidate, .. }] = sides {
+        for tenant in baseline.tenant.iter().chain(&candidate.tenant) {
+            notes.push(format!(
+                "The loads ran in the tenant {tenant}. If it has a rate limit, they have measured that."
+            ));
+        }
+        let [first, second] = [baseline, candidate].map(|target| target.config.endpoints.len());
+        if first != second {
+            notes.push(format!(
+                "The sides have {first} and {second} endpoints. More members make writes more expensive."
+            ));
+        }
     }
     for etcd in products.iter().flatten().filter(|product| product.name == "etcd" && settings.members <= Some(1)) {
         let version: Vec<u32> = etcd.version.iter().flat_map(|it| it.split('.')).flat_map(str::parse).collect();

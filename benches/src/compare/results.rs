@@ -146,7 +146,8 @@ impl Results {
                 let failed: Vec<_> = reports.filter(|report| !report.verdict.passed).collect();
                 if let Some(worst) = failed.iter().max_by_key(|report| report.failed) {
                     let (count, mut reasons) = (failed.len(), worst.verdict.reasons.clone());
-                    reasons.extend(worst.errors.keys().next().cloned());
+                    reasons
+                        .extend(worst.errors.iter().max_by_key(|(_, count)| **count).map(|(error, _)| error.clone()));
                     let reasons = reasons.join("; ");
                     self.notes.push(format!("{label} did not carry {load} in {count} of {rounds} rounds: {reasons}."));
                 }

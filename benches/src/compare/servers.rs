@@ -7,7 +7,7 @@ use std::{
     net::{Ipv4Addr, TcpListener},
     os::unix::{ffi::OsStrExt, fs::DirBuilderExt, process::CommandExt},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -49,6 +49,19 @@ impl Program {
     pub fn settings(&self) -> Vec<&str> {
         let tls = TLS_FLAGS.into_iter().filter(|_| self.has_tls);
         [QUOTA_FLAG].into_iter().chain(tls).chain(self.flags.iter().map(String::as_str)).collect()
+    }
+}
+
+/// A member has exited.
+#[derive(Debug)]
+pub struct Ended {
+    pub status: ExitStatus,
+    log: String,
+}
+
+impl std::fmt::Display for Ended {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "a member has ended with {}. Its log ends with:\n{}", self.status, self.log)
     }
 }
 
@@ -122,7 +135,7 @@ impl Servers {
     pub fn check_running(&mut self) -> Result<()> {
         for place in 0..self.processes.len() {
             if let Some(status) = self.processes[place].try_wait()? {
-                bail!("a member has ended with {status}. Its log ends with:\n{}", self.log_tail(place));
+                bail!(Ended { status, log: self.log_tail(place) });
             }
         }
         Ok(())

@@ -20,7 +20,6 @@ use crate::{
     interrupt,
     report::Report,
     store::{self, Scope, Store},
-    target,
 };
 
 /// A store that is compared.
@@ -60,12 +59,7 @@ impl Side {
 
     /// Checks that the side works, and that an existing cluster has room for `bytes`. Returns what it says of itself.
     pub fn examine(&self, bytes: u64) -> Result<Store> {
-        self.with_cluster(bytes, |cluster| {
-            for address in target::addresses(&cluster.args)? {
-                interrupt::block_on(store::connect(&address, interrupt::GRACE))?;
-            }
-            Ok(cluster.store.clone())
-        })
+        self.with_cluster(bytes, |cluster| Ok(cluster.store.clone()))
     }
 
     /// What remains if the comparison is killed.
@@ -109,7 +103,8 @@ impl Side {
                 let cluster = Cluster::survey(target.clone(), pids.clone(), prefix)?;
                 let endpoints = target.config.endpoints.join(",");
                 // This fails before anything is written if the cluster does not answer, or refuses this user.
-                store::clean_up(&cluster.args).with_context(|| format!("cannot use {prefix} at {endpoints}"))?;
+                let usable = store::check_one_cluster(&cluster.args).and_then(|()| store::clean_up(&cluster.args));
+                usable.with_context(|| format!("cannot use {prefix} at {endpoints}"))?;
                 cluster.store.check_room(bytes).with_context(|| {
                     format!(
                         "the comparison is too large for {endpoints}, so lower --rounds or --seconds, or choose --loads"

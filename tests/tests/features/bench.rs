@@ -31,6 +31,11 @@ fn a_store_in_use_keeps_its_keys_and_its_room() {
         cluster.ask(0, &line).expect(0, &[": Daymark 0.", "`daymark del --prefix /daymark-bench/`"]);
     }
     cluster.ask(0, "bench put --duration=600 --val-size=100000 --stall-timeout=120").expect(1, &["might exhaust"]);
+    cluster.ask(0, "bench lease-keepalive --clients=3 --total=9 --stall-timeout=120").expect(0, &[]);
+    cluster.ask(0, "lease list").expect(0, &["found 0 leases"]);
+    let empty = members(1).start();
+    let mixed = format!("--endpoints={},{}", empty.endpoint(0), cluster.endpoint(0));
+    daymark(&["bench", "kubernetes", "--nodes=1", "--duration=0.2", &mixed]).run().expect(1, &["would compact"]);
     ok(&cluster, "put application 2");
     ok(&cluster, "del --prefix /daymark-bench/");
     assert_eq!(ok(&cluster, "get  --prefix"), "application\n2\n");
@@ -110,8 +115,16 @@ async fn a_comparison_leaves_existing_clusters_as_they_were() {
     compare(directory.path(), &format!("{both} --rounds=1000")).run().expect(1, &["too large", "80 % of the quota"]);
     assert!(files(directory.path()).is_empty() && revision(&clusters[0]) == 3);
 
-    let small = format!("{both} --nodes=2 --rounds=1 --seconds=0.2 --loads=lone-put,watch,kubernetes");
+    let mixed = format!(
+        "--endpoints={0},{1} --to={0} --loads=get --rounds=1 --seconds=0.1",
+        clusters[0].endpoint(0),
+        clusters[1].endpoint(0)
+    );
+    compare(directory.path(), &mixed).run().expect(1, &["different clusters"]);
     let pids = format!("--pid={0} --to-pid={0}", std::process::id());
+    compare(directory.path(), &format!("{mixed} {pids}")).run().expect(1, &["the process of every member"]);
+
+    let small = format!("{both} --nodes=2 --rounds=1 --seconds=0.2 --loads=lone-put,watch,kubernetes");
     compare(directory.path(), &format!("{small} {pids}")).run().expect(0, &["kubernetes", "(too few rounds)"]);
     let rows = json(&directory.path().join(REPORTS[1]))["rows"].to_string();
     assert!(rows.contains("cpu_micros") && !rows.contains("peak_megabytes"), "the peak may be from any time: {rows}");
