@@ -1,6 +1,6 @@
 //! What worked with the released state works with the program of today: data directories, a snapshot, settings,
 //! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
-//! `docs/development/testing.md` says how.
+//! `docs/development/compatibility-tests.md` says how.
 
 mod client_0_1_0;
 mod client_0_2_0;

@@ -101,7 +101,7 @@ fn acknowledged_writes_survive_power_cuts() {
         runtime.block_on(history.write_until(&endpoint, || async {
             tokio::time::sleep(load).await;
             // On a machine that goes dark nobody hears an answer after the cut. Here one may, and what it acknowledged
-            // may be gone: seen with etcd, see docs/development/testing.md.
+            // may be gone: seen with etcd, see docs/development/fault-tests.md.
             history.freeze().await;
             disk.cut();
             server.kill();
