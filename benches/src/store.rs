@@ -68,7 +68,7 @@ impl Leases {
         self.0.lock().expect("no client panicked").push(id);
     }
 
-    fn take(&self) -> Vec<i64> {
+    pub fn take(&self) -> Vec<i64> {
         std::mem::take(&mut self.0.lock().expect("no client panicked"))
     }
 }

@@ -4,7 +4,11 @@
 use anyhow::{Result, bail, ensure};
 use serde::Serialize;
 
-use super::{plan::Settings, say, servers::Ended};
+use super::{
+    plan::Settings,
+    say,
+    servers::{DiskFull, Ended},
+};
 use crate::{interrupt, report::Report};
 
 /// The factor between two sizes that are tried, and so the precision of the result.
@@ -25,12 +29,15 @@ pub trait ControlPlane {
 /// Work that needs a new cluster.
 pub type Trial<'a> = &'a mut dyn FnMut(&dyn ControlPlane) -> Result<()>;
 
-/// What a store has carried.
-pub struct Capacity {
-    /// One run for each round, all with the same number of nodes.
-    pub passed: Vec<Report>,
-    /// The fewest nodes that have failed. Without any, the store may carry more.
-    pub failed: Option<Failure>,
+/// What is known about the capacity of a store, also if the search has ended early.
+#[derive(Default, Serialize)]
+pub struct Search {
+    /// The nodes that have passed every round.
+    pub carried: Option<u32>,
+    /// In the order of the runs, so the last one has the fewest nodes. Without any, the store may carry more.
+    pub failed: Vec<Failure>,
+    /// The runs that have passed with the latest size. They move into pairs once both sides have a capacity.
+    pub unpaired: Vec<Report>,
 }
 
 /// A size that a store has not carried.
@@ -39,6 +46,8 @@ pub struct Failure {
     pub nodes: u32,
     pub why: String,
     pub generator_limited: bool,
+    /// Whether something other than a verdict has ended it, such as a crash or a failed snapshot.
+    pub is_error: bool,
 }
 
 /// A run that has ended, but has not passed.
@@ -68,9 +77,10 @@ fn carry(plane: &dyn ControlPlane, nodes: u32, seconds: f64, backs_up: bool) -> 
     Ok(report)
 }
 
-/// A store that stalls or crashes has not carried that size either, but may carry a smaller one.
+/// A store that stalls or crashes has not carried that size either, but may carry a smaller one. A full disk says
+/// nothing about the store, so it ends the search.
 fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
-    if interrupt::is_requested() {
+    if interrupt::is_requested() || error.is::<DiskFull>() {
         return Err(error);
     }
     let (missed, why) = (error.downcast_ref::<Missed>(), format!("{error:#}"));
@@ -78,43 +88,65 @@ fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
         say(&format!("    {nodes} nodes: {why}"));
     }
     let why = error.downcast_ref::<Ended>().map_or(why, |ended| format!("a member has ended with {}", ended.status));
-    Ok(Failure { nodes, why, generator_limited: missed.is_some_and(|missed| missed.generator_limited) })
+    let generator_limited = missed.is_some_and(|missed| missed.generator_limited);
+    Ok(Failure { nodes, why, generator_limited, is_error: missed.is_none() })
 }
 
-/// Begins the long runs with `first` nodes, or else with what the probes find.
-pub fn find(settings: &Settings, first: Option<u32>, on_new: impl Fn(Trial) -> Result<()>) -> Result<Capacity> {
-    let (mut nodes, mut failed) = (first.unwrap_or(FIRST_NODES), None);
-    if first.is_none() {
-        let (mut stored, mut next) = (0, FIRST_NODES);
-        let probed = on_new(&mut |plane| {
-            while next <= PROBED_NODES_MAX {
-                plane.grow(stored, next)?;
-                let probe = || carry(plane, next, settings.seconds.min(PROBE_SECONDS_MAX), false);
-                // One disturbed probe would cap the whole search.
-                probe().or_else(|error| if error.is::<Missed>() { probe() } else { Err(error) })?;
-                (nodes, stored, next) = (next, next, (f64::from(next) * STEP).ceil() as u32);
+impl Search {
+    /// Begins the long runs with `first` nodes, or else with what the probes find.
+    pub fn run(&mut self, settings: &Settings, first: Option<u32>, on_new: impl Fn(Trial) -> Result<()>) -> Result<()> {
+        let mut nodes = first.unwrap_or(FIRST_NODES);
+        if first.is_none() {
+            let (mut stored, mut next) = (0, FIRST_NODES);
+            let probed = on_new(&mut |plane| {
+                while next <= PROBED_NODES_MAX {
+                    plane.grow(stored, next)?;
+                    let probe = || carry(plane, next, settings.seconds.min(PROBE_SECONDS_MAX), false);
+                    // One disturbed probe would cap the whole search.
+                    probe().or_else(|error| if error.is::<Missed>() { probe() } else { Err(error) })?;
+                    (nodes, stored, next) = (next, next, (f64::from(next) * STEP).ceil() as u32);
+                }
+                Ok(())
+            });
+            self.failed.extend(probed.err().map(|error| failure(next, error)).transpose()?);
+        }
+        while nodes > 0 {
+            let confirmed = on_new(&mut |plane| {
+                say(&format!("    storing and ageing the objects of {nodes} nodes"));
+                plane.grow(0, nodes)?;
+                for _ in 0..settings.rounds {
+                    self.unpaired.push(carry(plane, nodes, settings.seconds, true)?);
+                }
+                Ok(())
+            });
+            let Err(error) = confirmed else {
+                say(&format!("    it carries {nodes} nodes"));
+                self.carried = Some(nodes);
+                return Ok(());
+            };
+            self.failed.push(failure(nodes, error)?);
+            self.unpaired.clear();
+            nodes = (f64::from(nodes) / STEP) as u32;
+        }
+        bail!("it does not carry a single node")
+    }
+
+    /// What the table does not tell about the store with this label.
+    pub fn notes(&self, label: &str) -> Vec<String> {
+        let failed = self.failed.iter().map(|it| format!("{label} did not carry {} nodes: {}.", it.nodes, it.why));
+        let passed = self.unpaired.first().map(|run| {
+            let (nodes, rounds) = (&run.settings["nodes"], self.unpaired.len());
+            match self.carried {
+                Some(_) => format!("{label} carried {nodes} nodes in every round."),
+                None => {
+                    format!("{label} carried {nodes} nodes in its first {rounds} rounds, and the others did not end.")
+                }
             }
-            Ok(())
         });
-        failed = probed.err().map(|error| failure(next, error)).transpose()?;
+        let is_open = self.carried.is_some() && self.failed.is_empty();
+        let open = is_open.then(|| format!("{label} carried the most nodes that were tried. Raise --nodes."));
+        failed.chain(passed).chain(open).collect()
     }
-    while nodes > 0 {
-        let mut passed = Vec::new();
-        let confirmed = on_new(&mut |plane| {
-            say(&format!("    storing and ageing the objects of {nodes} nodes"));
-            plane.grow(0, nodes)?;
-            passed =
-                (0..settings.rounds).map(|_| carry(plane, nodes, settings.seconds, true)).collect::<Result<_>>()?;
-            Ok(())
-        });
-        let Err(error) = confirmed else {
-            say(&format!("    it carries {nodes} nodes"));
-            return Ok(Capacity { passed, failed });
-        };
-        failed = Some(failure(nodes, error)?);
-        nodes = (f64::from(nodes) / STEP) as u32;
-    }
-    bail!("it does not carry a single node")
 }
 
 #[cfg(test)]
@@ -151,23 +183,26 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_is_a_limit() {
-        let has_crashed = Cell::new(false);
-        let found = find(&settings(), Some(20), |trial| {
+    fn a_crash_is_a_limit_that_later_failures_do_not_hide() {
+        let (has_crashed, mut search) = (Cell::new(false), Search::default());
+        let outcome = search.run(&settings(), Some(1500), |trial| {
             ensure!(has_crashed.replace(true), "a member has ended");
             trial(&Tiring::default())
         });
-        let failure = found.expect("fewer nodes").failed.expect("the crash");
-        assert_eq!((failure.nodes, failure.why.as_str()), (20, "a member has ended"));
+        outcome.expect("fewer nodes");
+        let failed: Vec<_> = search.failed.iter().map(|it| (it.nodes, it.is_error)).collect();
+        assert_eq!((search.carried, &failed[..]), (Some(960), &[(1500, true), (1200, false)][..]));
+        assert_eq!(search.notes("etcd")[0], "etcd did not carry 1500 nodes: a member has ended.");
     }
 
     #[test]
     fn a_capacity_has_passed_every_round() {
         for (first, carried, failed) in [(None, 978, Some(1223)), (Some(1250), 1000, Some(1250)), (Some(10), 10, None)]
         {
-            let found = find(&settings(), first, |trial| trial(&Tiring::default())).expect("some nodes");
-            assert_eq!(found.passed.iter().map(|run| run.succeeded).collect::<Vec<_>>(), [carried; 3]);
-            assert_eq!(found.failed.map(|failure| failure.nodes), failed);
+            let mut search = Search::default();
+            search.run(&settings(), first, |trial| trial(&Tiring::default())).expect("some nodes");
+            assert_eq!(search.unpaired.iter().map(|run| run.succeeded).collect::<Vec<_>>(), [carried; 3]);
+            assert_eq!(search.failed.last().map(|failure| failure.nodes), failed);
         }
     }
 }

@@ -211,14 +211,14 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         stopped: None,
         rows: Vec::new(),
         pairs: Vec::new(),
-        beyond_capacity: [None, None],
+        searches: Default::default(),
     };
     say(&sides[0].footprint());
     let outcome = match args.preset {
         Preset::Capacity => find_capacities(&sides, &args.nodes, &mut results),
         _ => take_turns(&sides, &mut results),
     };
-    if results.pairs.is_empty() {
+    if results.is_empty() {
         return outcome;
     }
     if let Err(error) = &outcome {
@@ -231,6 +231,9 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     outcome.and(published)?;
     let failed: u64 = results.pairs.iter().flat_map(|pair| &pair.reports).map(|report| report.failed).sum();
     ensure!(failed == 0, "{failed} operations failed");
+    if let Some(broken) = results.searches.iter().flat_map(|search| &search.failed).find(|run| run.is_error) {
+        bail!("a capacity may be too low, because an error has ended a run of {} nodes: {}", broken.nodes, broken.why);
+    }
     Ok(())
 }
 
@@ -323,16 +326,16 @@ fn take_turns(sides: &[Side; 2], results: &mut Results) -> Result<()> {
 
 /// Each side needs hours and much of the machine's memory, so they do not alternate.
 fn find_capacities(sides: &[Side; 2], first_nodes: &[u32], results: &mut Results) -> Result<()> {
-    say(&format!("{}. The report is written once both capacities are known.", results.title()));
-    let find = |side: usize, first: Option<&u32>| {
+    say(&format!("{}. Ctrl-C ends early and reports what is known.", results.title()));
+    for (side, first) in [first_nodes.first(), first_nodes.last()].into_iter().enumerate() {
         let label = &results.sides[side].label;
         say(label);
-        sides[side].capacity(&results.settings, first.copied()).with_context(|| format!("capacity of {label}"))
-    };
-    let (baseline, candidate) = (find(0, first_nodes.first())?, find(1, first_nodes.last())?);
-    let (load, runs) = (results.loads[0].name, baseline.passed.into_iter().zip(candidate.passed));
+        let found = sides[side].find_capacity(&results.settings, first.copied(), &mut results.searches[side]);
+        found.with_context(|| format!("capacity of {label}"))?;
+    }
+    let [baseline, candidate] = results.searches.each_mut().map(|search| std::mem::take(&mut search.unpaired));
+    let (load, runs) = (results.loads[0].name, baseline.into_iter().zip(candidate));
     results.pairs = runs.zip(1..).map(|(reports, round)| Pair { load, round, reports: reports.into() }).collect();
-    results.beyond_capacity = [baseline.failed, candidate.failed];
     Ok(())
 }
 

@@ -32,8 +32,8 @@ pub struct Results {
     /// What a reader has to know to trust the rows.
     pub notes: Vec<String>,
     pub pairs: Vec<Pair>,
-    /// For the capacity: the fewest nodes that each side has not carried.
-    pub beyond_capacity: [Option<capacity::Failure>; 2],
+    /// Empty unless the preset is `capacity`.
+    pub searches: [capacity::Search; 2],
 }
 
 /// What was compared.
@@ -121,6 +121,11 @@ impl Finding {
 }
 
 impl Results {
+    /// Whether there is nothing to report.
+    pub fn is_empty(&self) -> bool {
+        self.pairs.is_empty() && self.searches.iter().all(|it| it.failed.is_empty() && it.unpaired.is_empty())
+    }
+
     pub fn pairs_of(&self, load: &str) -> impl Iterator<Item = &Pair> {
         self.pairs.iter().filter(move |pair| pair.load == load)
     }
@@ -151,15 +156,10 @@ impl Results {
                     let reasons = reasons.join("; ");
                     self.notes.push(format!("{label} did not carry {load} in {count} of {rounds} rounds: {reasons}."));
                 }
-                if self.settings.preset == Preset::Capacity {
-                    self.notes.push(match &self.beyond_capacity[side] {
-                        Some(failure) => format!("{label} did not carry {} nodes: {}.", failure.nodes, failure.why),
-                        None => format!("{label} carried the most nodes that were tried. Raise --nodes."),
-                    });
-                }
             }
         }
         for (side, Contender { label, .. }) in self.sides.iter().enumerate() {
+            self.notes.extend(self.searches[side].notes(label));
             let mut loads: Vec<_> =
                 self.rows.iter().filter(|row| row.generator_limited[side]).map(|row| row.load).collect();
             loads.dedup();
@@ -181,7 +181,7 @@ impl Results {
         }
         let means = [0, 1].map(|side| stats::mean(&self.values(load, side, |report| metric.of(report))));
         if metric == Metric::Nodes {
-            let beyond = self.beyond_capacity.each_ref().map(Option::as_ref);
+            let beyond = self.searches.each_ref().map(|search| search.failed.last());
             let generator_limited = beyond.map(|run| run.is_some_and(|run| run.generator_limited));
             let (ratio, finding) =
                 Finding::of_capacities(*values.first()?, beyond.map(|run| run.is_some()), generator_limited);
@@ -244,6 +244,9 @@ impl Results {
     /// How many rows each side has won.
     pub fn conclusion(&self) -> String {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
+        if self.rows.is_empty() {
+            return "No load has run to its end on both sides.".to_owned();
+        }
         let [lost, won] = [0, 1].map(|side| self.rows.iter().filter(|row| row.finding.winner() == Some(side)).count());
         let (all, open) = (self.rows.len(), self.rows.len() - won - lost);
         format!("{candidate} is better in {won} of {all} measurements, {baseline} in {lost}, and neither in {open}.")

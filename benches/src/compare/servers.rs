@@ -14,7 +14,11 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use daymark_client::{Config, config::Tls, dial::Dialer};
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal};
+use daymark_diagnostics::health::finding::size;
+use rustix::{
+    fs::statvfs,
+    process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal},
+};
 
 use crate::{grpc::Address, interrupt, proc::Usage, store};
 
@@ -28,6 +32,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(20);
 /// Another process may take a port between the moment at which it is found and the start of the member.
 const START_ATTEMPTS: u32 = 2;
 const LOG_LINES_SHOWN: usize = 10;
+/// With less free space than this, or than a third of a small volume, Daymark may refuse writes.
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Members are at rest if each uses less than this share of a core for some time. After a long load that is seconds,
 /// because RocksDB's compactions have pauses between them.
@@ -62,6 +68,18 @@ pub struct Ended {
 impl std::fmt::Display for Ended {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "a member has ended with {}. Its log ends with:\n{}", self.status, self.log)
+    }
+}
+
+/// A run has failed while the disk was full, or nearly so.
+#[derive(Debug)]
+pub struct DiskFull {
+    free_bytes: u64,
+}
+
+impl std::fmt::Display for DiskFull {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the disk has only {} free, so give --dir a larger one", size(self.free_bytes))
     }
 }
 
@@ -139,6 +157,13 @@ impl Servers {
             }
         }
         Ok(())
+    }
+
+    /// Adds [`DiskFull`] to the error of a run if that applies.
+    pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        let Ok(volume) = statvfs(&self.directory) else { return error };
+        let [free_bytes, bytes] = [volume.f_bavail, volume.f_blocks].map(|blocks| blocks * volume.f_frsize);
+        if free_bytes < FREE_BYTES_MIN.min(bytes / 3) { error.context(DiskFull { free_bytes }) } else { error }
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {

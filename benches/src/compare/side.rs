@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 
 use super::{
-    capacity::{self, Capacity, ControlPlane},
+    capacity::{ControlPlane, Search},
     plan::{self, Case, Preset, Settings},
     servers::{Program, Servers, wait_for_rest},
     upkeep,
@@ -84,9 +84,9 @@ impl Side {
         })
     }
 
-    /// See [`capacity::find`].
-    pub fn capacity(&self, settings: &Settings, first_nodes: Option<u32>) -> Result<Capacity> {
-        capacity::find(settings, first_nodes, |trial| self.with_cluster(0, |cluster| trial(cluster)))
+    /// See [`Search::run`].
+    pub fn find_capacity(&self, settings: &Settings, first_nodes: Option<u32>, search: &mut Search) -> Result<()> {
+        search.run(settings, first_nodes, |trial| self.with_cluster(0, |cluster| trial(cluster)))
     }
 
     fn with_cluster<T>(&self, bytes: u64, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
@@ -96,8 +96,7 @@ impl Side {
                 let target = Target { config: servers.config.clone(), ..Target::default() };
                 let outcome = Cluster::survey(target, servers.pids(), "")
                     .and_then(|cluster| work(&Cluster { directory: Some(directory.clone()), ..cluster }));
-                servers.check_running()?;
-                outcome
+                servers.check_running().and(outcome).map_err(|error| servers.explain(error))
             }
             Self::Existing { target, pids, prefix } => {
                 let cluster = Cluster::survey(target.clone(), pids.clone(), prefix)?;

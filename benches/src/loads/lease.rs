@@ -1,7 +1,10 @@
 //! `daymark bench lease-grant` and `lease-keepalive`. The first measures grants of leases. The second measures
 //! renewals, which each client sends over one keep-alive stream that stays open.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use anyhow::Result;
 use clap::Args;
@@ -64,6 +67,10 @@ impl KeepaliveArgs {
 struct Grants {
     ttl: i64,
     seed: u64,
+    /// Its leases, if the store is in use.
+    granted: Option<Leases>,
+    /// Whether it has taken the last lease that such a store allows.
+    is_at_limit: AtomicBool,
 }
 
 impl Load for Grants {
@@ -71,10 +78,20 @@ impl Load for Grants {
 
     async fn perform(&self, (): &mut (), client: &mut Client, op: u64) -> Result<OpResult, CallError> {
         let id = lease_id(self.seed, op);
-        match client.call(&LeaseGrantRequest { ttl: self.ttl, id }).await? {
-            answer if answer.id == id => Ok(OpResult::default()),
-            _ => Err(CallError::Protocol("another lease was granted than asked for")),
+        let answer = client.call(&LeaseGrantRequest { ttl: self.ttl, id }).await.inspect_err(|error| {
+            if self.granted.is_some() && error.is(&ServerError::TooManyLeases) {
+                self.is_at_limit.store(true, Ordering::Relaxed);
+            }
+        })?;
+        if answer.id != id {
+            return Err(CallError::Protocol("another lease was granted than asked for"));
         }
+        self.granted.iter().for_each(|granted| granted.add(id));
+        Ok(OpResult::default())
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_at_limit.load(Ordering::Relaxed)
     }
 }
 
@@ -143,7 +160,17 @@ async fn check_renewal(stream: &mut Duplex<LeaseKeepAliveRequest>, id: i64) -> R
 /// Runs `bench lease-grant`, and returns its report.
 pub fn grant(args: &GrantArgs) -> Result<Report> {
     let GrantArgs { common, ttl } = args;
-    let outcome = driver::run(common, Arc::new(Grants { ttl: *ttl, seed: common.seed }))?;
+    let granted = (!common.scope.prefix.is_empty()).then(|| common.scope.leases.clone());
+    let load = Arc::new(Grants { ttl: *ttl, seed: common.seed, granted, is_at_limit: AtomicBool::new(false) });
+    let mut outcome = driver::run(common, load.clone())?;
+    if load.is_over() {
+        outcome
+            .stopped
+            .get_or_insert("the tenant has reached its limit of leases, so those of the load are revoked".into());
+    } else {
+        // They stay for `lease-keepalive --leases`.
+        common.scope.leases.take();
+    }
     Ok(Report::new("lease-grant", common, args, outcome))
 }
 

@@ -11,6 +11,7 @@ use std::{
 use daymark_tests::{
     command::{Run, daymark},
     etcd,
+    powercut::LoopDisk,
     process::{Program, cpu_time},
     wait::eventually,
 };
@@ -107,6 +108,16 @@ fn bench_compare_runs_its_presets_beside_etcd() {
         assert_eq!(results["rows"].as_array().map(Vec::len), Some(rows), "{}", results["rows"]);
         assert_eq!(fs::read_dir(&dir).expect("readable").count(), 2, "only the reports are left");
     }
+}
+
+#[test]
+fn a_full_disk_is_not_taken_for_a_capacity() {
+    let Some(disk) = LoopDisk::mount_or_skip("a_full_disk_is_not_taken_for_a_capacity", 384 << 20) else { return };
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut compare = daymark(&["bench", "compare", "--preset=capacity", "--members=1", "--nodes=5000", "--seconds=1"]);
+    compare.arg("--etcd").arg(Program::daymark().binary).arg("--dir").arg(disk.root()).current_dir(&dir);
+    let outcome = compare.run().expect(1, &["give --dir a larger one"]);
+    assert!(!outcome.says("4000 nodes"), "it has tried a smaller size");
 }
 
 #[test]

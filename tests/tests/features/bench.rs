@@ -41,6 +41,17 @@ fn a_store_in_use_keeps_its_keys_and_its_room() {
     assert_eq!(ok(&cluster, "get  --prefix"), "application\n2\n");
 }
 
+#[test]
+fn grants_do_not_use_up_the_leases_of_a_tenant() {
+    let cluster = members(1).start();
+    ok(&cluster, "tenant create blue --open --allow-unprotected --max-leases 20");
+    let in_blue = |line: &str| cluster.ask(0, &format!("{line} --tenant=blue"));
+    in_blue("put application 1").expect(0, &[]);
+    in_blue("bench lease-grant --total=5 --stall-timeout=120").expect(0, &[]);
+    in_blue("bench lease-grant --total=50 --seed=2 --clients=4 --stall-timeout=120").expect(1, &[]);
+    in_blue("lease list").expect(0, &["found 5 leases"]);
+}
+
 #[tokio::test]
 async fn a_run_that_ends_early_reports_what_it_has_measured() {
     let (cluster, directory) = (members(1).start(), tempfile::tempdir().expect("a directory"));
@@ -95,6 +106,23 @@ async fn an_interrupted_comparison_reports_and_leaves_nothing() {
     assert!(results["rows"][0]["values"][2].is_array(), "{}", results["rows"]);
     let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
     assert!(page.contains("<svg") && page.contains("Daymark B") && !page.contains("src="), "{page}");
+}
+
+#[tokio::test]
+async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
+    let directory = tempfile::tempdir().expect("a directory");
+    // The second side is too large to finish. On a busy machine, the first one may need a smaller size.
+    let sizes = "--preset=capacity --members=1 --rounds=1 --seconds=0.2 --nodes=3,5000";
+    let line = format!("--etcd={} --dir=. {sizes}", Program::daymark().binary.display());
+    let mut running = Running::start(&mut compare(directory.path(), &line));
+    eventually("a search ends", || running.said().contains("of 5000 nodes") || running.has_ended());
+    if !running.has_ended() {
+        running.signal(Signal::INT);
+    }
+    assert!(!running.end().await.success(), "{}", running.said());
+    assert_eq!(files(directory.path()), REPORTS, "{}", running.said());
+    let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
+    assert!(page.contains("Daymark A carried") || page.contains("Daymark A did not carry"), "{page}");
 }
 
 #[tokio::test]
