@@ -146,6 +146,11 @@ impl Cluster {
         Ok(Self { args, store, directory: None })
     }
 
+    /// The same cluster with its current leader as the first endpoint.
+    fn survey_again(&self) -> Result<Self> {
+        Self::survey(self.args.target.clone(), self.args.pid.clone(), &self.args.scope.prefix)
+    }
+
     fn run(&self, line: &str) -> Result<Report> {
         let mut command = parse(line)?;
         let common = command.common().context("a load has flags")?;
@@ -159,9 +164,12 @@ impl Cluster {
         Ok(Report { product: self.store.product.clone(), ..report })
     }
 
-    /// Runs a load that is not measured, and waits at most `rest_max` for the background work that it has caused.
+    /// Runs a load that is not measured at the leader, and waits at most `rest_max` for the work that it has caused.
     fn prepare(&self, line: &str, rest_max: Duration) -> Result<()> {
-        let report = self.run(line)?;
+        // A follower of etcd that falls behind refuses writes. Under a load at full speed, that is no limit of the store.
+        let mut leader = self.survey_again()?;
+        leader.args.target.config.endpoints.truncate(1);
+        let report = leader.run(line)?;
         // At full speed, a few of the writes that age a store may time out.
         ensure!(report.failed * 100 < report.succeeded, "cannot write the data: {:?}", report.errors);
         wait_for_rest(&self.args.pid, rest_max);
@@ -177,7 +185,7 @@ impl ControlPlane for Cluster {
 
     fn play(&self, nodes: u32, seconds: f64, backs_up: bool) -> Result<Report> {
         // The leader may have changed. As the last endpoint it serves the lists, and a follower sends the snapshot.
-        let mut cluster = Self::survey(self.args.target.clone(), self.args.pid.clone(), "")?;
+        let mut cluster = self.survey_again()?;
         cluster.args.target.config.endpoints.reverse();
         let file = self.directory.as_ref().filter(|_| backs_up).map(|directory| directory.join("snapshot.db"));
         let backup = file.as_deref().map(|file| (Duration::from_secs_f64(seconds / 10.0), file));
