@@ -3,16 +3,17 @@
 
 use std::{
     fs,
+    os::unix::fs::PermissionsExt,
     path::Path,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use daymark_tests::{
-    command::{Run, daymark},
+    command::{Run, Running, daymark},
     etcd,
     powercut::LoopDisk,
-    process::{Program, cpu_time},
+    process::{Program, cpu_time, http_get},
     wait::eventually,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -108,6 +109,42 @@ fn bench_compare_runs_its_presets_beside_etcd() {
         assert_eq!(results["rows"].as_array().map(Vec::len), Some(rows), "{}", results["rows"]);
         assert_eq!(fs::read_dir(&dir).expect("readable").count(), 2, "only the reports are left");
     }
+}
+
+/// How many transactions each member of the latest cluster has received, given the command lines of all members.
+fn transactions(command_lines: &str) -> Vec<f64> {
+    let ports = command_lines.split("--listen-client-urls http://127.0.0.1:").skip(1);
+    let ports: Vec<u16> = ports.filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
+    let received = |port: &u16| {
+        let (_, metrics) = http_get(*port, "/metrics").unwrap_or_default();
+        let lines = metrics.lines().filter(|it| it.starts_with("grpc_server_started_total") && it.contains("\"Txn\""));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+    };
+    ports.iter().rev().take(3).map(received).collect()
+}
+
+/// A follower of etcd that has fallen behind refuses writes, which would pass for the limit of its capacity.
+#[tokio::test]
+async fn a_store_is_aged_through_its_leader() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (program, command_lines) = (dir.path().join("member"), dir.path().join("command-lines"));
+    let binary = Program::daymark().binary;
+    let script =
+        format!("#!/bin/sh\necho \"$@\" >>'{}'\nexec '{}' \"$@\"\n", command_lines.display(), binary.display());
+    fs::write(&program, script).expect("written");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("executable");
+    let mut compare = daymark(&["bench", "compare", "--preset=steady", "--members=3", "--nodes=40", "--dir=."]);
+    let mut running = Running::start(compare.arg("--etcd").arg(&program).current_dir(&dir));
+    let mut counts = Vec::new();
+    // Ageing makes 1,500 updates. The run that follows makes five per second, at all members.
+    eventually("the store has aged", || {
+        counts = transactions(&fs::read_to_string(&command_lines).unwrap_or_default());
+        counts.iter().sum::<f64>() >= 1500.0 || running.has_ended()
+    });
+    assert!(!running.has_ended(), "{}", running.said());
+    running.signal(Signal::INT);
+    running.end().await;
+    assert!(counts.iter().any(|count| *count >= 1400.0), "{counts:?}");
 }
 
 #[test]
