@@ -108,8 +108,9 @@ fn status_finds_expired_certificates() {
     authority.issue("c", "c");
     cluster.wait_all_healthy();
 
-    // With this certificate c cannot reach its cluster, and so it serves no client.
-    cluster.stop(2, Signal::KILL);
+    // With this certificate c cannot reach its cluster, and so it serves no client. It names the others from its disk,
+    // where a member that is killed within half a second of the cluster's start does not have their client URLs yet.
+    cluster.stop(2, Signal::TERM);
     authority.issue_expired("c-peer", "c");
     cluster.spawn(2);
     for place in [0, 2] {
