@@ -2,7 +2,7 @@
 rounds, and comes with the megabytes that the server has read from the disk meanwhile. A warm read has none.
 
   pods      values of 5 KB, a quarter of them updated: lists, a watch that catches up, and the resident memory.
-            The cold list includes a restart with an empty page cache, because etcd reads its whole database then
+            Then a start with an empty page cache, in which etcd reads its whole database, and the first list
   leases    an eighth as many of 0.5 KB, renewed 30 times: their keys, their count, 100 of them in the past, and watches
   keys      1.25 times as many of 1.5 KB: a list, a list of their keys, and gets
   past      2.5 times as many of 0.5 KB, changed three times: lists of their first and their last state
@@ -18,7 +18,8 @@ from harness.bench.steady import COUNT_ONLY, KEYS_ONLY, LEASE_BYTES, POD_BYTES, 
 from harness.fixtures.grpc_client import field
 from harness.fixtures.members import Results, clean_up_at_sigterm, comparison_parser
 
-ROUND_SECONDS_MIN = 0.2
+# In a shorter round, one garbage collection of etcd decides the result.
+ROUND_SECONDS_MIN = 1
 RENEWALS = 30
 PODS_IN_NAMESPACE = 100
 # Fields of WatchCreateRequest.
@@ -95,10 +96,16 @@ def cold_list(store: Store) -> dict[str, float]:
         with path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     start_seconds = store.server.start()
-    store.connection = store.connect()
-    store.pages()
-    return {"cold_start_seconds": start_seconds, "cold_list": store.server.cpu_seconds() * 1e6 / len(store.keys),
-            "cold_list_disk_mb": store.server.disk_read_bytes() / 1e6}
+    start = store.server.cpu_seconds() * 1e6 / len(store.keys)
+    store.connection, begun = store.connect(), time.monotonic()
+    first_list = store.cost(store.pages)
+    return {"cold_start": start, "cold_start_seconds": start_seconds, "cold_list": first_list,
+            "cold_list_seconds": time.monotonic() - begun, "cold_disk_mb": store.server.disk_read_bytes() / 1e6}
+
+
+def memory(store: Store) -> dict[str, float]:
+    """The resident memory includes mapped files, such as etcd's database, but not the page cache that Daymark reads through."""
+    return {"resident_mb": store.server.resident_bytes() / 1e6, "anonymous_mb": store.server.status_number("RssAnon") * 1024 / 1e6}
 
 
 def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], results: Results) -> None:
@@ -111,7 +118,7 @@ def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], re
             for side, store in stores.items():
                 figures = timed(store, name, *reads[side][name])
                 if number > 0:
-                    results.add(side, load, {**figures, **({"resident_mb": store.server.resident_bytes() / 1e6} if name == "list" else {})})
+                    results.add(side, load, {**figures, **(memory(store) if name == "list" else {})})
     if load == "pods":
         for side, store in stores.items():
             results.add(side, load, cold_list(store))

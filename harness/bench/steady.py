@@ -19,12 +19,15 @@ from collections.abc import Callable, Sequence
 
 from harness.fixtures.gateway import call, encoded
 from harness.fixtures.grpc_client import Connection, field
-from harness.fixtures.members import ETCD_TUNING, Results, Server, clean_up_at_sigterm, comparison_parser, run
+from harness.fixtures.members import Results, Server, clean_up_at_sigterm, comparison_parser, run
 from harness.fixtures.waiting import polls
 
 POD_BYTES = 5120
 LEASE_BYTES = 512
 BATCH = 100
+# etcd trims its Raft log and WAL by the number of entries. Kubernetes writes one object per entry, so the defaults are divided by
+# the batch size. Otherwise etcd would keep all our writes in memory and on disk, and replay them at each start.
+ETCD_FLAGS = ("--log-level=error", f"--snapshot-count={10_000 // BATCH}", f"--snapshot-catchup-entries={5000 // BATCH}")
 PAGE = 10_000
 # Each compaction follows updates of 8 % of the Pods.
 COMPACTIONS_PER_TURNOVER = 12
@@ -74,7 +77,7 @@ class Store:
         return self.cleanup.enter_context(contextlib.closing(Connection(self.server.client, metadata)))
 
     def member(self, name: str, *flags: str) -> Server:
-        tuning = ETCD_TUNING if self.kind == "etcd" else ()
+        tuning = ETCD_FLAGS if self.kind == "etcd" else ()
         server = Server(self.kind, getattr(self.options, self.kind), self.root, name, 64 << 30, (*tuning, *flags))
         self.cleanup.callback(server.kill)
         return server
@@ -147,6 +150,7 @@ class Store:
         return (seconds + member.cpu_seconds()) * 1e6 / len(self.keys)
 
     def join_seconds(self) -> float:
+        """For etcd, this includes about 9 s of a timeout and an election, whatever the size of the store."""
         member = self.member("new", "--initial-cluster-state=existing")
         call(self.server, "cluster/member/add", {"peerURLs": [member.peer_url()]})
         begun = time.monotonic()
