@@ -66,6 +66,11 @@ impl EtcdData {
             database = read_database(&format!("{:016x}.snap.db", snapshot.index))?;
         }
         let applied = database.applied.index;
+        if snapshot.term == 1 && applied == snapshot.index {
+            // etcd has not written to the database since a restore. The version in it is that of the saved cluster, and
+            // so are the members if etcdctl 3.4 has restored it.
+            database.minor_version = 0;
+        }
         if applied < snapshot.index || applied > log.last().index && log.ends_abruptly {
             return Err(lost(format!("the database has entry {applied}, the log {snapshot} to {}", log.last())).into());
         }
@@ -74,7 +79,7 @@ impl EtcdData {
             Result::<_>::Ok(decode_snapshot(&read_file(disk, &path)?).unwrap_or_default())
         };
         let mut v2_keys = V2Keys::default();
-        let (members, members_index) = if database.minor_version >= 6 && !is_restored(&log) {
+        let (members, members_index) = if database.minor_version >= 6 {
             (database.members.take(), applied)
         } else if snapshot.index == 0 {
             (Some(EtcdMembers::default()), 0)
@@ -101,7 +106,7 @@ impl EtcdData {
             }
             changes.push(change);
         }
-        if data.database.minor_version == 6 && !data.is_restored() {
+        if data.database.minor_version == 6 {
             let conf_state = match data.log.conf_state.clone() {
                 Some(conf_state) => conf_state,
                 None if snapshot.index == 0 => ConfState::default(),

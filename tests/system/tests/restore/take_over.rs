@@ -1,13 +1,15 @@
 //! Take-overs of a real etcd cluster, and their preflight. `harness/models/take_overs.py` generates many more.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use daymark_tests::cluster::Cluster;
 use daymark_tests::command::{Outcome, Run, daymark};
-use daymark_tests::etcd::{oracle_or_skip, tool};
-use daymark_tests::process::Program;
+use daymark_tests::etcd::{oracle_or_skip, tool, tools_directory};
+use daymark_tests::process::{Dialect, Program};
 use daymark_tests::released::LAST_RELEASE;
+use daymark_tests::skip;
 use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
 
@@ -53,6 +55,14 @@ fn spawn_taking_over(cluster: &mut Cluster, program: &Program, place: usize) {
     cluster.set_program(program);
     cluster.set_flags(&["--daymark-take-over"]);
     cluster.spawn(place);
+}
+
+/// Replaces the data of a stopped member, with one of etcd's own programs.
+fn restore_with(program: &Path, snapshot: &Path, cluster: &Cluster, place: usize) {
+    fs::remove_dir_all(cluster.data_dir(place)).expect("removed");
+    let names = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-cluster-token=", "--initial-advertise"];
+    let flags = cluster.flags(place).into_iter().filter(|flag| names.iter().any(|name| flag.starts_with(name)));
+    Command::new(program).args(["snapshot", "restore"]).arg(snapshot).args(flags).run().expect(0, &[]);
 }
 
 fn assert_all_serve_the_value(cluster: &mut Cluster) {
@@ -181,17 +191,37 @@ fn an_old_member_does_not_undo_the_restore_of_the_others() {
     cluster.ask(0, &format!("snapshot save {}", snapshot.display())).expect(0, &[]);
     cluster.until(2, "put key later", |put| put.code == Some(0));
     (0..3).for_each(|place| cluster.kill(place));
-    for place in 0..2 {
-        fs::remove_dir_all(cluster.data_dir(place)).expect("removed");
-        let names = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-cluster-token=", "--initial-advertise"];
-        let flags = cluster.flags(place).into_iter().filter(|flag| names.iter().any(|name| flag.starts_with(name)));
-        Command::new(tool("etcdutl")).args(["snapshot", "restore"]).arg(&snapshot).args(flags).run().expect(0, &[]);
-    }
+    (0..2).for_each(|place| restore_with(&tool("etcdutl"), &snapshot, &cluster, place));
     for place in [2, 0, 1] {
         spawn_taking_over(&mut cluster, &Program::daymark(), place);
     }
     cluster.wait_healthy(0);
     cluster.until(0, "get key", |get| get.code == Some(0)).expect(0, &[VALUE]);
+}
+
+#[test]
+fn a_restored_etcd_that_has_not_written_its_database_is_taken_over() {
+    let test = "a_restored_etcd_that_has_not_written_its_database_is_taken_over";
+    let (binary, etcdctl) = (tools_directory().join("etcd-3.4/etcd"), Path::new("/usr/bin/etcdctl"));
+    if !binary.is_file() || !etcdctl.is_file() {
+        return skip::missing_tool(test, "etcd and etcdctl 3.4", "run ./test.sh --system");
+    }
+    let saved = Cluster::builder(1).start();
+    let snapshot = saved.home().join("saved.db");
+    saved.until(0, &format!("put key {VALUE}"), |put| put.code == Some(0));
+    saved.ask(0, &format!("snapshot save {}", snapshot.display())).expect(0, &[]);
+
+    let etcd = Program { binary, dialect: Dialect::Etcd35, mount: None };
+    let mut cluster = Cluster::builder(3).program(&etcd).flags(&["--backend-batch-interval=1h"]).start();
+    (0..3).for_each(|place| cluster.kill(place));
+    (0..3).for_each(|place| restore_with(etcdctl, &snapshot, &cluster, place));
+    (0..3).for_each(|place| cluster.spawn(place));
+    cluster.until(0, "put later only-in-the-log", |put| put.code == Some(0));
+    (0..3).for_each(|place| cluster.kill(place));
+
+    (0..3).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+    assert_all_serve_the_value(&mut cluster);
+    cluster.ask(0, "get later").expect(0, &["only-in-the-log"]);
 }
 
 #[test]
