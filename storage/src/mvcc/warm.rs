@@ -132,10 +132,12 @@ pub(super) fn events(
     with_prev: bool,
 ) -> Revision {
     let (mut keys, mut values, mut bytes, mut last) = (Vec::new(), Vec::new(), 0, Revision::default());
-    let (backend, is_cached) = (&*shared.backend, |put| shared.caches.value(put, false).is_some());
+    let backend = &*shared.backend;
     let _ = for_each(backend, Family::Undo, span, &mut |at, record| {
         last = layout::decode_revision_key(at).unwrap_or(last);
         bytes += record.len();
+        // Cached values count towards the portion. Otherwise each short read of history would pass thousands of changes.
+        let mut is_cached = |put| shared.caches.value(put, false).inspect(|value| bytes += value.len()).is_some();
         if let Some(undo) = layout::decode_undo(last, record).filter(|undo| wants(undo.key)) {
             keys.extend(
                 (undo.op != Op::Delete && !is_cached(last)).then(|| row(None, Family::Current, undo.key, last)),

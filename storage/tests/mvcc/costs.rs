@@ -300,3 +300,19 @@ fn the_past_is_read_from_a_slow_disk_in_batches() {
     check("list", store.keys(&all, false, first).len());
     check("descending list", store.keys(&all, true, first).len());
 }
+
+#[test]
+fn a_chunk_of_cached_history_looks_no_further_ahead_while_the_disk_is_slow() {
+    let mut store = Store::open(MemBackend::new(), &Caches::new(64 << 20, false));
+    store.writer.raise_format(FORMAT_LARGE_VALUES);
+    let revisions: Vec<_> =
+        (0..30).map(|part| store.put((100 * part..100 * (part + 1)).map(key), &[1; 5000])).collect();
+    let read_chunk = |store: &mut Store| {
+        let chunk = store.keyspace.history(revisions[0], revisions[29], None, false, 1 << 20).unwrap();
+        assert!(chunk.next_revision <= revisions[3]);
+    };
+    let fast = store.cost(read_chunk);
+    store.backend.set_slow(true);
+    let slow = store.cost(read_chunk);
+    assert!(slow <= 3 * fast, "{slow} rows with a slow disk, and {fast} with a fast one");
+}
