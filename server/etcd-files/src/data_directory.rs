@@ -33,7 +33,7 @@ pub struct Database {
     pub applied: LogId,
     /// The revision of the last change.
     pub revision: u64,
-    /// The minor number of the cluster's version, or 0 if the members have not agreed on one yet.
+    /// The minor number of the cluster's version, or 0 if the database does not have this cluster's yet.
     pub minor_version: u32,
     pub alarms: Vec<pb::AlarmMember>,
     /// `None` if they cannot be decoded.
