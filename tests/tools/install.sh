@@ -408,7 +408,7 @@ install_ci() {
     install_etcd_tests
     install_robustness
     install_kubernetes
-    install_released ea677ae5922902d37a11b22f6c1ca7790a8b3f6f
+    install_released 731e0ea070f3cb6f43242f9c764870a1a090da9c
 }
 
 [ $# -gt 0 ] || set -- ci
@@ -446,6 +446,7 @@ for group; do
     0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
     0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
     0.4.0) install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5 ;;
+    0.5.0) install_released ea677ae5922902d37a11b22f6c1ca7790a8b3f6f ;;
     *) fail "there is no group $group: the head of $0 lists them" ;;
     esac
 done
