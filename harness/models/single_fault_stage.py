@@ -1,0 +1,199 @@
+"""One cluster of single_faults.py: causes a fault under load, ends it, waits for health, and checks the stores."""
+import asyncio
+import contextlib
+import itertools
+import random
+import signal
+import time
+from collections.abc import Mapping, Sequence
+
+from harness.fixtures.async_gateway import CallError, Client, Message
+from harness.fixtures.gateway import call, prefix
+from harness.fixtures.isolated import IsolatedMember, start_cluster
+from harness.fixtures.members import Server, run
+from harness.models.single_fault_clients import Load, Shared, User, revision_of
+from harness.models.single_fault_ledger import DIVERGED, DUPLICATE, FAILED, LOST, UNHEALTHY, WRONG, Event, Outcome, Store
+from harness.models.single_fault_plan import Fault
+
+TENANT = "blue"
+RECOVERY_SECONDS = 60
+# The load continues this long after all members serve again, because a member's return can disturb the others, too.
+AFTERMATH_SECONDS = 0.5
+
+
+class Unhealthy(Exception):
+    """The cluster cannot be used for another fault."""
+
+
+async def ask(member: Server, path: str, request: Mapping[str, object], tenant: str = "") -> Message:
+    """A call that is not part of the load."""
+    with contextlib.closing(Client(member)) as client:
+        try:
+            return await client.call(path, request, tenant)
+        except CallError as error:
+            error.add_note(f"{path} at {member.name}")
+            raise
+
+
+class Stage:
+    def __init__(self, binary: str, library: str, directory: str, voters: int, cleanup: contextlib.ExitStack) -> None:
+        self.members = start_cluster(binary, library, directory, voters, 1, cleanup)
+        self.voters = self.members[:voters]
+        first = self.members[0]
+        run([binary, "--endpoints", first.client_url(), "tenant", "create", TENANT, "--open", "--allow-unprotected"])
+        self.stores = [Store(tenant, revision_of(call(first, "kv/range", prefix("0/"), tenant))) for tenant in ("", TENANT)]
+        self.ids = {member: call(member, "maintenance/status", {})["header"]["member_id"] for member in self.members}
+        self.rounds = itertools.count()
+        self.resets = 0
+
+    async def healthy_leader(self) -> IsolatedMember:
+        """Waits until all members serve linearizable reads and know the same leader."""
+        deadline = time.monotonic() + RECOVERY_SECONDS
+        while True:
+            for member in self.members:
+                if (code := member.running().poll()) is not None:
+                    raise Unhealthy(f"{member.name} has ended with {code}")
+            try:
+                for member, store in itertools.product(self.members, self.stores):
+                    await ask(member, "kv/range", prefix("absent"), store.tenant)
+                leaders = {(await ask(member, "maintenance/status", {})).get("leader") for member in self.members}
+                for member in self.voters:
+                    if leaders == {self.ids[member]}:
+                        return member
+                why = f"the members name the leaders {leaders}"
+            except CallError as error:
+                why = f"{error.__notes__[0]}: {error}"
+            if time.monotonic() > deadline:
+                raise Unhealthy(f"after {RECOVERY_SECONDS} s, {why}")
+            await asyncio.sleep(0.1)
+
+    async def play(self, fault: Fault, is_last: bool) -> Outcome:
+        outcome = Outcome(fault)
+        draw = random.Random(f"{fault.seed} victim {fault.number}")
+        try:
+            leader = await self.healthy_leader()
+            follower = draw.choice([member for member in self.voters if member is not leader])
+            victim = {"leader": leader, "follower": follower, "replica": self.members[-1]}[fault.role]
+            outcome.victim = victim.name
+            outcome.note(f"{leader.name} leads")
+            load = Load(self.members, self.stores, str(next(self.rounds)), outcome)
+            try:
+                await load.start()
+                await asyncio.sleep(fault.delay)
+                for seconds in fault.durations:
+                    await self.strike(victim, leader, follower, seconds, load, outcome)
+                outcome.note(f"all serve, and {(await self.healthy_leader()).name} leads")
+                await asyncio.sleep(AFTERMATH_SECONDS)
+                await load.finish()
+                for shared, users in zip(load.shared, zip(*load.users, strict=True), strict=True):
+                    await self.check_leases(shared, outcome)
+                    await self.check_history(shared, users, outcome)
+            finally:
+                await load.close()
+            if is_last:
+                await self.check_hashes(outcome)
+        except Unhealthy as error:
+            outcome.add(UNHEALTHY, "cluster", "health", str(error))
+        except CallError as error:
+            outcome.add(UNHEALTHY, "cluster", "check", str(error), error.__notes__[0])
+        return outcome
+
+    async def strike(self, victim: IsolatedMember, leader: IsolatedMember, follower: IsolatedMember, seconds: float, load: Load,
+                     outcome: Outcome) -> None:
+        """One occurrence of the fault, from its beginning to its end."""
+        kind = outcome.fault.kind
+        async with load.surge():
+            outcome.note(f"{kind} of {victim.name}")
+            await self.cause(victim, leader, follower, outcome)
+        await asyncio.sleep(seconds)
+        match kind:
+            case "kill" | "stop":
+                victim.spawn(self.voters if victim in self.voters else self.members)
+            case "freeze":
+                async with load.surge():
+                    victim.running().send_signal(signal.SIGCONT)
+            case "cut-off":
+                await asyncio.to_thread(victim.reconnect)
+            case "hung-disk" | "stalls":
+                await asyncio.to_thread(victim.volume.thaw)
+            case "hung-sync":
+                victim.hung_file.unlink()
+        outcome.note("ended")
+        if kind == "stalls":
+            await asyncio.sleep(seconds)
+
+    async def cause(self, victim: IsolatedMember, leader: IsolatedMember, follower: IsolatedMember, outcome: Outcome) -> None:
+        match kind := outcome.fault.kind:
+            case "kill" | "stop":
+                victim.running().send_signal(signal.SIGKILL if kind == "kill" else signal.SIGTERM)
+                deadline = time.monotonic() + RECOVERY_SECONDS
+                while victim.running().poll() is None:
+                    if time.monotonic() > deadline:
+                        raise Unhealthy(f"{victim.name} has not ended {RECOVERY_SECONDS} s after the signal")
+                    await asyncio.sleep(0.01)
+                victim.stop()
+            case "freeze":
+                victim.running().send_signal(signal.SIGSTOP)
+            case "cut-off":
+                await asyncio.to_thread(victim.cut_off)
+            case "reset":
+                peers = [member for member in self.members if member is not victim] if victim is leader else [leader]
+                self.resets += await asyncio.to_thread(victim.reset_connections, peers)
+                assert self.resets, "ss has reset no connection: the kernel needs CONFIG_INET_DIAG_DESTROY"
+            case "hung-disk" | "stalls":
+                await asyncio.to_thread(victim.volume.freeze)
+            case "hung-sync":
+                victim.hung_file.touch()
+            case _:
+                assert kind == "transfer", kind
+                try:
+                    await ask(victim, "maintenance/transfer-leadership", {"targetID": self.ids[follower]})
+                except CallError as error:
+                    outcome.add(FAILED, victim.name, "maintenance/transfer-leadership", str(error))
+
+    async def check_leases(self, shared: Shared, outcome: Outcome) -> None:
+        """Only a failed request can have left a lease behind. Revokes those, so that the store comes to rest."""
+        member = self.members[0]
+        tenant = shared.store.tenant
+        # The list of leases is not linearizable by itself.
+        await ask(member, "kv/range", prefix("absent"), tenant)
+        leases = {lease["ID"] for lease in (await ask(member, "lease/leases", {}, tenant)).get("leases", [])}
+        if returned := leases & shared.revoked:
+            outcome.add(LOST, member.name, "lease/revoke", "a revoked lease exists", str(returned))
+        if len(unknown := leases - shared.granted) > shared.failed_grants:
+            outcome.add(DUPLICATE, member.name, "lease/grant", "more leases than grants", str(unknown))
+        for lease in leases:
+            try:
+                await ask(member, "lease/revoke", {"ID": lease}, tenant)
+            except CallError as error:
+                if "not found" not in str(error):
+                    raise
+
+    async def check_history(self, shared: Shared, users: Sequence[User], outcome: Outcome) -> None:
+        """All watches have seen the same events, these agree with the responses, and each member has the keys that result."""
+        store = shared.store
+        revision = revision_of(await ask(self.members[0], "kv/range", prefix("absent"), store.tenant))
+        deadline = time.monotonic() + RECOVERY_SECONDS
+        while behind := [user.name for user in users if user.watched.revision < revision]:
+            if time.monotonic() > deadline:
+                raise Unhealthy(f"the watches at {behind} do not reach revision {revision}")
+            await asyncio.sleep(0.02)
+        histories = [[event for event in user.watched.events if event.revision <= revision] for user in users]
+        store.check_writes(histories[0], outcome)
+        store.checked_revision = revision
+        latest = {event.key: event for event in histories[0] if event.key.startswith(shared.prefix)}
+        expected = {event._replace(token=key) for key, event in latest.items() if event.version}
+        for member, history in zip(self.members, histories, strict=True):
+            if history != histories[0]:
+                outcome.add(DIVERGED, member.name, "watch", f"other events than at {users[0].name}",
+                            str(sorted(set(history) ^ set(histories[0]))[:4]))
+            response = await ask(member, "kv/range", {**prefix(shared.prefix), "keys_only": True, "revision": revision}, store.tenant)
+            if difference := expected ^ {Event.of(pair) for pair in response.get("kvs", [])}:
+                outcome.add(WRONG, member.name, "kv/range", "the keys differ from the events", str(sorted(difference)[:4]))
+
+    async def check_hashes(self, outcome: Outcome) -> None:
+        for store in self.stores:
+            request = {"revision": store.checked_revision}
+            hashes = {member.name: (await ask(member, "maintenance/hashkv", request, store.tenant))["hash"] for member in self.members}
+            if len(set(hashes.values())) > 1:
+                outcome.add(DIVERGED, "cluster", "maintenance/hashkv", "the hashes differ", f"tenant {store.tenant!r}: {hashes}")
