@@ -33,6 +33,7 @@ use crate::{
     progress::{PERIOD, Progress},
     recorder::Recorder,
     report::{Cost, Meter},
+    stalls::Alarm,
     target,
 };
 
@@ -139,6 +140,9 @@ pub struct Outcome {
 struct Run {
     load: Arc<dyn AnyLoad>,
     total: u64,
+    /// An operation that takes longer belongs to a stall.
+    latency_max: Option<Duration>,
+    alarm: Option<Alarm>,
     /// The operations that fit into the quota.
     ops_max: u64,
     deadline: Option<Duration>,
@@ -176,6 +180,11 @@ struct LoadClient {
 /// Connects the clients, and runs `load` until `--total` or `--duration` is reached, the load ends the run, or the
 /// servers stall. Failed operations and an early end are noted in the outcome; they do not make this function fail.
 pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
+    run_with_alarm(args, load, None)
+}
+
+/// As [`run`], and raises `alarm` whenever an operation has taken longer than `--max-p99`.
+pub fn run_with_alarm(args: &CommonArgs, load: Arc<dyn AnyLoad>, alarm: Option<Alarm>) -> Result<Outcome> {
     ensure!(args.total > 0 || args.duration.is_some(), "--total 0 needs --duration");
     ensure!(args.rate >= 0.0 && args.rate.is_finite(), "--rate must not be negative");
     ensure!(
@@ -192,6 +201,8 @@ pub fn run(args: &CommonArgs, load: Arc<dyn AnyLoad>) -> Result<Outcome> {
     let run = Arc::new(Run {
         load: load.clone(),
         total: if args.total == 0 { u64::MAX } else { args.total },
+        latency_max: args.max_p99,
+        alarm,
         ops_max: args.scope.ops_max.unwrap_or(u64::MAX),
         deadline: args.duration,
         pace: (args.rate > 0.0).then(|| Pace::new(args.rate)),
@@ -368,7 +379,8 @@ impl Run {
             let before = client.client.received_bytes;
             let outcome = client.worker.perform(&mut client.client, op).await;
             now = self.start.elapsed();
-            let broken = matches!(outcome, Err(CallError::Broken(_) | CallError::Unprocessed { .. }));
+            let broken =
+                matches!(outcome, Err(CallError::Broken(_) | CallError::Reset(_) | CallError::Unprocessed { .. }));
             let is_answered = !broken && !matches!(outcome, Err(CallError::TimedOut));
             self.answered.fetch_add(is_answered.into(), Ordering::Relaxed);
             self.record(outcome, client.client.received_bytes - before, due, now);
@@ -391,6 +403,7 @@ impl Run {
     fn record(&self, outcome: Result<OpResult, CallError>, bytes: u64, due: Duration, now: Duration) {
         self.ended.fetch_add(1, Ordering::Relaxed);
         let mut recorder = self.recorder.lock().expect("no client panicked");
+        self.note_if_slow(&mut recorder, due, now);
         match outcome {
             Ok(done) => {
                 let latency = now.saturating_sub(due);
@@ -403,6 +416,13 @@ impl Run {
                 }
             }
             Err(error) => recorder.fail(error.to_string()),
+        }
+    }
+
+    fn note_if_slow(&self, recorder: &mut Recorder, due: Duration, end: Duration) {
+        if self.latency_max.is_some_and(|max| end.saturating_sub(due) > max) {
+            recorder.stalls.add(due, end);
+            self.alarm.iter().for_each(Alarm::raise);
         }
     }
 
@@ -441,6 +461,7 @@ impl Run {
         let waiting = (pace.begun.load(Ordering::Relaxed)..).map(|op| pace.schedule.due(op));
         for due in waiting.take_while(|due| *due < end).take(usize::try_from(left).unwrap_or(usize::MAX)) {
             recorder.leave(end - due);
+            self.note_if_slow(recorder, due, end);
         }
     }
 }

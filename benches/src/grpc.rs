@@ -16,10 +16,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use daymark_api::Method;
+use daymark_api::{Method, etcdserverpb::DefragmentRequest};
 use daymark_client::dial::{Dialer, Stream};
 use daymark_core::error::Error as ServerError;
-use h2::{Reason, RecvStream, SendStream, client};
+use h2::{Ping, Reason, RecvStream, SendStream, client};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use percent_encoding::percent_decode;
 use prost::{
@@ -29,6 +29,7 @@ use prost::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::Mutex,
+    task::JoinHandle,
     time,
 };
 
@@ -59,6 +60,8 @@ pub enum CallError {
     Status { code: u32, message: String },
     /// The connection or the stream broke.
     Broken(String),
+    /// The server has reset the stream.
+    Reset(Reason),
     /// The server has not processed the call, so even a write may be sent again (RFC 9113, 8.7).
     Unprocessed {
         /// `true` if the server has sent GOAWAY, and so accepts no more calls on this connection. `false` if it has
@@ -85,6 +88,7 @@ impl std::fmt::Display for CallError {
         match self {
             Self::Status { code, message } => write!(f, "{message} (code {code})"),
             Self::Broken(what) => write!(f, "connection: {what}"),
+            Self::Reset(reason) => write!(f, "connection: stream error received: {reason}"),
             Self::Unprocessed { leaves: true } => f.write_str("the server sent GOAWAY"),
             Self::Unprocessed { leaves: false } => f.write_str("the server refuses the stream"),
             Self::Protocol(what) => write!(f, "protocol: {what}"),
@@ -102,7 +106,10 @@ impl From<h2::Error> for CallError {
         if error.is_remote() && is_refusal {
             return Self::Unprocessed { leaves: error.is_go_away() };
         }
-        Self::Broken(error.to_string())
+        match error.reason() {
+            Some(reason) if error.is_remote() && error.is_reset() => Self::Reset(reason),
+            _ => Self::Broken(error.to_string()),
+        }
     }
 }
 
@@ -144,9 +151,22 @@ impl Connection {
 
     /// As [`Connection::open`], with `window_bytes` as the flow-control window of each stream.
     pub async fn open_with_window(address: &Address, window_bytes: u32) -> Result<Arc<Self>, CallError> {
+        Ok(Self::new(address, window_bytes, connect(&address.dialer, window_bytes).await?))
+    }
+
+    /// As [`Connection::open`], but waits until the server speaks HTTP/2, which a listening socket alone does not show.
+    /// The task ends when the connection does.
+    pub async fn open_confirmed(address: &Address) -> Result<(Arc<Self>, JoinHandle<()>), CallError> {
+        let (requests, mut connection) = handshake(&address.dialer, STREAM_WINDOW_BYTES).await?;
+        let mut pings = connection.ping_pong().expect("it is taken once");
+        let task = tokio::spawn(async { _ = connection.await });
+        pings.ping(Ping::opaque()).await?;
+        Ok((Self::new(address, STREAM_WINDOW_BYTES, requests), task))
+    }
+
+    fn new(address: &Address, window_bytes: u32, requests: client::SendRequest<Bytes>) -> Arc<Self> {
         let Address { dialer, headers } = address.clone();
-        let current = Mutex::new(Sender { requests: connect(&dialer, window_bytes).await?, generation: 0 });
-        Ok(Arc::new(Self { dialer, headers, window_bytes, current }))
+        Arc::new(Self { dialer, headers, window_bytes, current: Mutex::new(Sender { requests, generation: 0 }) })
     }
 
     /// Creates a client that uses this connection. If `timeout` is given, its unary calls send it as `grpc-timeout`,
@@ -194,17 +214,24 @@ impl AsyncWrite for OneBuffer {
     }
 }
 
+async fn handshake(
+    dialer: &Dialer,
+    window_bytes: u32,
+) -> Result<(client::SendRequest<Bytes>, client::Connection<OneBuffer>), CallError> {
+    let socket = dialer.connect().await.map_err(|error| CallError::Broken(error.to_string()))?;
+    Ok(client::Builder::new()
+        .initial_window_size(window_bytes)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .enable_push(false)
+        // Each late response to a call that was given up would count.
+        .max_local_error_reset_streams(None)
+        .handshake(OneBuffer(socket))
+        .await?)
+}
+
 async fn connect(dialer: &Dialer, window_bytes: u32) -> Result<client::SendRequest<Bytes>, CallError> {
     let attempt = async {
-        let socket = dialer.connect().await.map_err(|error| CallError::Broken(error.to_string()))?;
-        let (requests, connection) = client::Builder::new()
-            .initial_window_size(window_bytes)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .enable_push(false)
-            // Each late response to a call that was given up would count.
-            .max_local_error_reset_streams(None)
-            .handshake(OneBuffer(socket))
-            .await?;
+        let (requests, connection) = handshake(dialer, window_bytes).await?;
         // If it fails, every call that is under way gets the error.
         tokio::spawn(connection);
         Ok(requests)
@@ -240,6 +267,16 @@ impl Client {
         };
         self.received_bytes += message.len() as u64;
         decode::<C>(message)
+    }
+
+    /// Makes one attempt of a unary call. It sends the timeout to the server, but does not enforce it.
+    pub async fn call_once<C: Method>(&mut self, request: &C) -> Result<C::Response, CallError> {
+        decode::<C>(self.unary(C::PATH, frame(request)).await?)
+    }
+
+    /// Whether the connection still takes calls.
+    pub async fn is_ready(&mut self) -> bool {
+        poll_fn(|cx| self.sender.requests.poll_ready(cx)).await.is_ok()
     }
 
     async fn attempts(&mut self, path: &'static str, framed: Bytes) -> Result<Bytes, CallError> {
@@ -398,12 +435,12 @@ fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallError> {
 }
 
 fn decode<C: Method>(message: Bytes) -> Result<C::Response, CallError> {
-    let has_header = has_header(&message);
+    let has_header = C::PATH == DefragmentRequest::PATH || has_header(&message);
     let response = C::Response::decode(message).map_err(|_| CallError::Protocol("answer cannot be decoded"))?;
     if has_header { Ok(response) } else { Err(CallError::Protocol("answer without a header")) }
 }
 
-/// Each response that a load gets has etcd's `ResponseHeader`, as field 1.
+/// Each response that a load gets has etcd's `ResponseHeader`, as field 1. That of a defragmentation is empty.
 fn has_header(mut message: &[u8]) -> bool {
     while let Ok((number, kind)) = decode_key(&mut message) {
         if number == 1 || skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {

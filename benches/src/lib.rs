@@ -3,7 +3,8 @@
 //! reports its own cost, too.
 //!
 //! The `daymark` program calls [`cli::run`]. Each sub-command in `loads` defines an operation, `driver` runs that
-//! operation many times, and `report` prints the results. `store` protects a store that is in use.
+//! operation many times, and `report` prints the results. `store` protects a store that is in use, and `stalls`
+//! explains slow spells.
 //! [`compare`] runs several loads on two stores.
 
 pub mod cli;
@@ -19,6 +20,7 @@ mod proc;
 mod progress;
 mod recorder;
 mod report;
+mod stalls;
 mod store;
 mod target;
 mod verdict;

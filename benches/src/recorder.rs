@@ -6,6 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+use crate::stalls::Spans;
+
 /// Bounds of the latencies that the histograms distinguish.
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 3_600_000_000_000;
@@ -31,6 +33,8 @@ pub struct Recorder {
     pub never_begun: u64,
     /// The longest latency, in nanoseconds, by the second in which the operation ended.
     pub slowest: Vec<u64>,
+    /// When operations took longer than `--max-p99`.
+    pub stalls: Spans,
     /// Latencies by kind, if the load has several.
     kinds: BTreeMap<&'static str, Histogram<u64>>,
 }
@@ -65,6 +69,7 @@ impl Recorder {
             retries: 0,
             never_begun: 0,
             slowest: Vec::new(),
+            stalls: Spans::default(),
             kinds: BTreeMap::new(),
         }
     }

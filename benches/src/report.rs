@@ -19,6 +19,7 @@ use crate::{
     driver::Outcome,
     proc::{self, Sample, Usage},
     recorder::{KindLatency, Latency},
+    stalls::Stalls,
     store::Product,
     target::{self, Member},
     verdict::Verdict,
@@ -185,6 +186,9 @@ pub struct Report {
     /// The results of the watchers, for loads that have some.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub watch: Option<WatchReport>,
+    /// The spans in which operations were slow, for `kubernetes` with a latency limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stalls: Option<Stalls>,
     /// The servers after the run; empty if they could not be asked.
     pub members: Vec<Member>,
     /// The program of the servers, if that is known.
@@ -263,6 +267,7 @@ impl Report {
             generator_limited: cost.harness_busy_share >= BUSY_SHARE_MAX,
             cost,
             watch: None,
+            stalls: None,
             members: target::status(args).unwrap_or_default(),
             product: None,
             key_prefix: args.scope.prefix.clone(),
@@ -300,7 +305,7 @@ impl Report {
         Ok(())
     }
 
-    fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let mut text = String::new();
         let mut line = |name: &str, words: String| writeln!(text, "{name:<13}{words}").expect("a String takes all");
         let mode = if self.rate > 0.0 { format!("open loop at {}/s", self.rate) } else { "closed loop".to_owned() };
@@ -364,6 +369,9 @@ impl Report {
         }
         if self.answer_keys > 0 {
             line("answers", format!("{} keys, {}", self.answer_keys, mebibytes(self.answer_bytes)));
+        }
+        for (index, words) in self.stalls.iter().flat_map(Stalls::lines).enumerate() {
+            line(if index == 0 { "stalls" } else { "" }, words);
         }
         line("errors", self.failed.to_string());
         for (error, count) in &self.errors {

@@ -22,7 +22,9 @@ use tokio::{runtime, time::timeout};
 use crate::{
     cli::CommonArgs,
     grpc::{Address, CallError, Client, Connection},
-    interrupt, target,
+    interrupt,
+    stalls::ChoreLog,
+    target,
 };
 
 /// What all keys begin with in a store that is in use.
@@ -57,6 +59,8 @@ pub struct Scope {
     pub ops_max: Option<u64>,
     /// The leases that it has granted to its clients or objects.
     pub leases: Leases,
+    /// The background work of the run, also that which others do beside the load.
+    pub chores: ChoreLog,
 }
 
 /// The ids of leases. Clones share them.

@@ -303,6 +303,8 @@ def benchmarking(guide: Guide, reader: Reader) -> None:
     assert "compared with etcd" in a.run(guide.take("--etcd", {"compare": short, "/usr/bin/etcd": f"{TOOLS}/etcd-3.7.1/etcd"}))
     clusters = {"compare": short, "etcd.example.org": a.address, "daymark.example.org": a.address}
     assert "Daymark B" in a.run(guide.take("--to", clusters))
+    incident = {"incidents": "incidents --loads own-kill", "/usr/bin/etcd": f"{TOOLS}/etcd-3.7.1/etcd"}
+    assert "none was applied twice" in a.run(guide.take("--preset incidents", incident))
     small = {"--rate 5000 --duration 60": "--rate 20 --duration 1", "0.05": "60"}
     assert "/daymark-bench/" in a.run(guide.take("bench put", small))
 

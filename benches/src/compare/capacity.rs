@@ -9,7 +9,7 @@ use super::{
     say,
     servers::{DiskFull, Ended},
 };
-use crate::{interrupt, report::Report};
+use crate::{interrupt, report::Report, stalls::Stalls};
 
 /// The factor between two sizes that are tried, and so the precision of the result.
 pub const STEP: f64 = 1.25;
@@ -48,6 +48,8 @@ pub struct Failure {
     pub generator_limited: bool,
     /// Whether something other than a verdict has ended it, such as a crash or a failed snapshot.
     pub is_error: bool,
+    /// Those of the run that has not passed.
+    pub stalls: Option<Stalls>,
 }
 
 /// A run that has ended, but has not passed.
@@ -55,6 +57,7 @@ pub struct Failure {
 struct Missed {
     reasons: Vec<String>,
     generator_limited: bool,
+    stalls: Option<Stalls>,
 }
 
 impl std::fmt::Display for Missed {
@@ -72,7 +75,7 @@ fn carry(plane: &dyn ControlPlane, nodes: u32, seconds: f64, backs_up: bool) -> 
     say(&format!("    {nodes} nodes for {seconds} s, with a p99 of {p99:.1} ms: {}", report.verdict));
     ensure!(
         report.verdict.passed,
-        Missed { reasons: report.verdict.reasons, generator_limited: report.generator_limited }
+        Missed { reasons: report.verdict.reasons, generator_limited: report.generator_limited, stalls: report.stalls }
     );
     Ok(report)
 }
@@ -89,7 +92,8 @@ fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
     }
     let why = error.downcast_ref::<Ended>().map_or(why, |ended| format!("a member has ended with {}", ended.status));
     let generator_limited = missed.is_some_and(|missed| missed.generator_limited);
-    Ok(Failure { nodes, why, generator_limited, is_error: missed.is_none() })
+    let stalls = missed.and_then(|missed| missed.stalls.clone());
+    Ok(Failure { nodes, why, generator_limited, is_error: missed.is_none(), stalls })
 }
 
 impl Search {

@@ -2,9 +2,11 @@
 //! the baseline, normally etcd, and the second is the candidate, normally Daymark.
 //!
 //! `plan` has the loads, `side` runs one of them on one store, `capacity` searches for a limit, `results` and `stats`
-//! compare the runs, and `page` and `plots` make the HTML report.
+//! compare the runs, and `page` and `plots` make the HTML report. `incidents` causes faults under load.
 
 mod capacity;
+mod disk;
+mod incidents;
 mod machine;
 mod page;
 mod plan;
@@ -30,11 +32,13 @@ use crate::{
     cli::{Target, seconds},
     interrupt,
     proc::Usage,
+    report::Report,
     store::{self, Product},
 };
+use incidents::{Incident, IncidentSettings, Incidents, Run, Skipped};
 use machine::Machine;
-use plan::{Case, Preset, Settings};
-use results::{Contender, Pair, Results, number};
+use plan::{Case, Pair, Preset, Settings};
+use results::{Contender, Results, number};
 use servers::Program;
 use side::Side;
 
@@ -46,13 +50,17 @@ pub struct CompareArgs {
     /// Which loads run.
     #[arg(long, value_enum, default_value_t = Preset::Quick)]
     preset: Preset,
-    /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes.
+    /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes. Or only
+    /// these incidents: defrag, leader-disk-hang, leader-disk-stalls, own-disk-stalls, leader-kill, leader-freeze,
+    /// own-disk-hang, rolling-restart, own-kill.
     #[arg(long, value_delimiter = ',')]
     loads: Vec<String>,
-    /// How often each load runs on each side. Default: 6 for `quick`, 3 for `capacity`, otherwise 4.
+    /// How often each load runs on each side. Default: 6 for `quick`, 3 for `capacity`, 1 for `incidents` and with
+    /// --alone, otherwise 4.
     #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 600 for `capacity`.
+    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 600 for `capacity`. For `incidents`, how long
+    /// a disk hangs or the leader is frozen. Default: 8.
     #[arg(long, value_parser = seconds)]
     seconds: Option<Duration>,
     /// Nodes of the Kubernetes mix. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, it replaces the search
@@ -62,6 +70,12 @@ pub struct CompareArgs {
     /// Threads of the load generator in the loads at full speed. Default: a quarter of the cores, at most 8.
     #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
     threads: Option<u32>,
+    /// Requests per second during the incidents. Default: 80.
+    #[arg(long, value_parser = value_parser!(u32).range(2..=10_000))]
+    rate: Option<u32>,
+    /// The data that the incident `defrag` compacts and defragments. Default: 400.
+    #[arg(long, value_parser = value_parser!(u32).range(1..=16_000))]
+    megabytes: Option<u32>,
     /// Where the results of all runs go.
     #[arg(long, value_name = "FILE", default_value = "daymark-compare.json")]
     json: PathBuf,
@@ -92,12 +106,19 @@ struct StartedArgs {
     /// The same for the candidate.
     #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
     daymark_flag: Vec<String>,
-    /// Members of each cluster. Default: 3 for `capacity`, otherwise 1.
+    /// Members of each cluster. Default: 3 for `capacity` and `incidents`, otherwise 1.
     #[arg(long, value_parser = value_parser!(u32).range(1..=7))]
     members: Option<u32>,
     /// A directory on the disk that is to be measured. Default: $TMPDIR, or /var/tmp.
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Where `steady` and `capacity` save their snapshot, for example on another volume. Default: --dir.
+    #[arg(long, value_name = "DIR")]
+    snapshot_dir: Option<PathBuf>,
+    /// Run `steady` or `capacity` on the candidate alone, with exactly --nodes, and print the full report of each round.
+    /// Writes --json, but no page.
+    #[arg(long, conflicts_with_all = ["etcd", "etcd_flag", "html"])]
+    alone: bool,
 }
 
 impl CompareArgs {
@@ -107,11 +128,17 @@ impl CompareArgs {
             Preset::Million => (4, 0.0, 1, 0),
             Preset::Steady => (4, 300.0, 1, 2000),
             Preset::Capacity => (3, 600.0, 3, 0),
+            Preset::Incidents => (1, 8.0, 3, 0),
         };
+        let is_incidents = self.preset == Preset::Incidents;
+        ensure!(
+            !is_incidents || !has_clusters,
+            "the incidents kill members and freeze their disks, so they run only on servers that this command starts"
+        );
         if has_clusters {
             ensure!(
                 self.started == StartedArgs::default(),
-                "--etcd, --daymark, their flags, --members and --dir do not apply to existing clusters"
+                "--etcd, --daymark, their flags, --members, --dir, --snapshot-dir and --alone do not apply to existing clusters"
             );
             ensure!(
                 matches!(self.preset, Preset::Quick | Preset::Million),
@@ -126,6 +153,8 @@ impl CompareArgs {
         let is_capacity = self.preset == Preset::Capacity;
         ensure!(self.nodes.len() <= 1 + usize::from(is_capacity), "--nodes takes one number, or two for the capacity");
         ensure!(self.seconds < Some(Duration::from_secs(86_400)), "--seconds must be less than a day");
+        self.check_flags_of_presets()?;
+        let rounds = if self.started.alone { 1 } else { rounds };
         Ok(Settings {
             preset: self.preset,
             rounds: self.rounds.unwrap_or(rounds),
@@ -134,6 +163,28 @@ impl CompareArgs {
             nodes: self.nodes.first().copied().filter(|_| !is_capacity).unwrap_or(nodes),
             threads: self.threads.unwrap_or((machine::cores() as u32 / 4).clamp(1, 8)),
         })
+    }
+
+    /// Refuses the flags that the preset would ignore.
+    fn check_flags_of_presets(&self) -> Result<()> {
+        let StartedArgs { members, snapshot_dir, alone, .. } = &self.started;
+        if self.preset == Preset::Incidents {
+            ensure!(self.nodes.is_empty() && self.threads.is_none(), "this preset has no --nodes and no --threads");
+            ensure!(members.is_none_or(|members| members >= 3), "the incidents need at least three --members");
+        } else {
+            ensure!(self.rate.is_none() && self.megabytes.is_none(), "--rate and --megabytes need --preset incidents");
+        }
+        let is_aged = matches!(self.preset, Preset::Steady | Preset::Capacity);
+        ensure!(
+            is_aged || (snapshot_dir.is_none() && !alone),
+            "--snapshot-dir and --alone need --preset steady or capacity"
+        );
+        ensure!(!alone || self.nodes.len() == 1, "--alone needs one number in --nodes");
+        if let Some(directory) = snapshot_dir {
+            let probe = directory.join(format!("daymark-compare-{}", std::process::id()));
+            check_writable(&probe).context("--snapshot-dir needs a directory that you can write to")?;
+        }
+        Ok(())
     }
 
     fn directory(&self) -> PathBuf {
@@ -159,16 +210,41 @@ impl CompareArgs {
         let (members, directory) =
             (settings.members.unwrap_or(1), self.directory().join(format!("daymark-compare-{name}")));
         let has_tls = settings.preset == Preset::Capacity;
+        let snapshot_directory = match &self.started.snapshot_dir {
+            Some(parent) => parent.join(format!("daymark-compare-{name}-snapshot")),
+            None => directory.join("snapshot"),
+        };
         let side = |(path, flags)| Side::Started {
-            program: Program { path, flags, has_tls },
+            program: Program { path, flags, has_tls, has_disks: false },
+            snapshot_directory: snapshot_directory.clone(),
             members,
             directory: directory.clone(),
         };
         Ok([(etcd.unwrap_or("etcd".into()), etcd_flag), (daymark, daymark_flag)].map(side))
     }
 
+    fn incident_settings(&self, settings: &Settings) -> Option<IncidentSettings> {
+        (self.preset == Preset::Incidents).then(|| IncidentSettings {
+            rate: self.rate.unwrap_or(80),
+            hang_seconds: settings.seconds,
+            megabytes: self.megabytes.unwrap_or(400),
+        })
+    }
+
+    /// Removes the incidents that need file systems of their own from `cases`, if those cannot be made.
+    fn skip_disk_incidents(&self, cases: &mut Vec<Case>, side: &Side) -> Result<Vec<Skipped>> {
+        let needs_disks = |case: &Case| Incident::of(case).needs_disks();
+        let Side::Started { directory, .. } = side else { return Ok(Vec::new()) };
+        let Some(first) = cases.iter().find(|case| needs_disks(case)) else { return Ok(Vec::new()) };
+        let Err(error) = servers::check_disks(directory) else { return Ok(Vec::new()) };
+        ensure!(self.loads.is_empty(), "{} cannot be carried out: {error:#}", first.name);
+        say(&format!("The incidents of disks are skipped: {error:#}."));
+        let skipped = cases.extract_if(.., |case| needs_disks(case));
+        Ok(skipped.map(|case| Skipped { load: case.name, why: format!("{error:#}") }).collect())
+    }
+
     fn cases(&self, settings: &Settings, prefix: &str) -> Result<Vec<Case>> {
-        let mut cases = settings.cases(prefix);
+        let mut cases = self.incident_settings(settings).map_or_else(|| settings.cases(prefix), |it| it.cases());
         let names: Vec<_> = cases.iter().map(|case| case.name).collect();
         if let Some(unknown) = self.loads.iter().find(|load| !names.contains(&load.as_str())) {
             bail!("this preset has no load {unknown:?}; choose from {}", names.join(", "));
@@ -182,8 +258,8 @@ impl CompareArgs {
 /// writes the files.
 ///
 /// # Errors
-/// Bad flags, a server that does not start or has too little room, failed operations, or an early end. The runs until
-/// then are still reported.
+/// Bad flags, a server that does not start or has too little room, failed operations outside incidents, an
+/// incident that cannot be carried out, or an early end. The runs until then are still reported.
 pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let settings = args.settings(clusters.is_some())?;
     ensure!(
@@ -194,12 +270,19 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let now = jiff::Timestamp::now();
     let machine = Machine::describe(clusters.is_none().then(|| args.directory()).as_deref());
     let sides = args.sides(clusters, &settings, &format!("{:08x}", now.as_microsecond() as u32))?;
-    let loads = args.cases(&settings, sides[0].prefix())?;
+    let mut loads = args.cases(&settings, sides[0].prefix())?;
+    if args.started.alone {
+        return run_alone(args, &settings, &sides[1]);
+    }
     let mut bytes = 0;
     if settings.members.is_none() {
         bytes = loads.iter().map(side::bytes_max).sum::<Result<u64>>()? * u64::from(settings.rounds);
     }
     let products = [sides[0].examine(bytes)?.product, sides[1].examine(bytes)?.product];
+    let incidents = match args.incident_settings(&settings) {
+        Some(settings) => Some(Incidents::new(settings, args.skip_disk_incidents(&mut loads, &sides[0])?)),
+        None => None,
+    };
     let mut results = Results {
         date: now.strftime("%Y-%m-%d %H:%M UTC").to_string(),
         generator_version: version::VERSION,
@@ -212,11 +295,13 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         rows: Vec::new(),
         pairs: Vec::new(),
         searches: Default::default(),
+        incidents,
     };
     say(&sides[0].footprint());
     let outcome = match args.preset {
         Preset::Capacity => find_capacities(&sides, &args.nodes, &mut results),
-        _ => take_turns(&sides, &mut results),
+        Preset::Incidents => cause_incidents(&sides, &mut results),
+        _ => measure_loads(&sides, &mut results),
     };
     if results.is_empty() {
         return outcome;
@@ -234,6 +319,24 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     if let Some(broken) = results.searches.iter().flat_map(|search| &search.failed).find(|run| run.is_error) {
         bail!("a capacity may be too low, because an error has ended a run of {} nodes: {}", broken.nodes, broken.why);
     }
+    results.incidents.iter().try_for_each(Incidents::check)
+}
+
+/// Runs the control plane of `--nodes` on one side. Prints the reports, and writes them to `--json` as an array.
+fn run_alone(args: &CompareArgs, settings: &Settings, side: &Side) -> Result<()> {
+    let nodes = args.nodes[0];
+    say(&format!("{} Storing and ageing the objects of {nodes} nodes.", side.footprint()));
+    let mut reports = Vec::new();
+    let outcome = side.play_rounds(settings, nodes, &mut reports);
+    if reports.is_empty() {
+        return outcome;
+    }
+    let printed = reports.iter().try_for_each(|report| write!(io::stdout(), "\n{}", report.text()));
+    write_file(&args.json, &serde_json::to_string_pretty(&reports)?)?;
+    say(&format!("All runs are in {}.", args.json.display()));
+    outcome.and(printed.context("cannot print the reports"))?;
+    let failed: u64 = reports.iter().map(|report| report.failed).sum();
+    ensure!(failed == 0, "{failed} operations failed");
     Ok(())
 }
 
@@ -296,29 +399,57 @@ fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], products: 
     notes
 }
 
-/// Runs each load on both sides, in all rounds. The side that begins alternates, so that an advantage of going first
-/// cancels out.
-fn take_turns(sides: &[Side; 2], results: &mut Results) -> Result<()> {
+fn measure_loads(sides: &[Side; 2], results: &mut Results) -> Result<()> {
+    let measure = |side: usize, case: &Case| sides[side].measure(case, &results.settings);
+    let summary = |case: &Case, report: &Report| {
+        let metric = case.metrics[0];
+        format!("{} ({})", number(metric.of(report)), metric.name())
+    };
+    let mut pairs = Vec::new();
+    let outcome = take_turns(results, &mut pairs, measure, summary);
+    results.pairs = pairs;
+    outcome
+}
+
+/// An incident that cannot be carried out is recorded, and the others still run.
+fn cause_incidents(sides: &[Side; 2], results: &mut Results) -> Result<()> {
+    let mut incidents = results.incidents.take().context("the preset has incidents")?;
+    let undergo = |side: usize, case: &Case| match sides[side].undergo(case, &incidents.settings) {
+        Err(error) if !interrupt::is_requested() && !error.is::<servers::DiskFull>() => {
+            Ok(Run { error: Some(format!("{error:#}")), ..Run::default() })
+        }
+        outcome => outcome,
+    };
+    let outcome = take_turns(results, &mut incidents.pairs, undergo, |_, run| run.summary());
+    results.incidents = Some(incidents);
+    outcome
+}
+
+/// Runs each load on both sides, in all rounds, and adds the runs to `pairs`. The side that begins alternates, so that
+/// an advantage of going first cancels out.
+fn take_turns<T>(
+    results: &Results,
+    pairs: &mut Vec<Pair<T>>,
+    measure: impl Fn(usize, &Case) -> Result<T>,
+    summary: impl Fn(&Case, &T) -> String,
+) -> Result<()> {
     let (begun, all) = (Instant::now(), results.settings.rounds as usize * results.loads.len());
     say(&format!("{}: {all} pairs of runs. Ctrl-C ends early and reports what is known.", results.title()));
     for round in 1..=results.settings.rounds {
         for case in &results.loads {
             let run = |side: usize| {
                 ensure!(!interrupt::is_requested(), INTERRUPTED);
-                let place = || format!("{} on {}", case.name, results.sides[side].label);
-                sides[side].measure(case, &results.settings).with_context(place)
+                measure(side, case).with_context(|| format!("{} on {}", case.name, results.sides[side].label))
             };
             let first = usize::from(round.is_multiple_of(2));
             let mut reports = [run(first)?, run(1 - first)?];
             reports.rotate_left(first);
-            let done = results.pairs.len() + 1;
+            let done = pairs.len() + 1;
             let minutes_left = (begun.elapsed().as_secs_f64() / 60.0 * (all - done) as f64 / done as f64).ceil();
-            let metric = case.metrics[0];
             let [baseline, candidate] =
-                [0, 1].map(|side| format!("{} {}", results.sides[side].label, number(metric.of(&reports[side]))));
-            let what = format!("{}, {}", case.name, metric.name());
-            say(&format!("[{done}/{all}, {minutes_left} min left] {what}: {baseline}, {candidate}"));
-            results.pairs.push(Pair { load: case.name, round, reports });
+                [0, 1].map(|side| format!("{} {}", results.sides[side].label, summary(case, &reports[side])));
+            say(&format!("[{done}/{all}, {minutes_left} min left] {}: {baseline}, {candidate}", case.name));
+            pairs.push(Pair { load: case.name, round, reports });
         }
     }
     Ok(())
@@ -342,12 +473,14 @@ fn find_capacities(sides: &[Side; 2], first_nodes: &[u32], results: &mut Results
 fn publish(args: &CompareArgs, results: &Results) -> Result<()> {
     // The terminal may be gone, and the files are still wanted then.
     let printed = write!(io::stdout(), "\n{}", results.text());
-    let write =
-        |path: &Path, text: String| fs::write(path, text).with_context(|| format!("cannot write {}", path.display()));
-    write(&args.json, serde_json::to_string_pretty(results)?)?;
-    write(&args.html, page::html(results)?)?;
+    write_file(&args.json, &serde_json::to_string_pretty(results)?)?;
+    write_file(&args.html, &page::html(results)?)?;
     say(&format!("The report is in {}, and all runs are in {}.", args.html.display(), args.json.display()));
     printed.context("cannot print the table")
+}
+
+fn write_file(path: &Path, text: &str) -> Result<()> {
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Prints a line of progress. Unlike `eprintln`, it does not panic without a terminal, which would skip the cleanup.

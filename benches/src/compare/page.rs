@@ -1,8 +1,11 @@
 //! The report of a comparison as one HTML page, which needs no script and no other file.
 
+use std::collections::BTreeMap;
+
 use anyhow::Result;
 
 use super::{
+    incidents::Incidents,
     plan::{Case, Metric, Preset},
     plots,
     results::{Results, number},
@@ -13,26 +16,16 @@ const RESOURCES: [Metric; 4] =
     [Metric::CpuMicros, Metric::PeakMegabytes, Metric::WrittenMegabytes, Metric::ReadMegabytes];
 
 pub fn html(results: &Results) -> Result<String> {
-    let [title, conclusion, legend, machine] =
-        [results.title(), results.conclusion(), results.legend(), results.machine.to_string()]
-            .map(|text| escape(&text));
-    let [baseline, candidate] =
-        [0, 1].map(|side| format!("<span class=side{side}>{}</span>", escape(&results.sides[side].label)));
+    let (conclusion, body) = match &results.incidents {
+        Some(incidents) => (incidents.conclusion(results.labels()), incidents_body(results, incidents)?),
+        None => (results.conclusion(), loads_body(results)?),
+    };
+    let [title, conclusion, machine] =
+        [results.title(), conclusion, results.machine.to_string()].map(|text| escape(&text));
     let notes: String = results.notes.iter().map(|note| format!("<li>{}</li>", escape(note))).collect();
     let notes = if notes.is_empty() { notes } else { format!("<ul class=notes>{notes}</ul>") };
-    let winners = [None].into_iter().chain(results.rows.iter().map(|row| row.finding.winner()));
-    let table = table("results", results.cells().into_iter().map(Vec::from).zip(winners).collect());
-    let measured = results.loads.iter().filter(|case| results.pairs_of(case.name).next().is_some());
-    let loads = measured.map(|case| load(results, case)).collect::<Result<String>>()?;
-    let (style, overview, setup) = (include_str!("page.css"), plots::overview(&results.rows)?, setup(results));
-    let (date, interval) = (&results.date, results.interval_name());
-    let method = match results.settings.preset {
-        Preset::Capacity => "The baseline runs first, and all rounds of a side use the same cluster.",
-        _ => {
-            "Each round runs each load on both sides, one right after the other, and the side that begins alternates. \
-             Intervals come from a paired t-test on the logarithms of the ratios."
-        }
-    };
+    let style = include_str!("page.css");
+    let date = &results.date;
     Ok(format!(
         r#"<!doctype html>
 <html lang=en>
@@ -44,7 +37,95 @@ pub fn html(results: &Results) -> Result<String> {
 <p class=quiet>{date} · {machine}</p>
 <p class=conclusion>{conclusion}</p>
 {notes}
-<figure class=wide>
+{body}</html>
+"#
+    ))
+}
+
+/// The labels of the sides in their colours.
+fn coloured_labels(results: &Results) -> [String; 2] {
+    [0, 1].map(|side| format!("<span class=side{side}>{}</span>", escape(&results.sides[side].label)))
+}
+
+fn incidents_body(results: &Results, incidents: &Incidents) -> Result<String> {
+    let labels = results.labels();
+    let counts = |cells: Vec<Vec<String>>| table("incidents", cells.into_iter().map(|row| (row, None)).collect());
+    let by_incident = counts(incidents.cells(labels));
+    let by_round = incidents.cells_by_round(labels).map(counts).unwrap_or_default();
+    let legend = escape(&incidents.legend(labels));
+    let timelines = results.loads.iter().map(|case| incident(results, incidents, case)).collect::<Result<String>>()?;
+    let setup = setup(results);
+    Ok(format!(
+        r#"{by_incident}
+<p class=quiet>{legend}</p>
+{by_round}
+<h2>Timelines</h2>
+<p>Each line shows the slowest request that was due at that time, in any round. Requests above the grey line are late, and
+dots mark failures. The bars at the top show when the fault lasted in the first round.</p>
+<div class=timelines>{timelines}</div>
+<h2>Setup</h2>
+{setup}
+<p>The client retries as etcd's Go client does. Latency counts from the time at which a request was due. The load goes on
+after each fault until requests are served in time again, so the number of requests differs between the sides.</p>
+"#
+    ))
+}
+
+fn incident(results: &Results, incidents: &Incidents, case: &Case) -> Result<String> {
+    let pairs: Vec<_> = incidents.pairs_of(case.name).collect();
+    if pairs.is_empty() {
+        return Ok(String::new());
+    }
+    let mut html = format!("<section><h3>{}</h3>\n<p>{}</p>\n", case.name, escape(&case.about));
+    html += &plots::timeline(&pairs, results.labels())?;
+    for (side, label) in coloured_labels(results).iter().enumerate() {
+        let mut errors = BTreeMap::<&str, u64>::new();
+        for (error, count) in pairs.iter().flat_map(|pair| &pair.reports[side].errors) {
+            *errors.entry(error).or_default() += count;
+        }
+        html +=
+            &format!("<p class=quiet>{label}, slowest of each round: {}", incidents.slowest_by_round(case.name, side));
+        html.extend(errors.iter().map(|(error, count)| format!("<br>{count} × {}", escape(error))));
+        html += "</p>\n";
+    }
+    Ok(html + "</section>\n")
+}
+
+fn stalls(results: &Results) -> String {
+    let run = |(title, lines): (String, Vec<String>)| {
+        let [summary, details] = [format!("{title}: {}", lines[0]), lines[1..].join("\n")].map(|text| escape(&text));
+        format!("<details><summary>{summary}</summary><pre>{details}</pre></details>\n")
+    };
+    let runs: String = results.stalls().into_iter().map(run).collect();
+    if runs.is_empty() {
+        return runs;
+    }
+    format!(
+        "<h2>Stalls</h2>\n<p>A stall is a span in which writes were slow. Each is shown with the background work of the \
+         load, the slowest sync of each member, and the threads that were busy.</p>\n{runs}"
+    )
+}
+
+fn loads_body(results: &Results) -> Result<String> {
+    let legend = escape(&results.legend());
+    let [baseline, candidate] = coloured_labels(results);
+    let winners = [None].into_iter().chain(results.rows.iter().map(|row| row.finding.winner()));
+    let table = table("results", results.cells().into_iter().map(Vec::from).zip(winners).collect());
+    let measured = results.loads.iter().filter(|case| results.pairs_of(case.name).next().is_some());
+    let loads = measured.map(|case| load(results, case)).collect::<Result<String>>()?;
+    let overview = plots::overview(&results.rows)?;
+    let stalls = stalls(results);
+    let setup = setup(results);
+    let interval = results.interval_name();
+    let method = match results.settings.preset {
+        Preset::Capacity => "The baseline runs first, and all rounds of a side use the same cluster.",
+        _ => {
+            "Each round runs each load on both sides, one right after the other, and the side that begins alternates. \
+             Intervals come from a paired t-test on the logarithms of the ratios."
+        }
+    };
+    Ok(format!(
+        r#"<figure class=wide>
 {overview}
 <figcaption>{baseline} is better to the left, and {candidate} to the right. Each line is the
 {interval}. Grey rows name no winner.</figcaption></figure>
@@ -53,11 +134,10 @@ pub fn html(results: &Results) -> Result<String> {
 <h2>Loads</h2>
 <p>The plots show {baseline} and {candidate}. Resources are those of all members together.</p>
 {loads}
-<h2>Setup</h2>
+{stalls}<h2>Setup</h2>
 {setup}
 <p>{method} Values are geometric means over the rounds. In a load with a fixed rate, latency counts from the time at
 which an operation was due.</p>
-</html>
 "#
     ))
 }

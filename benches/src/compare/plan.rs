@@ -26,6 +26,8 @@ pub enum Preset {
     Steady,
     /// The most Kubernetes nodes that three members with TLS carry in every round. Three hours or more.
     Capacity,
+    /// Late and failed requests during defragmentation, slow disks and failures of members. About 5 minutes.
+    Incidents,
 }
 
 /// The settings of a comparison, with the defaults of its preset.
@@ -113,13 +115,21 @@ pub struct Case {
     pub metrics: &'static [Metric],
 }
 
+/// The runs of one load on both sides in one round.
+#[derive(Serialize)]
+pub struct Pair<T = Report> {
+    pub load: &'static str,
+    pub round: u32,
+    pub reports: [T; 2],
+}
+
 impl Settings {
     /// The peak memory of an existing cluster is that of its own data and past, not of a load.
     pub fn measures(&self, metric: Metric) -> bool {
         metric != Metric::PeakMegabytes || self.members.is_some()
     }
 
-    /// The loads, whose keys begin with `prefix`.
+    /// The loads, whose keys begin with `prefix`. The incidents have a plan of their own.
     pub fn cases(&self, prefix: &str) -> Vec<Case> {
         use Metric::*;
         let Self { seconds, nodes, threads, .. } = *self;
@@ -240,6 +250,7 @@ impl Settings {
                 control_plane("N", seconds),
                 &[Nodes],
             )],
+            Preset::Incidents => Vec::new(),
         }
     }
 }

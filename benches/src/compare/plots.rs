@@ -7,7 +7,8 @@ use anyhow::Result;
 use plotters::{coord::types::RangedCoordf64, prelude::*};
 
 use super::{
-    plan::Metric,
+    incidents::{Run, SLOT},
+    plan::{Metric, Pair},
     results::{Results, Row, number},
     stats,
 };
@@ -18,6 +19,8 @@ const COLOURS: [RGBColor; 2] = [RGBColor(0xc2, 0x57, 0x1a), RGBColor(0x1f, 0x62,
 const GREY: RGBColor = RGBColor(0x80, 0x80, 0x80);
 const GRID: RGBColor = RGBColor(0xe4, 0xe4, 0xe4);
 const SMALL_SIZE: (u32, u32) = (300, 200);
+/// Narrow enough that a phone shows it at nearly its full size.
+const TIMELINE_SIZE: (u32, u32) = (400, 250);
 /// A shorter run gets no plot over time.
 const LONG_RUN_SECONDS: usize = 30;
 /// The axis of the overview ends at 2 to this power, in either direction.
@@ -142,6 +145,48 @@ pub fn slowest(results: &Results, load: &str) -> Result<Option<String>> {
     let draw =
         |chart: &mut Chart| sides.iter().zip(COLOURS).try_for_each(|(side, colour)| line(chart, side.clone(), colour));
     (seconds >= LONG_RUN_SECONDS).then(|| plot((920, 260), 52, [x, decades(&sides)], &draw)).transpose()
+}
+
+/// The slowest request that was due in each slot of an incident in any round, in milliseconds on a logarithmic axis. Dots
+/// mark failures, and bars at the top show when the fault lasted in the first round.
+pub fn timeline(pairs: &[&Pair<Run>], labels: [&str; 2]) -> Result<String> {
+    let runs = |side: usize| pairs.iter().map(move |pair| &pair.reports[side]);
+    let slots = |side| runs(side).map(|run| run.failed_by_slot.len()).max().unwrap_or(0);
+    let point = |side, slot: usize| {
+        let millis = runs(side).filter_map(|run| run.slowest_millis_by_slot.get(slot)).fold(0.0, |a, b| b.max(a));
+        (millis > 0.0).then(|| (slot as f64 * SLOT.as_secs_f64(), millis.log10()))
+    };
+    let has_failed = |side, slot: usize| runs(side).any(|run| run.failed_by_slot.get(slot) > Some(&0));
+    let sides = [0, 1].map(|side| (0..slots(side)).filter_map(|slot| point(side, slot)).collect::<Vec<_>>());
+    let seconds = slots(0).max(slots(1)).max(1) as f64 * SLOT.as_secs_f64();
+    let x = Axis { range: 0.0..seconds, ticks_max: 7, label: &|second| format!("{} s", tick(second)) };
+    let Range { start: bottom, end: top } = decades(&sides).range;
+    // The axis includes the limit of 100 ms, and has room for the names and the bars.
+    let top = top.max(2.0);
+    let bottom = bottom.min(1.0);
+    let room = (top - bottom) / 4.0;
+    let label = whole(|power| (f64::from(power) <= top).then(|| format!("{} ms", tick(&10_f64.powi(power)))));
+    let y = Axis { range: bottom..top + room, ticks_max: (top + room - bottom) as usize + 2, label: &label };
+    plot(TIMELINE_SIZE, 66, [x, y], &|chart| {
+        chart.plotting_area().draw(&PathElement::new(vec![(0.0, 2.0), (seconds, 2.0)], GREY))?;
+        for (side, colour) in COLOURS.into_iter().enumerate() {
+            let style = ("sans-serif", 17).into_font().color(&colour);
+            let corner = (seconds * (0.02 + 0.5 * side as f64), top + room);
+            chart.plotting_area().draw(&Text::new(labels[side], corner, style))?;
+            let height = top + room * (0.4 - 0.2 * side as f64);
+            for step in runs(side).take(1).flat_map(|run| &run.steps) {
+                // A kill takes no time, and still needs a mark.
+                let end = step.end_seconds.max(step.start_seconds + seconds / 100.0);
+                let bar = vec![(step.start_seconds, height), (end, height)];
+                chart.plotting_area().draw(&PathElement::new(bar, colour.stroke_width(5)))?;
+            }
+            line(chart, sides[side].clone(), colour)?;
+            let mut failures =
+                (0..slots(side)).filter(|slot| has_failed(side, *slot)).filter_map(|slot| point(side, slot));
+            failures.try_for_each(|point| dot(chart, point, colour))?;
+        }
+        Ok(())
+    })
 }
 
 /// The vertical axis for points that are powers of ten.

@@ -1,17 +1,18 @@
 //! The results of a comparison: its runs, the rows that are computed from them, and their form as text. The names of
 //! the fields are the keys of the JSON file.
 
-use std::fmt::Write as _;
+use std::ops::Range;
 
 use serde::Serialize;
 
 use super::{
     capacity,
+    incidents::Incidents,
     machine::Machine,
-    plan::{Case, Metric, Preset, Settings},
+    plan::{Case, Metric, Pair, Preset, Settings},
     stats::{self, CONFIDENCE_PERCENT, PAIRS_MIN, Ratio},
 };
-use crate::{report::Report, store::Product};
+use crate::{report::Report, stalls::Stalls, store::Product};
 
 /// A smaller difference names no winner, however certain it is: two clusters of one program differ by that much.
 const DIFFERENCE_MIN: f64 = 1.05;
@@ -34,6 +35,9 @@ pub struct Results {
     pub pairs: Vec<Pair>,
     /// Empty unless the preset is `capacity`.
     pub searches: [capacity::Search; 2],
+    /// The results of the preset `incidents`, which has no other rows and pairs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incidents: Option<Incidents>,
 }
 
 /// What was compared.
@@ -44,14 +48,6 @@ pub struct Contender {
     pub product: Option<Product>,
     /// Its program and flags, or its endpoints.
     pub source: String,
-}
-
-/// The runs of one load on both sides in one round.
-#[derive(Serialize)]
-pub struct Pair {
-    pub load: &'static str,
-    pub round: u32,
-    pub reports: [Report; 2],
 }
 
 /// One figure of one load.
@@ -123,7 +119,31 @@ impl Finding {
 impl Results {
     /// Whether there is nothing to report.
     pub fn is_empty(&self) -> bool {
-        self.pairs.is_empty() && self.searches.iter().all(|it| it.failed.is_empty() && it.unpaired.is_empty())
+        self.pairs.is_empty()
+            && self.searches.iter().all(|it| it.failed.is_empty() && it.unpaired.is_empty())
+            && self.incidents.iter().all(|it| it.pairs.is_empty())
+    }
+
+    pub fn labels(&self) -> [&str; 2] {
+        self.sides.each_ref().map(|side| side.label.as_str())
+    }
+
+    /// A title and the lines of the stalls for each run that has some, including the runs that did not carry their size.
+    pub fn stalls(&self) -> Vec<(String, Vec<String>)> {
+        let mut runs: Vec<(String, &Option<Stalls>)> = Vec::new();
+        for (side, label) in self.labels().into_iter().enumerate() {
+            let search = &self.searches[side];
+            let paired = self.pairs.iter().map(|pair| (pair.round, &pair.reports[side]));
+            for (round, report) in paired.chain((1..).zip(&search.unpaired)) {
+                runs.push((format!("{label} with {} nodes, round {round}", report.settings["nodes"]), &report.stalls));
+            }
+            let failed = search.failed.iter();
+            runs.extend(failed.map(|run| (format!("{label} with {} nodes, not carried", run.nodes), &run.stalls)));
+        }
+        let lines = |(title, stalls): (String, &Option<Stalls>)| {
+            Some((title, stalls.as_ref().filter(|stalls| stalls.count > 0)?.lines()))
+        };
+        runs.into_iter().filter_map(lines).collect()
     }
 
     pub fn pairs_of(&self, load: &str) -> impl Iterator<Item = &Pair> {
@@ -141,6 +161,10 @@ impl Results {
 
     /// Computes the rows from the runs, and adds notes about those.
     pub fn conclude(&mut self) {
+        if let Some(incidents) = &mut self.incidents {
+            let labels = self.sides.each_ref().map(|side| side.label.as_str());
+            self.notes.extend(incidents.conclude(&self.loads, labels));
+        }
         let cases = self.loads.iter().flat_map(|case| case.metrics.iter().map(|metric| (case.name, *metric)));
         let cases = cases.filter(|(_, metric)| self.settings.measures(*metric));
         self.rows = cases.filter_map(|(load, metric)| self.row(load, metric)).collect();
@@ -266,22 +290,48 @@ impl Results {
 
     pub fn text(&self) -> String {
         let mut text = format!("{}\n{}\n\n", self.title(), self.machine);
-        let cells = self.cells();
-        let widths: [usize; 7] =
-            std::array::from_fn(|column| cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-        for row in &cells {
-            for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
-                match column {
-                    0 | 1 => write!(text, "{cell:<width$}  "),
-                    6 => writeln!(text, "{cell}"),
-                    _ => write!(text, "{cell:>width$}  "),
-                }
-                .expect("a String takes all");
+        for (title, lines) in self.stalls() {
+            text += &format!("Stalls of {title}: {}\n\n", lines.join("\n  "));
+        }
+        match &self.incidents {
+            Some(incidents) => text += &self.incidents_text(incidents),
+            None => {
+                let cells: Vec<_> = self.cells().into_iter().map(Vec::from).collect();
+                text += &format!("{}\n{}\n{}\n", aligned(&cells, 2..6), self.conclusion(), self.legend());
             }
         }
-        text += &format!("\n{}\n{}\n", self.conclusion(), self.legend());
         self.notes.iter().fold(text, |text, note| format!("{text}Note: {note}\n"))
     }
+
+    fn incidents_text(&self, incidents: &Incidents) -> String {
+        let labels = self.labels();
+        let mut text = aligned(&incidents.cells(labels), 1..8) + "\n";
+        if let Some(rounds) = incidents.cells_by_round(labels) {
+            let mut slowest = Vec::new();
+            for row in &incidents.rows {
+                let cells = |side: usize| {
+                    vec![row.name.clone(), labels[side].to_owned(), incidents.slowest_by_round(&row.name, side)]
+                };
+                slowest.extend([0, 1].map(cells));
+            }
+            text += &format!(
+                "{}\nThe slowest request of each round, sorted:\n{}\n",
+                aligned(&rounds, 1..8),
+                aligned(&slowest, 0..0)
+            );
+        }
+        format!("{text}{}\n{}\n", incidents.conclusion(labels), incidents.legend(labels))
+    }
+}
+
+/// A table whose columns `numbers` are aligned to the right.
+fn aligned(rows: &[Vec<String>], numbers: Range<usize>) -> String {
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let cell = |(column, cell): (usize, &String)| match numbers.contains(&column) {
+        true => format!("{cell:>0$}  ", width(column)),
+        false => format!("{cell:<0$}  ", width(column)),
+    };
+    rows.iter().map(|row| row.iter().enumerate().map(cell).collect::<String>().trim_end().to_owned() + "\n").collect()
 }
 
 impl Contender {

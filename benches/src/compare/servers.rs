@@ -1,5 +1,5 @@
 //! The servers that a comparison starts itself: new clusters on free loopback ports, in a scratch directory. Dropping
-//! them kills the processes and removes the files.
+//! them kills the processes and removes the files. The incidents also stop, freeze and restart single members.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -20,6 +20,7 @@ use rustix::{
     process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal},
 };
 
+use super::disk::Disk;
 use crate::{grpc::Address, interrupt, proc::Usage, store};
 
 /// Large enough for every preset.
@@ -27,6 +28,7 @@ const QUOTA_FLAG: &str = "--quota-backend-bytes=34359738368";
 /// Each member makes its own certificates.
 const TLS_FLAGS: [&str; 2] = ["--auto-tls", "--peer-auto-tls"];
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 /// Another process may take a port between the moment at which it is found and the start of the member.
@@ -48,6 +50,8 @@ pub struct Program {
     pub flags: Vec<String>,
     /// Whether clients and peers use TLS.
     pub has_tls: bool,
+    /// Whether each member gets a [`Disk`] for its data.
+    pub has_disks: bool,
 }
 
 impl Program {
@@ -86,9 +90,17 @@ impl std::fmt::Display for DiskFull {
 /// A running cluster.
 pub struct Servers {
     directory: PathBuf,
-    processes: Vec<Child>,
+    members: Vec<Member>,
+    /// Empty, or one for each member.
+    disks: Vec<Disk>,
     /// How a client reaches the members.
     pub config: Config,
+}
+
+struct Member {
+    command: Command,
+    /// `None` after it was stopped on purpose.
+    process: Option<Child>,
 }
 
 impl Servers {
@@ -106,18 +118,21 @@ impl Servers {
     }
 
     fn spawn(program: &Program, members: u32, directory: &Path) -> Result<Self> {
-        DirBuilder::new().mode(0o700).create(directory).with_context(|| {
-            format!("cannot create {}; give --dir a directory that you can write to", directory.display())
-        })?;
+        create_directory(directory)?;
         let mut config = Config::new([""; 0]);
         config.tls = program.has_tls.then(|| Tls { insecure_skip_verify: true, ..Tls::default() });
-        let mut servers = Self { directory: directory.to_owned(), processes: Vec::new(), config };
+        let mut servers = Self { directory: directory.to_owned(), members: Vec::new(), disks: Vec::new(), config };
         let urls = free_urls(if program.has_tls { "https" } else { "http" }, 2 * members)?;
         let (client_urls, peer_urls) = urls.split_at(members as usize);
         let founders: Vec<_> = peer_urls.iter().enumerate().map(|(place, url)| format!("m{place}={url}")).collect();
         for (place, (client_url, peer_url)) in client_urls.iter().zip(peer_urls).enumerate() {
+            let mut data = directory.join(format!("m{place}"));
+            if program.has_disks {
+                servers.disks.push(Disk::mount(&data)?);
+                data.push("data");
+            }
             let mut command = Command::new(&program.path);
-            command.args(["--name", &format!("m{place}"), "--data-dir"]).arg(directory.join(format!("m{place}")));
+            command.args(["--name", &format!("m{place}"), "--data-dir"]).arg(data);
             command.args(["--listen-client-urls", client_url, "--advertise-client-urls", client_url]);
             command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
             command.args(["--initial-cluster", &founders.join(",")]).args(program.settings());
@@ -125,6 +140,7 @@ impl Servers {
             let settings =
                 std::env::vars_os().map(|(name, _)| name).filter(|name| name.as_bytes().starts_with(b"ETCD_"));
             settings.filter(|name| name != "ETCD_UNSUPPORTED_ARCH").for_each(|name| _ = command.env_remove(name));
+            // The log is outside the member's disk, so that a frozen disk does not block it.
             let log = File::create(servers.log(place))?;
             // In a group of its own, it gets no Ctrl-C from the terminal.
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
@@ -132,7 +148,7 @@ impl Servers {
             let process = command.spawn().with_context(|| {
                 format!("cannot run {}; --etcd and --daymark name the programs", program.path.display())
             })?;
-            servers.processes.push(process);
+            servers.members.push(Member { command, process: Some(process) });
             servers.config.endpoints.push(client_url.clone());
         }
         Ok(servers)
@@ -151,8 +167,8 @@ impl Servers {
 
     /// Fails with the end of its log if a member has exited.
     pub fn check_running(&mut self) -> Result<()> {
-        for place in 0..self.processes.len() {
-            if let Some(status) = self.processes[place].try_wait()? {
+        for place in self.running() {
+            if let Some(status) = self.process(place)?.try_wait()? {
                 bail!(Ended { status, log: self.log_tail(place) });
             }
         }
@@ -167,40 +183,115 @@ impl Servers {
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
-        let begun = Instant::now();
-        for place in 0..self.processes.len() {
-            let dialer = Dialer::new(&self.config.endpoints[place], self.config.tls.as_ref())?;
-            let address = Address { dialer, headers: Default::default() };
-            let probe = async || Ok(store::has_other_keys(&mut store::connect(&address, PROBE_TIMEOUT).await?).await?);
-            loop {
-                let outcome = interrupt::block_on(probe());
-                self.check_running()?;
-                ensure!(!interrupt::is_requested(), "interrupted");
-                match outcome {
-                    Ok(false) => break,
-                    Ok(true) => bail!("the new member at {address} already has keys"),
-                    Err(_) if begun.elapsed() < START_TIMEOUT => thread::sleep(PROBE_PAUSE),
-                    Err(error) => bail!("{error:#}. The log ends with:\n{}", self.log_tail(place)),
-                }
-            }
+        for place in 0..self.len() {
+            let has_keys = self.probe(place)?;
+            ensure!(!has_keys, "the new member at {} already has keys", self.config.endpoints[place]);
         }
         Ok(())
     }
 
-    pub fn pids(&self) -> Vec<u32> {
-        self.processes.iter().map(Child::id).collect()
+    /// Waits until the member serves linearizable reads.
+    pub fn wait_until_serving(&mut self, place: usize) -> Result<()> {
+        self.probe(place).map(drop)
     }
+
+    /// Repeats a linearizable read until it succeeds. Returns whether the member has keys that no load is known to write.
+    fn probe(&mut self, place: usize) -> Result<bool> {
+        let begun = Instant::now();
+        let address = self.address(place)?;
+        let probe = async || Ok(store::has_other_keys(&mut store::connect(&address, PROBE_TIMEOUT).await?).await?);
+        loop {
+            let outcome = interrupt::block_on(probe());
+            self.check_running()?;
+            ensure!(!interrupt::is_requested(), "interrupted");
+            match outcome {
+                Ok(has_keys) => return Ok(has_keys),
+                Err(_) if begun.elapsed() < START_TIMEOUT => thread::sleep(PROBE_PAUSE),
+                Err(error) => bail!("{error:#}. The log ends with:\n{}", self.log_tail(place)),
+            }
+        }
+    }
+
+    /// The number of members, including those that are stopped.
+    pub fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    /// The members that were not stopped.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.len()).filter(|place| self.members[*place].process.is_some()).collect()
+    }
+
+    pub fn pids(&self) -> Vec<u32> {
+        self.members.iter().filter_map(|member| member.process.as_ref()).map(Child::id).collect()
+    }
+
+    pub fn address(&self, place: usize) -> Result<Address> {
+        let dialer = Dialer::new(&self.config.endpoints[place], self.config.tls.as_ref())?;
+        Ok(Address { dialer, headers: Default::default() })
+    }
+
+    pub fn disk(&self, place: usize) -> Result<&Disk> {
+        self.disks.get(place).context("the member has no file system of its own")
+    }
+
+    fn process(&mut self, place: usize) -> Result<&mut Child> {
+        self.members[place].process.as_mut().context("the member is stopped")
+    }
+
+    pub fn signal(&mut self, place: usize, signal: Signal) -> Result<()> {
+        // The id of a process that has ended may belong to another one by now.
+        self.check_running()?;
+        Ok(kill_process_group(Pid::from_child(self.process(place)?), signal)?)
+    }
+
+    /// Sends `signal` to a member, and waits until it has exited.
+    pub fn stop(&mut self, place: usize, signal: Signal) -> Result<()> {
+        self.signal(place, signal)?;
+        let begun = Instant::now();
+        while self.process(place)?.try_wait()?.is_none() {
+            ensure!(!interrupt::is_requested(), "interrupted");
+            ensure!(begun.elapsed() < STOP_TIMEOUT, "it has not stopped within {STOP_TIMEOUT:?}");
+            thread::sleep(PROBE_PAUSE);
+        }
+        self.members[place].process = None;
+        Ok(())
+    }
+
+    /// Starts a stopped member again, and waits until it serves.
+    pub fn restart(&mut self, place: usize) -> Result<()> {
+        let member = &mut self.members[place];
+        ensure!(member.process.is_none(), "the member is running");
+        member.process = Some(member.command.spawn()?);
+        self.wait_until_serving(place)
+    }
+}
+
+fn create_directory(directory: &Path) -> Result<()> {
+    DirBuilder::new()
+        .mode(0o700)
+        .create(directory)
+        .with_context(|| format!("cannot create {}; give --dir a directory that you can write to", directory.display()))
+}
+
+/// Fails unless members in `directory`, which must not exist, can have a [`Disk`] that freezes.
+pub fn check_disks(directory: &Path) -> Result<()> {
+    create_directory(directory)?;
+    let outcome = Disk::mount(&directory.join("probe")).and_then(|disk| disk.freeze().map(drop));
+    fs::remove_dir_all(directory)?;
+    outcome
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
         // The data is thrown away, so there is no reason for an orderly stop.
-        for process in &mut self.processes {
+        for process in self.members.iter_mut().filter_map(|member| member.process.as_mut()) {
             if matches!(process.try_wait(), Ok(None)) {
                 let _ = kill_process_group(Pid::from_child(process), Signal::KILL);
                 let _ = process.wait();
             }
         }
+        self.disks.clear();
         if let Err(error) = fs::remove_dir_all(&self.directory) {
             super::say(&format!("warning: cannot remove {}: {error}", self.directory.display()));
         }

@@ -4,13 +4,18 @@
 //! has written more in one load does not carry more data into the next. An existing cluster is always treated as one
 //! in use: the keys have a prefix and are deleted after each run, and nothing is compacted.
 
-use std::{path::PathBuf, thread, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 
 use super::{
     capacity::{ControlPlane, Search},
+    incidents::{self, Incident, IncidentSettings, Run},
     plan::{self, Case, Preset, Settings},
     servers::{Program, Servers, wait_for_rest},
     upkeep,
@@ -22,10 +27,15 @@ use crate::{
     store::{self, Scope, Store},
 };
 
+/// How long the work that the data of an incident causes may delay that incident.
+const INCIDENT_REST_MAX: Duration = Duration::from_secs(20);
+/// The same for the work that the start of a cluster causes.
+const START_REST_MAX: Duration = Duration::from_secs(2);
+
 /// A store that is compared.
 #[allow(clippy::large_enum_variant, reason = "a comparison has two")]
 pub enum Side {
-    Started { program: Program, members: u32, directory: PathBuf },
+    Started { program: Program, members: u32, directory: PathBuf, snapshot_directory: PathBuf },
     Existing { target: Target, pids: Vec<u32>, prefix: String },
 }
 
@@ -89,14 +99,40 @@ impl Side {
         search.run(settings, first_nodes, |trial| self.with_cluster(0, |cluster| trial(cluster)))
     }
 
+    /// Ages a new cluster with `nodes`, and then adds the report of each round of their control plane to `reports`.
+    pub fn play_rounds(&self, settings: &Settings, nodes: u32, reports: &mut Vec<Report>) -> Result<()> {
+        self.with_cluster(0, |cluster| {
+            cluster.grow(0, nodes)?;
+            for round in 1..=settings.rounds {
+                super::say(&format!("round {round} of {}", settings.rounds));
+                reports.push(cluster.play(nodes, settings.seconds, true)?);
+            }
+            Ok(())
+        })
+    }
+
+    /// Carries out one incident on a new cluster, so that none inherits the damage of another.
+    pub fn undergo(&self, case: &Case, settings: &IncidentSettings) -> Result<Run> {
+        let Self::Started { program, members, directory, .. } = self else {
+            bail!("incidents do not run on existing clusters");
+        };
+        let incident = Incident::of(case);
+        let program = Program { has_disks: incident.needs_disks(), ..program.clone() };
+        with_servers(&program, *members, directory, |servers| {
+            match &case.prepare {
+                Some(line) => Cluster::of(servers)?.prepare(line, INCIDENT_REST_MAX)?,
+                None => wait_for_rest(&servers.pids(), START_REST_MAX),
+            }
+            incidents::perform(incident, settings, servers)
+        })
+    }
+
     fn with_cluster<T>(&self, bytes: u64, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
         match self {
-            Self::Started { program, members, directory } => {
-                let mut servers = Servers::start(program, *members, directory)?;
-                let target = Target { config: servers.config.clone(), ..Target::default() };
-                let outcome = Cluster::survey(target, servers.pids(), "")
-                    .and_then(|cluster| work(&Cluster { directory: Some(directory.clone()), ..cluster }));
-                servers.check_running().and(outcome).map_err(|error| servers.explain(error))
+            Self::Started { program, members, directory, snapshot_directory } => {
+                with_servers(program, *members, directory, |servers| {
+                    work(&Cluster { snapshot_directory: Some(snapshot_directory.clone()), ..Cluster::of(servers)? })
+                })
             }
             Self::Existing { target, pids, prefix } => {
                 let cluster = Cluster::survey(target.clone(), pids.clone(), prefix)?;
@@ -126,16 +162,31 @@ impl Side {
     }
 }
 
+fn with_servers<T>(
+    program: &Program,
+    members: u32,
+    directory: &Path,
+    work: impl FnOnce(&mut Servers) -> Result<T>,
+) -> Result<T> {
+    let mut servers = Servers::start(program, members, directory)?;
+    let outcome = work(&mut servers);
+    servers.check_running().and(outcome).map_err(|error| servers.explain(error))
+}
+
 /// A cluster during one run.
 struct Cluster {
     /// Its target, its processes and the scope.
     args: CommonArgs,
     store: Store,
-    /// Where its files are, if the comparison has started it.
-    directory: Option<PathBuf>,
+    /// Where its snapshot goes, if the comparison has started it.
+    snapshot_directory: Option<PathBuf>,
 }
 
 impl Cluster {
+    fn of(servers: &Servers) -> Result<Self> {
+        Self::survey(Target { config: servers.config.clone(), ..Target::default() }, servers.pids(), "")
+    }
+
     fn survey(target: Target, pid: Vec<u32>, prefix: &str) -> Result<Self> {
         let defaults = parse("put")?.common().context("a load has flags")?.clone();
         let scope = Scope { prefix: prefix.to_owned(), ..Scope::default() };
@@ -143,7 +194,7 @@ impl Cluster {
         let store = Store::survey(&args)?;
         // A lone client uses the first endpoint, and would be slower at a follower.
         args.target.config.endpoints.sort_by_key(|endpoint| Some(endpoint) != store.leader.as_ref());
-        Ok(Self { args, store, directory: None })
+        Ok(Self { args, store, snapshot_directory: None })
     }
 
     /// The same cluster with its current leader as the first endpoint.
@@ -187,8 +238,8 @@ impl ControlPlane for Cluster {
         // The leader may have changed. As the last endpoint it serves the lists, and a follower sends the snapshot.
         let mut cluster = self.survey_again()?;
         cluster.args.target.config.endpoints.reverse();
-        let file = self.directory.as_ref().filter(|_| backs_up).map(|directory| directory.join("snapshot.db"));
-        let backup = file.as_deref().map(|file| (Duration::from_secs_f64(seconds / 10.0), file));
+        let directory = self.snapshot_directory.as_deref().filter(|_| backs_up);
+        let backup = directory.map(|directory| (Duration::from_secs_f64(seconds / 10.0), directory));
         upkeep::beside(&cluster.args, backup, || cluster.run(&plan::control_plane(nodes, seconds)))
     }
 }

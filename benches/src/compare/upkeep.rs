@@ -1,8 +1,9 @@
 //! What operators do to a cluster while it serves a control plane: they scrape its metrics, and take a backup.
 
 use std::{
+    fs::{self, DirBuilder},
     io::Read,
-    os::unix::ffi::OsStrExt,
+    os::unix::{ffi::OsStrExt, fs::DirBuilderExt},
     path::Path,
     process::{Child, Command, Stdio},
     thread,
@@ -15,33 +16,42 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{cli::CommonArgs, interrupt, store, target};
+use crate::{cli::CommonArgs, interrupt, stalls::ChoreLog, store, target};
 
 const SCRAPE_PERIOD: Duration = Duration::from_secs(15);
 const POLL_PERIOD: Duration = Duration::from_millis(250);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Runs `load` while all members are scraped. `backup` says when the first endpoint saves a snapshot, and where. Waits
-/// for that snapshot, and fails if it fails.
+/// Runs `load` while all members are scraped. `backup` says when the first endpoint saves a snapshot, and names a
+/// new directory for it. Waits for that snapshot, and fails if it fails.
 pub fn beside<T>(args: &CommonArgs, backup: Option<(Duration, &Path)>, load: impl FnOnce() -> Result<T>) -> Result<T> {
     let (addresses, (running, ended)) = (target::addresses(args)?, oneshot::channel::<()>());
+    let log = &args.scope.chores;
+    if let Some((_, directory)) = backup {
+        let created = DirBuilder::new().mode(0o700).create(directory);
+        created.with_context(|| format!("cannot create {}", directory.display()))?;
+    }
     let scrapes = async {
         loop {
             sleep(SCRAPE_PERIOD).await;
-            for address in &addresses {
-                // Prometheus also goes on after a failure.
-                let _ = timeout(SCRAPE_PERIOD, store::metrics(address)).await;
-            }
+            let scrape = async {
+                for address in &addresses {
+                    // Prometheus also goes on after a failure.
+                    let _ = timeout(SCRAPE_PERIOD, store::metrics(address)).await;
+                }
+            };
+            log.record("scrape", scrape).await;
         }
     };
-    let backup = async {
-        let Some((delay, file)) = backup else { return Ok(()) };
+    let snapshot = async {
+        let Some((delay, directory)) = backup else { return Ok(()) };
         sleep(delay).await;
-        timeout(SNAPSHOT_TIMEOUT, save(&args.target.config.endpoints[0], file)).await?
+        timeout(SNAPSHOT_TIMEOUT, back_up(&args.target.config.endpoints[0], &directory.join("snapshot.db"), log))
+            .await?
     };
     let upkeep = async {
         tokio::select! {
-            (outcome, _) = async { tokio::join!(backup, ended) } => outcome.context("the snapshot failed"),
+            (outcome, _) = async { tokio::join!(snapshot, ended) } => outcome.context("the snapshot failed"),
             () = scrapes => Ok(()),
         }
     };
@@ -50,8 +60,15 @@ pub fn beside<T>(args: &CommonArgs, backup: Option<(Duration, &Path)>, load: imp
         let outcome = load();
         drop(running);
         let kept = upkeep.join().map_err(|_| anyhow!("a thread has panicked"))?;
+        // An interrupted snapshot leaves a part of its file.
+        backup.iter().try_for_each(|(_, directory)| fs::remove_dir_all(directory))?;
         outcome.and_then(|outcome| kept.map(|()| outcome))
     })
+}
+
+async fn back_up(endpoint: &str, file: &Path, log: &ChoreLog) -> Result<()> {
+    log.record("snapshot", save(endpoint, file)).await?;
+    Ok(log.record("deletion of the snapshot", async { fs::remove_file(file) }).await?)
 }
 
 /// Runs the command of a backup job, whose checksum and writes load the machine, too.
@@ -78,5 +95,5 @@ async fn save(endpoint: &str, file: &Path) -> Result<()> {
     let mut complaint = String::new();
     job.0.stderr.take().context("it is piped")?.read_to_string(&mut complaint)?;
     ensure!(job.0.wait()?.success(), "{}", complaint.trim());
-    Ok(std::fs::remove_file(file)?)
+    Ok(())
 }

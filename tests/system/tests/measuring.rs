@@ -3,10 +3,11 @@
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt,
+    os::unix::{fs::PermissionsExt, process::CommandExt},
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
 };
 
 use daymark_tests::{
@@ -108,6 +109,82 @@ fn bench_compare_runs_its_presets_beside_etcd() {
         let results: Value = serde_json::from_slice(&json).expect("JSON");
         assert_eq!(results["rows"].as_array().map(Vec::len), Some(rows), "{}", results["rows"]);
         assert_eq!(fs::read_dir(&dir).expect("readable").count(), 2, "only the reports are left");
+    }
+}
+
+fn mounts_below(dir: &Path) -> Vec<String> {
+    let mounts = fs::read_to_string("/proc/mounts").expect("readable");
+    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+    points.filter(|point| Path::new(point).starts_with(dir)).map(str::to_owned).collect()
+}
+
+#[test]
+fn incidents_delay_etcd_and_leave_nothing_behind() {
+    let test = "incidents_delay_etcd_and_leave_nothing_behind";
+    let Some(etcd) = etcd::oracle_or_skip(test) else { return };
+    let Some(_) = LoopDisk::mount_or_skip(test, 64 << 20) else { return };
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut compare = daymark(&["bench", "compare", "--preset=incidents", "--dir=.", "--seconds=1", "--megabytes=2"]);
+    compare.arg("--loads=defrag,own-disk-hang,rolling-restart").arg("--etcd").arg(&etcd.binary).current_dir(&dir);
+    compare.run().expect(0, &["etcd: late", "none was applied twice"]);
+    let json = fs::read(dir.path().join("daymark-compare.json")).expect("a report");
+    let results: Value = serde_json::from_slice(&json).expect("JSON");
+    let hang = &results["incidents"]["rows"][1];
+    assert!(hang["name"] == "own-disk-hang" && hang["sides"][0]["late"].as_u64() > Some(40), "{hang}");
+    assert_eq!(fs::read_dir(&dir).expect("readable").count(), 2, "only the reports are left");
+}
+
+#[tokio::test]
+async fn no_disk_stays_frozen_after_a_signal_or_a_kill() {
+    let Some(_) = LoopDisk::mount_or_skip("no_disk_stays_frozen_after_a_signal_or_a_kill", 64 << 20) else { return };
+    for signal in [Signal::INT, Signal::KILL] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut compare =
+            daymark(&["bench", "compare", "--preset=incidents", "--loads=own-disk-hang", "--seconds=600"]);
+        compare.args(["--dir=.", "--etcd"]).arg(Program::daymark().binary).current_dir(&dir);
+        let mut running = Running::start(&mut compare);
+        // A write to the frozen file system returns only after the thaw.
+        let mut writers = Vec::new();
+        eventually("a write hangs", || {
+            writers.retain(|(_, writer): &(Instant, JoinHandle<()>)| !writer.is_finished());
+            if writers.is_empty() {
+                let write =
+                    |point| (Instant::now(), thread::spawn(move || _ = fs::write(format!("{point}/probe"), "a")));
+                writers.extend(mounts_below(dir.path()).into_iter().map(write));
+            }
+            writers.iter().any(|(begun, _)| begun.elapsed() > Duration::from_secs(2))
+        });
+        running.signal(signal);
+        running.end().await;
+        eventually("the disk thaws", || writers.iter().all(|(_, writer)| writer.is_finished()));
+        eventually("all is unmounted", || mounts_below(dir.path()).is_empty());
+    }
+}
+
+#[tokio::test]
+async fn incidents_of_disks_are_skipped_without_root() {
+    const NOBODY: u32 = 65_534;
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).expect("writable");
+    // The user may have no access to the directory of the build.
+    let program = dir.path().join("daymark");
+    fs::copy(Program::daymark().binary, &program).expect("copied");
+    let compare = |flag: &str| {
+        let mut command = Command::new(&program);
+        command.args(["bench", "compare", "--preset=incidents", "--dir=.", "--etcd=./daymark", flag]).current_dir(&dir);
+        if rustix::process::geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    };
+    compare("--loads=own-disk-hang").run().expect(1, &["own-disk-hang cannot be carried out", "needs root"]);
+    let mut running = Running::start(&mut compare("--megabytes=1"));
+    running.says("[1/5,", 1).await;
+    running.signal(Signal::INT);
+    running.end().await;
+    for file in ["daymark-compare.json", "daymark-compare.html"] {
+        let report = fs::read_to_string(dir.path().join(file)).expect("a report");
+        assert!(report.contains("own-disk-hang, which were skipped: mounting a file system needs root"), "{report}");
     }
 }
 

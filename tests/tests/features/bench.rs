@@ -1,6 +1,6 @@
 //! `daymark bench` as a process: beside the keys of an application, and when it is interrupted.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 use daymark_tests::{
     cluster::Cluster,
@@ -125,6 +125,54 @@ async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
     assert!(page.contains("Daymark A carried") || page.contains("Daymark A did not carry"), "{page}");
 }
 
+#[test]
+fn requests_wait_for_an_own_member_that_restarts() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let line = format!("--etcd={} --dir=. --preset=incidents --loads=own-kill", Program::daymark().binary.display());
+    compare(directory.path(), &line).run().expect(0, &["Daymark B: late", "none was applied twice"]);
+    assert_eq!(files(directory.path()), REPORTS);
+    let results = json(&directory.path().join(REPORTS[1]));
+    for side in 0..2 {
+        let run = &results["incidents"]["pairs"][0]["reports"][side];
+        // The client connects again after a second. Only writes that were under way fail.
+        assert!(run["slowest_millis"].as_f64() > Some(900.0) && run["late"].as_u64() > Some(60), "{run}");
+        assert!(run["failed"].as_u64().map(|failed| 2 * failed) < run["late"].as_u64(), "{run}");
+        assert!(!run["errors"].to_string().contains("read:"), "{run}");
+    }
+    let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
+    let timeline = page.split("<svg").nth(1).and_then(|rest| rest.split("</svg>").next()).expect("a timeline");
+    assert!(timeline.contains("Daymark A") && timeline.contains("Daymark B"), "{timeline}");
+}
+
+#[test]
+fn a_stall_is_reported_beside_chores_syncs_and_threads() {
+    let cluster = members(1).start();
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("report.json");
+    // Each write misses this limit, and waits for the one before, so that the run has a long stall.
+    let limits = "--max-p99=0.000001 --rate=20000 --clients=1 --conns=1 --stall-timeout=120";
+    let line =
+        format!("bench kubernetes --nodes=2 --duration=1 {limits} --pid={} --json={}", cluster.pid(0), file.display());
+    cluster.ask(0, &line).expect(0, &["during the compaction", "during the full list", "slowest sync", "machine, "]);
+    let stall = &json(&file)["stalls"]["largest"][0];
+    assert!(stall["slow_operations"].as_u64() > Some(1000) && stall["members"][0]["is_leader"] == true, "{stall}");
+    assert!(stall["host"]["threads"].as_object().is_some_and(|threads| !threads.is_empty()), "{stall}");
+}
+
+#[test]
+fn one_side_runs_alone_with_its_snapshot_elsewhere() {
+    let [directory, elsewhere] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let modified = || fs::metadata(&elsewhere).and_then(|it| it.modified()).expect("a time");
+    let line =
+        format!("--preset=steady --alone --nodes=3 --seconds=1 --dir=. --snapshot-dir={}", elsewhere.path().display());
+    let before = modified();
+    compare(directory.path(), &line).run().expect(0, &["stalls", "verdict"]);
+    assert_eq!(files(directory.path()), REPORTS[1..]);
+    assert!(files(elsewhere.path()).is_empty() && modified() > before + Duration::from_millis(100));
+    let chores = json(&directory.path().join(REPORTS[1]))[0]["stalls"]["chores"].to_string();
+    assert!(chores.contains("\"snapshot\"") && chores.contains("full list"), "{chores}");
+}
+
 #[tokio::test]
 async fn a_comparison_leaves_existing_clusters_as_they_were() {
     let (clusters, directory) = ([(); 2].map(|()| members(1).start()), tempfile::tempdir().expect("a directory"));
@@ -201,6 +249,14 @@ fn a_comparison_rejects_what_it_cannot_do() {
         ("--endpoints=127.0.0.1:1", "name the second one with --to"),
         ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --members=3", "do not apply to existing clusters"),
         ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --preset=steady", "compacts the store"),
+        ("--endpoints=127.0.0.1:1 --to=127.0.0.1:1 --preset=incidents", "only on servers that this command starts"),
+        ("--endpoints=127.0.0.1:1 --preset=incidents", "is for existing clusters"),
+        ("--preset=incidents --members=2", "at least three --members"),
+        ("--preset=incidents --loads=put", "choose from defrag, leader-disk-hang"),
+        ("--rate=100", "need --preset incidents"),
+        ("--alone", "need --preset steady or capacity"),
+        ("--preset=capacity --alone", "one number in --nodes"),
+        ("--preset=steady --snapshot-dir=missing", "--snapshot-dir needs a directory"),
     ] {
         compare(directory.path(), line).run().expect(1, &[words]);
         assert!(files(directory.path()).is_empty(), "{line}");

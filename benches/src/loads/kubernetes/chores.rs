@@ -23,6 +23,7 @@ use crate::{
     interrupt,
     keys::fraction,
     recorder::Recorder,
+    stalls::ChoreLog,
 };
 
 /// One in this many lists reads the Pods of a namespace from the store. For the others, an API server only asks for the
@@ -46,6 +47,7 @@ pub struct Plan {
     /// The revision before the run.
     pub revision: i64,
     pub seed: u64,
+    pub log: ChoreLog,
 }
 
 /// Running chores.
@@ -88,7 +90,7 @@ struct Run {
 
 impl Run {
     async fn all(&self) {
-        let (Plan { cached, seed, .. }, mut earlier) = (&self.plan, self.plan.revision);
+        let (Plan { cached, seed, log, .. }, mut earlier) = (&self.plan, self.plan.revision);
         let lists = self.repeat(Some(self.plan.lists), async |client, round| {
             if round % LISTS_PER_NAMESPACE != LISTS_PER_NAMESPACE - 1 {
                 return cached[0].store_revision(client).await.map(|_| "revision");
@@ -101,17 +103,20 @@ impl Run {
         // As in kube-apiserver, a compaction leaves the history since the one before.
         let compactions = self.repeat(self.plan.compactions, async |client, _| {
             let revision = std::mem::replace(&mut earlier, cached[0].store_revision(client).await?);
-            match client.call(&CompactionRequest { revision, physical: false }).await {
+            match log.record("compaction", client.call(&CompactionRequest { revision, physical: false })).await {
                 // Somebody else has compacted as much.
                 Ok(_) | Err(CallError::Status { code: OUT_OF_RANGE, .. }) => Ok("compaction"),
                 Err(error) => Err(error),
             }
         });
         let restarts = self.repeat(self.plan.restarts, async |client, _| {
-            for resource in cached {
-                resource.list(client, false, |_, _| {}).await?;
-            }
-            Ok("cache fill")
+            let fill = async {
+                for resource in cached {
+                    resource.list(client, false, |_, _| {}).await?;
+                }
+                Ok("cache fill")
+            };
+            log.record("full list", fill).await
         });
         let too_late = async {
             self.stopped().await;

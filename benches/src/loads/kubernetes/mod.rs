@@ -28,6 +28,7 @@ use crate::{
     guarded, interrupt,
     keys::fraction,
     report::Report,
+    stalls::{Observer, Stalls},
     store::{Growth, Leases, put_bytes},
     target,
     watchers::Watchers,
@@ -316,14 +317,21 @@ pub fn run(args: &KubernetesArgs) -> Result<Report> {
     };
     let period = Duration::from_secs_f64((NODES_PER_LIST / nodes as f64).min(1.0));
     let (compactions, restarts) = (times(args.compact_every, length / 4), times(args.restart_every, length / 2));
-    let plan = Plan { cached: watched, lists: Times { first: period, period }, compactions, restarts, revision, seed };
+    let log = common.scope.chores.clone();
+    let observer = common.max_p99.map(|_| Observer::start(&addresses, &common.pid, length)).transpose()?;
+    let plan =
+        Plan { cached: watched, lists: Times { first: period, period }, compactions, restarts, revision, seed, log };
     let chores = Chores::start(&addresses[addresses.len() - 1], plan)?;
-    let mut outcome = driver::run(&common, load.clone())?;
+    let mut outcome = driver::run_with_alarm(&common, load.clone(), observer.as_ref().map(Observer::alarm))?;
+    let observations = observer.map(Observer::finish).transpose()?;
     chores.finish(&mut outcome.recorder)?;
     let watch =
         load.watchers.report(&mut outcome, |watcher| load.changes[resource_of(watcher)].load(Ordering::Relaxed));
     let watch = Some(crate::report::WatchReport { prefixes: load.watched.len() as u32, ..watch });
-    Ok(Report { watch, ..Report::new("kubernetes", &common, args, outcome) })
+    let stalls = common.max_p99.zip(observations).map(|(limit, observations)| {
+        Stalls::explain(limit, &outcome.recorder.stalls, outcome.start, &common.scope.chores, &observations)
+    });
+    Ok(Report { watch, stalls, ..Report::new("kubernetes", &common, args, outcome) })
 }
 
 #[cfg(test)]

@@ -103,6 +103,7 @@ backup verify --from /var/backups/daymark
 migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --snapshot etcd.db
 mirror config/ --endpoints 10.0.0.1:2379 --to cloud.example.org:2379 --to-namespace east/
 bench compare --etcd /usr/bin/etcd
+bench compare --preset incidents --etcd /usr/bin/etcd
 bench compare --endpoints etcd.example.org:2379 --to daymark.example.org:2379
 bench put --clients 100 --total 100000
 bench range jobs/1 --total 100000

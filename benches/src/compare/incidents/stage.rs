@@ -1,0 +1,193 @@
+//! Carries out one incident on a new cluster: starts the load, causes the fault, waits for the recovery, and audits the
+//! writes. Signals go only to the children of [`Servers`], and only its own file systems are frozen.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use daymark_api::{
+    Method,
+    etcdserverpb::{CompactionRequest, DefragmentRequest, StatusRequest},
+};
+use rustix::process::Signal;
+
+use super::{
+    audit,
+    load::{History, Load},
+    plan::{Incident, IncidentSettings, STALL_MILLIS, STALLS, Victim},
+    results::{Run, Step},
+};
+use crate::{compare::servers::Servers, interrupt, store};
+
+/// The load runs for this long before the fault.
+const LEAD: Duration = Duration::from_secs(1);
+/// Up to this much is added at random. Otherwise each fault would meet the same phase of the requests and heartbeats.
+const LEAD_JITTER_MICROS: u64 = 100_000;
+/// The load ends when it has been served in time for this long after the fault, or else at the timeout.
+const RECOVERED_AFTER: Duration = Duration::from_millis(1500);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const STALL_PERIOD: Duration = Duration::from_secs(1);
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+/// For the calls of the operator, of which a defragmentation is the longest.
+const CALL_TIMEOUT: Duration = Duration::from_secs(600);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct Stage<'a> {
+    servers: &'a mut Servers,
+    load: &'a Load,
+    leader: usize,
+    own: usize,
+    steps: Vec<Step>,
+}
+
+/// Fails if the incident cannot be carried out. Requests that fail are a result.
+pub fn perform(incident: Incident, settings: &IncidentSettings, servers: &mut Servers) -> Result<Run> {
+    let leader = find_leader(servers)?;
+    let own = (leader + 1) % servers.len();
+    let load = Load::start(servers.address(own)?, settings.rate.into())?;
+    sleep_until(&load, LEAD + Duration::from_micros(RandomState::new().hash_one(()) % LEAD_JITTER_MICROS))?;
+    ensure!(find_leader(servers)? == leader, "the leader has changed before the incident");
+    let mut stage = Stage { servers, load: &load, leader, own, steps: Vec::new() };
+    stage.cause(incident, Duration::from_secs_f64(settings.hang_seconds))?;
+    let has_recovered = stage.wait_for_recovery()?;
+    let steps = stage.steps;
+    let history = load.finish()?;
+    let violations = audit_members(servers, &history)?;
+    Ok(Run { steps, has_recovered, violations, ..Run::of(&history.samples) })
+}
+
+impl Stage<'_> {
+    fn cause(&mut self, incident: Incident, hang: Duration) -> Result<()> {
+        let (leader, own) = (self.leader, self.own);
+        let member = |victim| if victim == Victim::Leader { leader } else { own };
+        let followers = (0..self.servers.len()).filter(|index| *index != leader);
+        let leader_last: Vec<_> = followers.chain([leader]).collect();
+        match incident {
+            Incident::Defragmentation => {
+                self.step("compaction", leader, |servers| {
+                    let status = call(servers, leader, &StatusRequest {}, STATUS_TIMEOUT)?;
+                    let revision = status.header.map_or(0, |header| header.revision);
+                    call(servers, leader, &CompactionRequest { revision, physical: true }, CALL_TIMEOUT).map(drop)
+                })?;
+                leader_last.into_iter().try_for_each(|index| {
+                    let defragment = |servers: &mut Servers| call(servers, index, &DefragmentRequest {}, CALL_TIMEOUT);
+                    self.step("defragmentation", index, |servers| defragment(servers).map(drop))
+                })
+            }
+            Incident::DiskHang(victim) => self.hang_disk(member(victim), hang),
+            Incident::DiskStalls(victim) => {
+                let first = self.load.elapsed();
+                (0..STALLS).try_for_each(|stall| {
+                    sleep_until(self.load, first + STALL_PERIOD * stall)?;
+                    self.hang_disk(member(victim), Duration::from_millis(STALL_MILLIS))
+                })
+            }
+            Incident::Kill(Victim::Leader) => self.step("kill", leader, |servers| servers.stop(leader, Signal::KILL)),
+            Incident::Kill(Victim::Own) => self.restart("kill and restart", own, Signal::KILL),
+            Incident::LeaderFreeze => {
+                let load = self.load;
+                self.step("freeze", leader, |servers| {
+                    servers.signal(leader, Signal::STOP)?;
+                    sleep_until(load, load.elapsed() + hang)?;
+                    servers.signal(leader, Signal::CONT)
+                })
+            }
+            Incident::RollingRestart => {
+                let mut others = leader_last.into_iter().filter(|index| *index != own);
+                others.try_for_each(|index| self.restart("restart", index, Signal::TERM))
+            }
+        }
+    }
+
+    fn hang_disk(&mut self, index: usize, time: Duration) -> Result<()> {
+        let load = self.load;
+        self.step("disk hang", index, |servers| {
+            // Writes hang as soon as the freeze begins.
+            let end = load.elapsed() + time;
+            let _frozen = servers.disk(index)?.freeze()?;
+            sleep_until(load, end)
+        })
+    }
+
+    fn restart(&mut self, action: &'static str, index: usize, signal: Signal) -> Result<()> {
+        self.step(action, index, |servers| {
+            servers.stop(index, signal)?;
+            servers.restart(index)
+        })
+    }
+
+    /// Does something to the member `index`, and records when.
+    fn step(
+        &mut self,
+        action: &'static str,
+        index: usize,
+        work: impl FnOnce(&mut Servers) -> Result<()>,
+    ) -> Result<()> {
+        let member = match index {
+            _ if index == self.leader => "leader",
+            _ if index == self.own => "own member",
+            _ => "other follower",
+        };
+        let start_seconds = self.load.elapsed().as_secs_f64();
+        work(self.servers).with_context(|| format!("the {action} of the {member} has failed"))?;
+        self.steps.push(Step { action, member, start_seconds, end_seconds: self.load.elapsed().as_secs_f64() });
+        Ok(())
+    }
+
+    /// Returns whether requests are served in time again.
+    fn wait_for_recovery(&mut self) -> Result<bool> {
+        let since = self.load.elapsed();
+        while self.load.punctual_for(since) < RECOVERED_AFTER {
+            if self.load.elapsed() > since + RECOVERY_TIMEOUT {
+                return Ok(false);
+            }
+            self.servers.check_running()?;
+            sleep_until(self.load, self.load.elapsed() + POLL_PERIOD)?;
+        }
+        Ok(true)
+    }
+}
+
+/// Sleeps until the load has run for `time`. Fails at an interrupt.
+fn sleep_until(load: &Load, time: Duration) -> Result<()> {
+    while let Some(left) = time.checked_sub(load.elapsed()) {
+        ensure!(!interrupt::is_requested(), "interrupted");
+        thread::sleep(left.min(POLL_PERIOD));
+    }
+    Ok(())
+}
+
+fn call<C: Method>(servers: &Servers, index: usize, request: &C, timeout: Duration) -> Result<C::Response> {
+    let address = servers.address(index)?;
+    interrupt::block_on(async { Ok(store::connect(&address, timeout).await?.call(request).await?) })
+}
+
+fn find_leader(servers: &Servers) -> Result<usize> {
+    for index in 0..servers.len() {
+        let status = call(servers, index, &StatusRequest {}, STATUS_TIMEOUT)?;
+        if status.header.is_some_and(|header| header.member_id == status.leader) {
+            return Ok(index);
+        }
+    }
+    bail!("the cluster has no leader")
+}
+
+/// Audits each member that runs.
+fn audit_members(servers: &mut Servers, history: &History) -> Result<Vec<String>> {
+    let mut violations = Vec::new();
+    if history.stale_reads > 0 {
+        violations.push(format!("{} reads have missed an acknowledged write", history.stale_reads));
+    }
+    for index in servers.running() {
+        servers.wait_until_serving(index).context("a member does not serve after the incident")?;
+        let address = servers.address(index)?;
+        let read = async { Ok(audit::versions(&mut store::connect(&address, CALL_TIMEOUT).await?).await?) };
+        let versions = interrupt::block_on(read).context("cannot read the writes back")?;
+        let found = audit::violations(&history.writes, &versions);
+        violations.extend(found.iter().map(|violation| format!("on member m{index}, {violation}")));
+    }
+    Ok(violations)
+}
