@@ -150,7 +150,8 @@ async fn no_disk_stays_frozen_after_a_signal_or_a_kill() {
             if writers.is_empty() {
                 let write =
                     |point| (Instant::now(), thread::spawn(move || _ = fs::write(format!("{point}/probe"), "a")));
-                writers.extend(mounts_below(dir.path()).into_iter().map(write));
+                let of_members = mounts_below(dir.path()).into_iter().filter(|point| !point.ends_with("/probe"));
+                writers.extend(of_members.map(write));
             }
             writers.iter().any(|(begun, _)| begun.elapsed() > Duration::from_secs(2))
         });

@@ -55,7 +55,7 @@ pub struct Sum {
     pub late_ratio: Option<f64>,
 }
 
-/// One incident on one store. Times count from the start of its load.
+/// One incident on one store. Times count from one second before the fault.
 #[derive(Default, Serialize)]
 pub struct Run {
     /// Why it could not be carried out. All other fields are then empty.
@@ -93,9 +93,11 @@ impl Counts {
 }
 
 impl Run {
-    pub fn of(samples: &[Sample]) -> Self {
-        let slot = |sample: &Sample| (sample.due.as_nanos() / SLOT.as_nanos()) as usize;
-        let slots = samples.iter().map(|sample| slot(sample) + 1).max().unwrap_or(0);
+    /// Counts the requests that were due from `origin` on.
+    pub fn of(samples: &[Sample], origin: Duration) -> Self {
+        let samples = samples.iter().filter(|sample| sample.due >= origin);
+        let slot = |sample: &Sample| ((sample.due - origin).as_nanos() / SLOT.as_nanos()) as usize;
+        let slots = samples.clone().map(|sample| slot(sample) + 1).max().unwrap_or(0);
         let mut run =
             Self { slowest_millis_by_slot: vec![0.0; slots], failed_by_slot: vec![0; slots], ..Self::default() };
         for sample in samples {
@@ -264,7 +266,10 @@ mod tests {
             latency: Duration::from_millis(millis),
             error: fails.then(|| "no leader".to_owned()),
         };
-        Run { has_recovered: true, ..Run::of(&requests.iter().zip(0..).map(sample).collect::<Vec<_>>()) }
+        Run {
+            has_recovered: true,
+            ..Run::of(&requests.iter().zip(0..).map(sample).collect::<Vec<_>>(), Duration::ZERO)
+        }
     }
 
     #[test]
@@ -273,6 +278,13 @@ mod tests {
         assert_eq!(run.counts, Counts { requests: 5, late: 3, failed: 2, slowest_millis: 700.0 });
         assert_eq!(run.slowest_millis_by_slot, [101.0, 700.0, 3.0]);
         assert_eq!(run.failed_by_slot, [0, 2, 0]);
+    }
+
+    #[test]
+    fn requests_of_the_warm_up_are_not_counted() {
+        let sample = |millis| Sample { due: Duration::from_millis(millis), latency: 2 * LATENCY_MAX, error: None };
+        let run = Run::of(&[0, 499, 500, 650].map(sample), Duration::from_millis(500));
+        assert_eq!((run.counts.late, run.slowest_millis_by_slot), (2, vec![200.0; 2]));
     }
 
     #[test]

@@ -22,8 +22,10 @@ use super::{
 };
 use crate::{compare::servers::Servers, interrupt, store};
 
-/// The load runs for this long before the fault.
+/// The fault comes when the load has been served in time for this long, or else at the timeout. Earlier requests are not
+/// counted, because they measure the start of the cluster.
 const LEAD: Duration = Duration::from_secs(1);
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Up to this much is added at random. Otherwise each fault would meet the same phase of the requests and heartbeats.
 const LEAD_JITTER_MICROS: u64 = 100_000;
 /// The load ends when it has been served in time for this long after the fault, or else at the timeout.
@@ -38,6 +40,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 struct Stage<'a> {
     servers: &'a mut Servers,
     load: &'a Load,
+    /// The time of the load from which the results count.
+    origin: Duration,
     leader: usize,
     own: usize,
     steps: Vec<Step>,
@@ -48,15 +52,18 @@ pub fn perform(incident: Incident, settings: &IncidentSettings, servers: &mut Se
     let leader = find_leader(servers)?;
     let own = (leader + 1) % servers.len();
     let load = Load::start(servers.address(own)?, settings.rate.into())?;
-    sleep_until(&load, LEAD + Duration::from_micros(RandomState::new().hash_one(()) % LEAD_JITTER_MICROS))?;
+    wait_until_punctual(servers, &load, LEAD, WARM_UP_TIMEOUT)?;
+    let jitter = Duration::from_micros(RandomState::new().hash_one(()) % LEAD_JITTER_MICROS);
+    sleep_until(&load, load.elapsed() + jitter)?;
     ensure!(find_leader(servers)? == leader, "the leader has changed before the incident");
-    let mut stage = Stage { servers, load: &load, leader, own, steps: Vec::new() };
+    let origin = load.elapsed().saturating_sub(LEAD);
+    let mut stage = Stage { servers, load: &load, origin, leader, own, steps: Vec::new() };
     stage.cause(incident, Duration::from_secs_f64(settings.hang_seconds))?;
-    let has_recovered = stage.wait_for_recovery()?;
     let steps = stage.steps;
+    let has_recovered = wait_until_punctual(servers, &load, RECOVERED_AFTER, RECOVERY_TIMEOUT)?;
     let history = load.finish()?;
     let violations = audit_members(servers, &history)?;
-    Ok(Run { steps, has_recovered, violations, ..Run::of(&history.samples) })
+    Ok(Run { steps, has_recovered, violations, ..Run::of(&history.samples, origin) })
 }
 
 impl Stage<'_> {
@@ -131,24 +138,25 @@ impl Stage<'_> {
             _ if index == self.own => "own member",
             _ => "other follower",
         };
-        let start_seconds = self.load.elapsed().as_secs_f64();
+        let now = || (self.load.elapsed() - self.origin).as_secs_f64();
+        let start_seconds = now();
         work(self.servers).with_context(|| format!("the {action} of the {member} has failed"))?;
-        self.steps.push(Step { action, member, start_seconds, end_seconds: self.load.elapsed().as_secs_f64() });
+        self.steps.push(Step { action, member, start_seconds, end_seconds: now() });
         Ok(())
     }
+}
 
-    /// Returns whether requests are served in time again.
-    fn wait_for_recovery(&mut self) -> Result<bool> {
-        let since = self.load.elapsed();
-        while self.load.punctual_for(since) < RECOVERED_AFTER {
-            if self.load.elapsed() > since + RECOVERY_TIMEOUT {
-                return Ok(false);
-            }
-            self.servers.check_running()?;
-            sleep_until(self.load, self.load.elapsed() + POLL_PERIOD)?;
+/// Waits until requests have been served in time for `period`. Returns whether that has happened within `timeout`.
+fn wait_until_punctual(servers: &mut Servers, load: &Load, period: Duration, timeout: Duration) -> Result<bool> {
+    let since = load.elapsed();
+    while load.punctual_for(since) < period {
+        if load.elapsed() > since + timeout {
+            return Ok(false);
         }
-        Ok(true)
+        servers.check_running()?;
+        sleep_until(load, load.elapsed() + POLL_PERIOD)?;
     }
+    Ok(true)
 }
 
 /// Sleeps until the load has run for `time`. Fails at an interrupt.
