@@ -178,7 +178,11 @@ mod tests {
         let running =
             |activity: HostActivity| activity.threads.get("generator spinner").map_or(0.0, |it| it.running_millis);
         thread::scope(|scope| {
-            let spin = || while !is_done.load(Ordering::Relaxed) {};
+            let spin = || {
+                while !is_done.load(Ordering::Relaxed) {
+                    std::hint::spin_loop()
+                }
+            };
             thread::Builder::new().name("spinner".to_owned()).spawn_scoped(scope, spin).expect("a thread");
             let begun = std::time::Instant::now();
             let mut millis = 0.0;
