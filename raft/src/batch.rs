@@ -33,14 +33,14 @@ pub enum ProposeError {
     /// request that fails with it.
     #[error("leader changed")]
     LeaderChanged,
-    /// The batch was sent to a leader that has been replaced. The new leader has committed its first entry, and the
-    /// batch was not committed before that entry.
+    /// The batch was sent to a leader that has been replaced, and this member cannot prove whether it was committed.
     #[error("the leader was lost before the outcome was known")]
     LeaderLost,
     /// The outcome was not known in time.
     #[error("request timed out")]
     TimedOut,
-    /// The connection to the leader was lost after the batch had been sent, and the batch was not applied soon after.
+    /// The connection to the leader was lost after the batch had been sent, and this member cannot prove whether it
+    /// arrived.
     #[error("the connection to the leader was lost")]
     ConnectionLost,
     /// The leader is overloaded: too many entries wait to be written to its log, or too many reads are in progress. If
@@ -58,12 +58,16 @@ pub enum ProposeError {
 
 /// Stands for the callers that wait for the results of a batch. The server implements this trait.
 ///
-/// Exactly one of two things happens to a waiter: the server's apply thread, which executes committed entries, receives
-/// the waiter together with the batch's entry, or [`fail`](Self::fail) is called. The trait requires `Any` so that the
-/// apply thread can downcast the waiter to the server's concrete type.
+/// Exactly one of three things happens to a waiter: the server's apply thread, which executes committed entries,
+/// receives the waiter together with the batch's entry, or [`fail`](Self::fail) is called, or
+/// [`hand_back`](Self::hand_back). The trait requires `Any` so that the apply thread can downcast the waiter to the
+/// server's concrete type.
 pub trait Waiter: Any + Send {
     /// Reports that this member will not deliver results for the batch. May be called on any thread and must not block.
     fn fail(self: Box<Self>, why: ProposeError);
+    /// Reports that the batch was lost with a leader or a connection, and will never be committed. `commands` may be
+    /// proposed again in a new batch. That is left to the server, which knows which callers still wait. Must not block.
+    fn hand_back(self: Box<Self>, commands: Bytes);
     /// Whether all callers have disconnected or timed out. If so, a batch that has not been proposed yet is dropped.
     fn is_given_up(&self) -> bool {
         false
@@ -249,8 +253,15 @@ pub(crate) mod testing {
 
     use super::*;
 
-    /// The number of each waiter that has failed, and why.
-    pub(crate) type Failures = Arc<Mutex<Vec<(u32, ProposeError)>>>;
+    /// What a waiter was told instead of getting its entry.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) enum Told {
+        Failed(ProposeError),
+        HandedBack,
+    }
+
+    /// The number of each waiter that did not get its entry, and what it was told.
+    pub(crate) type Failures = Arc<Mutex<Vec<(u32, Told)>>>;
 
     /// The number of a waiter whose callers have left.
     pub(crate) const GIVEN_UP: u32 = 77;
@@ -259,7 +270,10 @@ pub(crate) mod testing {
 
     impl Waiter for TestWaiter {
         fn fail(self: Box<Self>, why: ProposeError) {
-            self.1.lock().push((self.0, why));
+            self.1.lock().push((self.0, Told::Failed(why)));
+        }
+        fn hand_back(self: Box<Self>, _commands: Bytes) {
+            self.1.lock().push((self.0, Told::HandedBack));
         }
         fn is_given_up(&self) -> bool {
             self.0 == GIVEN_UP
@@ -277,6 +291,7 @@ pub(crate) mod testing {
 
 #[cfg(test)]
 mod tests {
+    use super::testing::Told::Failed;
     use super::testing::{Failures, batch};
     use super::*;
 
@@ -300,7 +315,7 @@ mod tests {
         let failures = Failures::default();
         assert!(Proposal::new(batch(&vec![0; BATCH_BYTES_MAX], 1, &failures)).is_none(), "too large for the log");
         drop(Proposal::new(batch(b"taken and dropped", 2, &failures)));
-        assert_eq!(*failures.lock(), [(1, ProposeError::TooManyRequests), (2, ProposeError::Stopped)]);
+        assert_eq!(*failures.lock(), [(1, Failed(ProposeError::TooManyRequests)), (2, Failed(ProposeError::Stopped))]);
     }
 
     #[test]

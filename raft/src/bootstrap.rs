@@ -10,8 +10,8 @@ use std::io;
 
 use openraft::errors::{InitializeError, RaftError};
 
-use daymark_storage::LogId;
-use daymark_storage::wal::{Recovered, Wal};
+use daymark_storage::wal::{Recovered, Vote, Wal};
+use daymark_storage::{LogId, StorageError};
 
 use crate::membership::MemberInfo;
 use crate::state_machine::{Applied, DaymarkRaft};
@@ -102,29 +102,43 @@ pub(crate) fn check_vote(wal: &Wal) -> Result<(), StartError> {
 /// Checks that the applied state lies within the log: `released <= applied <= last`, where `released` is the last entry
 /// that was dropped from the log. Otherwise acknowledged entries are missing.
 ///
-/// After a crash the log may end before the state, for two reasons. First, entries are applied once a quorum has them,
-/// even if this member's disk does not. Second, a received snapshot replaces the state before the log is reset. A reset
-/// drops all entries, and the log then continues after the state's last entry.
+/// After a crash the log may lack the state's last entry, for two reasons. First, entries are applied once a quorum has
+/// them, even if this member's disk does not. The disk may then also lack the term of their leader, and the truncation
+/// with which that leader has removed older entries. Second, a received snapshot replaces the state before the log is
+/// reset. A reset drops all entries, and the log then continues after the state's last entry.
 ///
-/// [`Applied::log_end`] says how far the log must reach even after a crash. If the log reaches that far but ends before
-/// the state, this function resets the log. That is safe, because the whole state is committed. openraft would reset
-/// the log only if the log's last term is not later than the state's.
-pub(crate) fn align_log(wal: &Wal, state: &Applied) -> Result<(), StartError> {
+/// [`Applied::log_end`] says how far the log must reach even after a crash. If the log reaches that far but lacks the
+/// state's last entry, this function resets the log. That is safe, because the whole state is committed, and entries that
+/// conflict with it never will be. openraft would reset the log only if the log's last term is not later than the state's.
+pub(crate) fn align_log(wal: &Wal, state: &Applied, own_id: u64) -> Result<(), StartError> {
     let (released, last) = (wal.released(), wal.last());
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
     if let Some(released) = released.filter(|_| next(state.id) < next(released)) {
         return Err(StartError::StateBehindLog { applied: state.id, released });
     }
     let Some(applied) = state.id else { return Ok(()) };
-    let ends_before = next(last) <= applied.index;
-    if !ends_before && last >= Some(applied) {
+    let in_log = wal.log_id(applied.index);
+    if in_log.map_or(next(last) > applied.index && last >= Some(applied), |id| id == applied) {
         return Ok(());
     }
-    if !ends_before || state.log_end.is_none_or(|durable| next(last) < durable) {
+    if state.log_end.is_none_or(|durable| next(last) < durable) {
         return Err(StartError::LogBehindState { applied, last });
     }
     tracing::warn!(%applied, ?last, "a crash came before the log had all of the state: it is reset to the state");
-    wal.release(applied).map_err(|error| StartError::Open(error.to_string()))
+    reset_log(wal, applied, own_id).map_err(|error| StartError::Open(error.to_string()))
+}
+
+/// Queues the writes that make the log continue after `applied`. A crash between them leaves a log that is reset again.
+fn reset_log(wal: &Wal, applied: LogId, own_id: u64) -> Result<(), StorageError> {
+    if wal.vote().is_none_or(|vote| vote.term < applied.term) {
+        // That term has had its leader, so it does not matter whom the vote names.
+        wal.save_vote(Vote { term: applied.term, voted_for: Some(own_id), committed: false }, Box::new(drop))?;
+    }
+    if wal.last().is_some_and(|last| last.index >= applied.index) {
+        let before = applied.index.checked_sub(1).and_then(|index| wal.log_id(index));
+        wal.truncate_after(before, Box::new(drop))?;
+    }
+    wal.release(applied)
 }
 
 /// Checks that `bootstrap` fits the data: a new cluster needs an empty log and this member among its voters, and a

@@ -263,6 +263,7 @@ impl Member {
         runtime::spawn_in(&mut loops, follow(raft(), shared(), peers(), self.bootstrap.clone()));
         runtime::spawn_in(&mut loops, proposals::propose(raft(), shared(), proposals));
         runtime::spawn_in(&mut loops, proposals::send_held(raft(), shared(), peers()));
+        runtime::spawn_in(&mut loops, proposals::fence_lost_connections(shared(), peers()));
         runtime::spawn_in(&mut loops, read_barrier::answer_reads(shared(), reads, ask_leader));
         runtime::spawn_in(&mut loops, membership_change::watch_members(raft(), shared()));
         runtime::spawn_in(&mut loops, reachability::watch_peers(shared(), peers()));
@@ -270,6 +271,7 @@ impl Member {
         runtime::spawn_in(&mut loops, purge_log(raft(), shared(), peers(), self.wal.clone()));
         runtime::spawn_in(&mut loops, tidy_snapshots(shared()));
         runtime::spawn_in(&mut loops, expire(shared()));
+        runtime::spawn_in(&mut loops, watch_log(shared()));
         runtime::spawn_in(&mut loops, runtime::spawn_all(tasks));
         runtime::spawn(read_barrier::wait_until_ready(shared(), self.queues.reads.clone()));
         loops
@@ -277,9 +279,9 @@ impl Member {
 
     async fn open(&mut self, mut apply: Box<dyn Apply>) -> Result<DaymarkRaft, StartError> {
         let state = apply.applied().map_err(StartError::Storage)?;
-        bootstrap::check_vote(&self.wal)?;
-        bootstrap::align_log(&self.wal, &state)?;
         let own_id = self.shared.member_id;
+        bootstrap::check_vote(&self.wal)?;
+        bootstrap::align_log(&self.wal, &state, own_id)?;
         if let Bootstrap::ForceNewCluster = self.bootstrap {
             force_new_cluster::make(&self.wal, &state, own_id).await.map_err(StartError::Open)?;
         }
@@ -354,6 +356,11 @@ async fn expire(shared: Arc<Shared>) -> String {
         runtime::sleep(EXPIRY_INTERVAL).await;
         shared.pending.expire();
     }
+}
+
+/// Ends when a write to the log has failed. openraft does not wait for the writes of a follower, and would not notice.
+async fn watch_log(shared: Arc<Shared>) -> String {
+    shared.durability.wait_for_failure().await
 }
 
 /// The error that openraft has ended with.

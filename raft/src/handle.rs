@@ -78,7 +78,7 @@ impl Handle {
 
     /// Proposes a batch, which becomes one log entry. Does not block. Each batch carries a waiter, which stands for the
     /// callers that wait for the outcome. Either the apply thread receives the waiter with the committed entry, or
-    /// [`Waiter::fail`](crate::Waiter::fail) is called, possibly before this method returns.
+    /// the [`Waiter`](crate::Waiter) is told otherwise, possibly before this method returns.
     pub fn propose(&self, batch: CommandBatch) {
         if let Some(proposal) = Proposal::new(batch) {
             // Once raft has ended the proposal is dropped, which notifies its waiter.
@@ -225,8 +225,29 @@ impl Handle {
         shared.leadership.view().leader.is_none() && !shared.is_closed()
     }
 
-    /// Returns a receiver that is notified when the leader, the term or the membership changes, and when raft stops.
-    /// Commits do not notify it. The value only counts the changes.
+    /// Whether a majority is changing its leader right now, which takes a few syncs of its disks. A member that merely
+    /// misses its leader is not in this state.
+    pub fn is_changing_leader(&self) -> bool {
+        let shared = &self.inner.shared;
+        let view = shared.leadership.view();
+        let is_new_term = view.term_since.is_some_and(|since| since.elapsed() < shared.election);
+        view.leader.is_none() && view.last_leader.is_some() && (is_new_term || shared.leadership.is_transferring())
+    }
+
+    /// Whether this member cannot keep up with the leader because its disk hangs. Requests that need the latest state
+    /// would wait in vain.
+    pub fn is_blocked_by_disk(&self) -> bool {
+        self.inner.shared.leadership.is_blocked_by_disk()
+    }
+
+    /// Runs `work`, which waits for `leader`. Returns `None` as soon as this member knows that `leader` no longer leads in
+    /// the present term.
+    pub async fn while_leading<T>(&self, leader: u64, work: impl Future<Output = T>) -> Option<T> {
+        self.inner.shared.leadership.while_leading(leader, self.term(), work).await
+    }
+
+    /// Returns a receiver that is notified when the leader, the term or the membership changes, when
+    /// [`Self::is_blocked_by_disk`] does, and when raft stops. Commits do not notify it. The value only counts the changes.
     pub fn status_changed(&self) -> watch::Receiver<u64> {
         self.inner.shared.leadership.version()
     }
@@ -305,7 +326,7 @@ impl Handle {
     /// Prepares for [`Self::stop`]: this member starts no more elections, and transfers leadership if it leads.
     ///
     /// Returns how long the caller should wait before the stop. Other members forward writes to this one until they hear
-    /// of its successor. A refused write is sent again, while one without an answer fails.
+    /// of its successor. Members before 0.7.0 send a write again only if it is refused.
     pub async fn retire(&self) -> Duration {
         self.inner.queues.tasks.run(leader_transfer::retire(self.inner.peers.clone())).await.unwrap_or_default()
     }

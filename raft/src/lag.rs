@@ -59,6 +59,14 @@ impl LagMeter {
         let entries = heartbeats.awaited.back().map_or(0, |(newest, _)| (newest + 1).saturating_sub(applied_next));
         Lag { entries, time: now.saturating_duration_since(heartbeats.current_at) }
     }
+
+    /// For how long this member has known of a commit that it has not applied. Unlike [`Lag::time`], it does not grow
+    /// while the member hears nothing.
+    pub(crate) fn behind_for(&self, applied_next: u64, now: Instant) -> Duration {
+        let mut heartbeats = self.0.lock();
+        heartbeats.settle(applied_next);
+        heartbeats.awaited.front().map_or(Duration::ZERO, |(_, arrived)| now.saturating_duration_since(*arrived))
+    }
 }
 
 impl Heartbeats {

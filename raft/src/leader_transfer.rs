@@ -26,6 +26,8 @@ use crate::types::log_id;
 
 /// How many election timeouts the target gets for each step. A step takes up to two syncs of a disk.
 const STEP_ELECTIONS: u32 = 2;
+/// A leader whose disk hangs holds proposals back for at most the election timeout divided by this number.
+const HOLD_SHARE: u32 = 10;
 /// How often the progress of a transfer is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest time that [`retire`] returns, whatever the election timeout is.
@@ -150,9 +152,29 @@ fn is_quorum(shared: &Shared, counts: impl Fn(u64) -> bool) -> bool {
     view.voters.iter().filter(|id| **id == shared.member_id || counts(**id)).count() > view.voters.len() / 2
 }
 
+/// A transfer that must not be put off, because this member's disk hangs. A target that lacks an entry would decline,
+/// and clients would wait for an election timeout. So proposals are held until it has them all, but only for a moment.
+pub(crate) async fn hand_over_soon(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
+    let hold = shared.leadership.hold_proposals();
+    let term = shared.leadership.term();
+    let has_all = async {
+        // At least one pause, because the log may still grow by a proposal that openraft has already taken.
+        runtime::sleep(CHECK_INTERVAL).await;
+        while acknowledged(&raft, to) < shared.last_log_id() {
+            runtime::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    let _hold = runtime::timeout(shared.election / HOLD_SHARE, has_all).await.map(|()| hold);
+    let view = shared.leadership.view();
+    if !view.is_elected || view.term != term {
+        return Err(TransferError::NotLeader);
+    }
+    hand_over(raft.clone(), shared.clone(), to).await
+}
+
 /// The last step of a transfer: tells `to` to campaign, and returns the id of the next leader. openraft stops this
 /// member's proposals and heartbeats, so that there is an election even if `to` does not take over.
-pub(crate) async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
+async fn hand_over(raft: DaymarkRaft, shared: Arc<Shared>, to: u64) -> Result<u64, TransferError> {
     let term = shared.leadership.term();
     shared.leadership.set_transferring(true);
     // openraft would let this member campaign after as little as a quarter of an election timeout. A target with a slow

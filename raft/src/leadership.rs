@@ -38,6 +38,10 @@ pub(crate) struct ClusterView {
     /// learns of another leader.
     pub(crate) is_elected: bool,
     pub(crate) term: u64,
+    /// When this member has last seen the term rise. A candidate raises it only after a quorum has granted pre-votes.
+    pub(crate) term_since: Option<Instant>,
+    /// Whether this member cannot keep up with the leader because its disk hangs; see the module `disk_block`.
+    pub(crate) is_blocked_by_disk: bool,
     /// Whether this member is the only voter. There may be learners.
     pub(crate) is_sole_voter: bool,
     /// Whether there is no other member, not even a learner.
@@ -113,6 +117,11 @@ impl Leadership {
     /// The current term. Every request needs the term, so this method takes no lock and does not allocate.
     pub(crate) fn term(&self) -> u64 {
         self.view.load().term
+    }
+
+    /// See [`ClusterView::is_blocked_by_disk`]. As cheap as [`Self::term`].
+    pub(crate) fn is_blocked_by_disk(&self) -> bool {
+        self.view.load().is_blocked_by_disk
     }
 
     /// Returns a receiver that is notified of each new view. The receiver's value counts the views.
@@ -211,6 +220,17 @@ impl Leadership {
     /// Waits until a leader is known. Returns its id and its term.
     pub(crate) async fn wait_for_leader(&self) -> (u64, u64) {
         self.wait_until(|view| view.leader.map(|leader| (leader, view.term))).await
+    }
+
+    /// Runs `work`, which depends on `leader`. Returns `None` as soon as the known leader or the term differs from
+    /// `leader` and `term`. A frozen leader answers nothing, and no caller may wait for it longer than the election does.
+    pub(crate) async fn while_leading<T>(&self, leader: u64, term: u64, work: impl Future<Output = T>) -> Option<T> {
+        let deposed = self.wait_until(|view| ((view.leader, view.term) != (Some(leader), term)).then_some(()));
+        tokio::select! {
+            biased;
+            () = deposed => None,
+            output = work => Some(output),
+        }
     }
 
     /// Waits until the view changes, but not longer than `pause`.

@@ -21,7 +21,8 @@
 //! - For log indexes, `released <= durable state <= applied <= committed <= last index`. `released` is the last entry
 //!   that was dropped from the log, and `durable state` is the last entry whose effect is on disk.
 //! - Each batch has a [`Waiter`], which stands for its callers. The waiter learns the outcome exactly once: from the
-//!   apply thread, or as a [`ProposeError`].
+//!   apply thread, as a [`ProposeError`], or by getting its commands back because they will never be committed.
+//! - No entry or vote is acknowledged to another member before it is durable.
 //! - The thread "raft" never syncs a file and never waits for the database.
 
 // Roughly in the order of use: most files use only files above them.
@@ -35,6 +36,8 @@ mod config;
 
 mod types;
 
+mod attempt;
+mod durability;
 mod entry;
 mod lag;
 mod leadership;
@@ -53,6 +56,7 @@ mod election;
 mod transport;
 
 mod bootstrap;
+mod disk_block;
 mod force_new_cluster;
 mod leader_transfer;
 mod membership_change;

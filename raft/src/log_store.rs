@@ -1,9 +1,9 @@
 //! Implements openraft's log storage traits on top of Daymark's write-ahead log, [`Wal`]. openraft writes entries and
 //! votes through [`LogStore`], and reads entries for replication and for the state machine through [`LogReader`].
 //!
-//! An append returns as soon as it is queued; the log's own thread tells openraft when the entries are durable. Saving
-//! a new vote and truncating the log wait for the disk. Dropping old entries is called purging in openraft and
-//! releasing in `Wal`.
+//! openraft waits for the disk only where this member counts itself towards a quorum: for its own vote as a candidate,
+//! and for its entries as a leader. All other writes are done for openraft once they are queued; see the module
+//! `durability`. Dropping old entries is called purging in openraft and releasing in `Wal`.
 
 use std::fmt::Debug;
 use std::io;
@@ -23,7 +23,7 @@ use daymark_storage::wal::{Done, LogEntry, Wal};
 use crate::batch::{Observer, Stage};
 use crate::entry::{READ_CHUNK_BYTES, raft_entry, wal_entry};
 use crate::membership;
-use crate::runtime;
+use crate::runtime::{self, Instant};
 use crate::shared::Shared;
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id, raft_vote, wal_vote};
 
@@ -42,8 +42,10 @@ const FULL_DISK_PAUSE: Duration = Duration::from_millis(100);
 pub struct LogStore {
     wal: Wal,
     shared: Arc<Shared>,
-    /// The term and candidate of the last vote that was saved durably since the start.
+    /// The term and candidate of the last vote that was saved since the start.
     voted_for: Option<LeaderId>,
+    /// Whether the newest vote names another member, so that new entries come from that one.
+    is_follower: bool,
 }
 
 /// Reads entries from the log. openraft creates one reader for the state machine and one for each peer.
@@ -56,7 +58,19 @@ pub struct LogReader {
 impl LogStore {
     /// Creates the log storage on top of `wal`. `shared` must belong to the same member.
     pub fn new(wal: Wal, shared: Arc<Shared>) -> Self {
-        Self { wal, shared, voted_for: None }
+        let is_follower = wal.vote().and_then(|vote| vote.voted_for).is_some_and(|id| id != shared.member_id);
+        Self { wal, shared, voted_for: None, is_follower }
+    }
+
+    /// Returns the callback for a write that is queued next. It records the result, and then passes it to `then`.
+    fn track(&self, then: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
+        let shared = self.shared.clone();
+        shared.durability.note_queued();
+        Box::new(move |result| {
+            let reported = result.clone().map_err(|error| shared.io_error(error));
+            shared.durability.note_finished(&result);
+            then(reported);
+        })
     }
 
     /// Also returns the observers of the batches in `entries`.
@@ -91,7 +105,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
-        LogReader { wal: self.wal.clone(), shared: self.shared.clone() }
+        LogReader::new(self.wal.clone(), self.shared.clone())
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
@@ -100,17 +114,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // its heartbeats before the others campaign.
             return self.wal.save_vote(wal_vote(vote), Box::new(|_| ())).map_err(|error| self.shared.io_error(error));
         }
-        let begun = runtime::now();
-        self.shared.campaign.set_saving_vote(true);
-        let saved = durably(|done| self.wal.save_vote(wal_vote(vote), done)).await;
-        self.shared.campaign.set_saving_vote(false);
-        saved.map_err(|error| self.shared.io_error(error))?;
         self.voted_for = Some(vote.leader_id);
-        if !vote.committed {
-            let (LeaderId { term, voted_for }, took) = (vote.leader_id, runtime::now().duration_since(begun));
-            tracing::info!(term, candidate = self.shared.label(voted_for), ?took, "voted");
-            self.shared.campaign.note_voted(took, self.shared.election);
+        self.is_follower = vote.leader_id.voted_for != self.shared.member_id;
+        let (tell, told) = oneshot::channel();
+        // The receiver is dropped only when the member stops.
+        let done = self.track(move |result| drop(tell.send(result)));
+        self.shared.campaign.begin_saving_vote();
+        self.wal.save_vote(wal_vote(vote), done).map_err(|error| self.shared.io_error(error))?;
+        let saved = finish_vote(self.shared.clone(), *vote, runtime::now(), told);
+        if !self.is_follower {
+            return saved.await;
         }
+        // The driver learns of an error from `durability`.
+        runtime::spawn(async move { drop(saved.await) });
         Ok(())
     }
 
@@ -125,14 +141,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         while self.wal.is_too_full_for(&entries) && !*self.shared.stopping.borrow() {
             runtime::sleep(FULL_DISK_PAUSE).await;
         }
-        let shared = self.shared.clone();
-        let report = move |result: Result<(), StorageError>| {
+        let (at_once, when_durable) = if self.is_follower { (Some(callback), None) } else { (None, Some(callback)) };
+        let done = self.track(move |result| {
             if result.is_ok() {
                 observers.iter().for_each(|observer| observer(Stage::Synced));
             }
-            callback.io_completed(result.map_err(|error| shared.io_error(error)));
-        };
-        self.wal.append(entries, Box::new(report)).map_err(|error| self.shared.io_error(error))
+            if let Some(callback) = when_durable {
+                callback.io_completed(result);
+            }
+        });
+        self.wal.append(entries, done).map_err(|error| self.shared.io_error(error))?;
+        if let Some(callback) = at_once {
+            callback.io_completed(Ok(()));
+        }
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last_kept: Option<RaftLogId>) -> io::Result<()> {
@@ -140,17 +162,38 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if last_kept >= self.wal.last() {
             return Ok(());
         }
-        // Waits, because a snapshot that replaces these entries could otherwise become durable first, and a start
-        // refuses a log that has entries of an older term after the last applied entry.
-        durably(|done| self.wal.truncate_after(last_kept, done)).await.map_err(|error| self.shared.io_error(error))
+        self.wal.truncate_after(last_kept, self.track(drop)).map_err(|error| self.shared.io_error(error))
     }
 
     async fn purge(&mut self, up_to: RaftLogId) -> io::Result<()> {
-        self.wal.release(log_id(&up_to)).map_err(|error| self.shared.io_error(error))
+        self.wal.release(log_id(&up_to)).map_err(|error| self.shared.io_error(error))?;
+        // After a snapshot, the release moves the end of the log, and the answer to an append may wait for that.
+        self.wal.after_queued(self.track(drop)).map_err(|error| self.shared.io_error(error))
     }
 }
 
+/// Waits for the result of saving `vote`, and records for the election how long that took.
+async fn finish_vote(
+    shared: Arc<Shared>,
+    vote: RaftVote,
+    begun: Instant,
+    saved: oneshot::Receiver<io::Result<()>>,
+) -> io::Result<()> {
+    saved.await.unwrap_or_else(|_| Err(shared.io_error(StorageError::Stopped)))?;
+    shared.campaign.end_saving_vote();
+    if !vote.committed {
+        let (LeaderId { term, voted_for }, took) = (vote.leader_id, runtime::now().duration_since(begun));
+        tracing::info!(term, candidate = shared.label(voted_for), ?took, "voted");
+        shared.campaign.note_voted(took, shared.election);
+    }
+    Ok(())
+}
+
 impl LogReader {
+    pub(crate) fn new(wal: Wal, shared: Arc<Shared>) -> Self {
+        Self { wal, shared }
+    }
+
     /// The entries of `[from, to)` that are in the log, up to about [`READ_CHUNK_BYTES`], but at least one.
     fn read(&self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {
         let Some(last) = self.wal.last() else { return Ok(Vec::new()) };
@@ -167,7 +210,7 @@ impl LogReader {
     }
 
     /// As [`read`](Self::read), but reads files on another thread, because heartbeats must not wait for a disk.
-    async fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {
+    pub(crate) async fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<RaftEntry>> {
         if from >= to || self.wal.is_in_memory(from) {
             return self.read(from, to);
         }

@@ -2,7 +2,8 @@
 //! a [`Waiter`], which stands for the clients that wait for the outcome. The module `proposals` enters each batch into
 //! [`Pending`] and sends the batch to the leader, which may be this member. When the batch's entry is committed, the
 //! state machine takes the waiter out of `Pending`. The server's apply thread then gets the waiter and answers the
-//! clients. If the outcome of a batch cannot be known, its waiter gets an error.
+//! clients. A batch that is certainly lost goes back to its waiter. If the outcome of a batch cannot be known, its waiter
+//! gets an error. The module `attempt` tells these cases apart.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,6 +13,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use daymark_storage::LogId;
+
+use crate::attempt::{Attempt, ConnectionId, Route, Verdict};
 use crate::batch::{BatchId, Observer, Proposal, ProposeError, RefusalHandler, SealedBatch, Stage, Waiter};
 use crate::runtime::{self, Instant};
 
@@ -31,7 +35,7 @@ const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// ```text
 ///              admit, this member leads
 ///   proposal ---------------------------->  sent to a leader  --- commit --->  apply has the waiter
-///      |                                      ^         |
+///      |                                      ^         +--- it will never be committed ---->  handed back
 ///      | admit, another member leads   take_held        +--- its outcome cannot be known --->  the waiter fails
 ///      v                                      |         |
 ///    held  -----------------------------------+         |
@@ -40,17 +44,18 @@ const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// ```
 ///
 /// Commands may not be idempotent, so a batch is sent again only after a refusal, which proves that the batch is in no
-/// log. Otherwise the batch stays in the table until any leader commits its entry. This member's state machine sees
-/// every committed entry and finds the waiter by the batch id. A waiter fails early in three cases. First, a later
-/// leader has committed its first entry, the batch was not committed before that entry, and no refusal is to be
-/// expected any more. Second, the connection to the leader was lost. Third, the batch has timed out.
+/// log. Otherwise the batch stays in the table until any leader commits its entry, its [`Attempt`] has a verdict, or it
+/// has timed out. This member's state machine sees every committed entry and finds the waiter by the batch id.
+///
+/// The commands of a batch that is handed back get a new id when they are proposed again. So a refusal that arrives late
+/// finds no batch, and cannot be taken for a refusal of the second one.
 ///
 /// The table's lock is not contended: in normal operation only the thread "raft", which runs openraft, takes it.
 pub(crate) struct Pending {
     member_id: u64,
     timeout: Duration,
-    /// How long after a batch was forwarded its refusal may still be on the way.
-    refusal_wait: Duration,
+    /// The election timeout.
+    election: Duration,
     table: Mutex<BatchTable>,
     /// Whether any batch has had an observer. Until then, appends do not look into the table.
     is_observed: AtomicBool,
@@ -58,6 +63,8 @@ pub(crate) struct Pending {
     admitted: Notify,
     /// Notified when a batch is held.
     held: Notify,
+    /// Notified when a connection with batches on it has ended.
+    disconnected: Notify,
     /// Notified when the leader or the term changes, including when the leader is lost.
     pub(crate) leader_changed: Notify,
 }
@@ -73,8 +80,8 @@ struct BatchTable {
     /// left `slots`.
     held: VecDeque<u64>,
     bytes: usize,
-    /// The latest term whose leader is known to have committed an entry.
-    settled_term: u64,
+    /// The last committed entry. No batch in the table is in the log up to there, unless it is unprovable.
+    committed: LogId,
     /// The term of a leader that seems to be leaving, and until when nothing is forwarded to it.
     leaving: Option<(u64, Instant)>,
     is_stopped: bool,
@@ -83,12 +90,8 @@ struct BatchTable {
 struct PendingBatch {
     batch: SealedBatch,
     waiter: Box<dyn Waiter>,
-    /// The term of the leader that the batch was sent to; 0 while it is held.
-    sent_term: u64,
-    /// The number of the connection that it was sent on; 0 if this member led.
-    sent_on: u64,
-    /// Until when a refusal may arrive. `None` unless it was sent on a connection that is still open.
-    refusal_due: Option<Instant>,
+    /// `None` while it is held, or pauses after a refusal.
+    attempt: Option<Attempt>,
     /// Whether it was forwarded to a leader that had already committed in its term.
     is_with_settled_leader: bool,
     /// The term of the leader that refused it last, and how often that leader has refused it before.
@@ -98,20 +101,28 @@ struct PendingBatch {
 
 impl Pending {
     /// Creates an empty table. `first` is the sequence number of the first batch. This number must be random; see
-    /// [`BatchId`]. A batch fails if it is not committed within `timeout`. For `refusal_wait`, see
-    /// [`end_earlier_terms`](Self::end_earlier_terms).
-    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration, refusal_wait: Duration) -> Self {
+    /// [`BatchId`]. A batch fails if it is not committed within `timeout`. `election` is the election timeout.
+    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration, election: Duration) -> Self {
         let table = BatchTable {
             first,
             slots: VecDeque::new(),
             held: VecDeque::new(),
             bytes: 0,
-            settled_term: 0,
+            committed: LogId::default(),
             leaving: None,
             is_stopped: false,
         };
-        let (is_observed, admitted, held, leader_changed) = Default::default();
-        Self { member_id, timeout, refusal_wait, table: Mutex::new(table), is_observed, admitted, held, leader_changed }
+        Self {
+            member_id,
+            timeout,
+            election,
+            table: Mutex::new(table),
+            is_observed: AtomicBool::new(false),
+            admitted: Notify::new(),
+            held: Notify::new(),
+            disconnected: Notify::new(),
+            leader_changed: Notify::new(),
+        }
     }
 
     /// Whether a batch of `bytes` fits into the table. An empty table takes a batch of any size.
@@ -138,22 +149,20 @@ impl Pending {
         if waiter.observer().is_some() {
             self.is_observed.store(true, Ordering::Relaxed);
         }
-        let sent_term = if table.held.is_empty() { term } else { 0 };
-        let deadline = runtime::now() + self.timeout;
+        let is_sent = term != 0 && table.held.is_empty();
+        let now = runtime::now();
         table.bytes += batch.payload_bytes();
         let pending = PendingBatch {
             batch: batch.clone(),
             waiter,
-            sent_term,
-            sent_on: 0,
-            refusal_due: None,
+            attempt: is_sent.then(|| Attempt::new(term, Route::Local, now)),
             is_with_settled_leader: false,
             refused: (0, 0),
-            deadline,
+            deadline: now + self.timeout,
         };
         table.slots.push_back(Some(pending));
         self.admitted.notify_one();
-        if sent_term != 0 {
+        if is_sent {
             return Some(batch);
         }
         drop(table);
@@ -180,22 +189,21 @@ impl Pending {
         }
     }
 
-    /// Returns the next held batch, if there is one, and records it as sent to the leader of `term`, on the connection
-    /// with the number `connection`. The caller has to send the batch. If `connection` is 0, this member leads and the
-    /// caller proposes the batch. If no client waits for a batch any more, this method fails that batch and takes the
+    /// Returns the next held batch, if there is one, and records it as sent to the leader of `term` by `route`. The
+    /// caller has to send the batch. If no client waits for a batch any more, this method fails that batch and takes the
     /// next one.
-    pub(crate) fn take_held(&self, term: u64, connection: u64) -> Option<SealedBatch> {
+    pub(crate) fn take_held(&self, term: u64, route: Route) -> Option<SealedBatch> {
+        let is_forwarded = route != Route::Local;
         loop {
             let sequence = {
                 let mut table = self.table.lock();
                 let sequence = table.held.pop_front()?;
-                let is_settled = term <= table.settled_term;
+                let is_settled = term <= table.committed.term;
                 let Some(pending) = table.get(sequence) else { continue };
                 if !pending.waiter.is_given_up() {
-                    (pending.sent_term, pending.sent_on) = (term, connection);
-                    pending.refusal_due = (connection != 0).then(|| runtime::now() + self.refusal_wait);
-                    pending.is_with_settled_leader = is_settled && connection != 0;
-                    if let Some(observer) = pending.waiter.observer().filter(|_| connection != 0) {
+                    pending.attempt = Some(Attempt::new(term, route, runtime::now()));
+                    pending.is_with_settled_leader = is_settled && is_forwarded;
+                    if let Some(observer) = pending.waiter.observer().filter(|_| is_forwarded) {
                         observer(Stage::Forwarded);
                     }
                     return Some(pending.batch.clone());
@@ -209,8 +217,9 @@ impl Pending {
     /// How much longer nothing is to be forwarded to the leader of `term`, if at all.
     ///
     /// A leader that has committed in its term and then says that it does not lead has lost its quorum, or is handing
-    /// over. In the second case its process may end at any moment, and the outcome of each batch that is on the way
-    /// to it would be unknown. So after one such refusal all batches wait for the next leader, for a limited time.
+    /// over. In the second case its process may end at any moment. If it is older than 0.7.0, the outcome of each batch
+    /// that is on the way to it would be unknown. So after one such refusal all batches wait for the next leader, for a
+    /// limited time.
     pub(crate) fn pause_for(&self, term: u64) -> Option<Duration> {
         let (_, until) = self.table.lock().leaving.filter(|(leaving, _)| *leaving == term)?;
         let now = runtime::now();
@@ -221,7 +230,7 @@ impl Pending {
     pub(crate) fn return_held(&self, sequence: u64) {
         let mut table = self.table.lock();
         if let Some(pending) = table.get(sequence) {
-            (pending.sent_term, pending.sent_on) = (0, 0);
+            pending.attempt = None;
             table.held.push_front(sequence);
         }
     }
@@ -252,49 +261,62 @@ impl Pending {
         fail_all(pending, why);
     }
 
-    /// Fails the batches that were sent to leaders before `term`, with `LeaderLost`. Called when the leader of `term`
-    /// has committed its first entry, and [`commit`](Self::commit) was called for every earlier entry. The outcome of
-    /// these batches is unknown: an earlier leader may still have such a batch queued, and may append it after winning
-    /// another election.
-    ///
-    /// A leader that hands over refuses the batches that reach it late, and its successor can be faster than those
-    /// refusals. So a batch that was forwarded less than `refusal_wait` ago, on a connection that is still open, fails
-    /// only if no refusal arrives in that time.
-    pub(crate) fn end_earlier_terms(self: &Arc<Self>, term: u64) {
-        let is_earlier = |pending: &PendingBatch| (1..term).contains(&pending.sent_term);
+    /// Records that the log is committed up to `last`. [`commit`](Self::commit) must have been called for every batch up
+    /// to that entry.
+    pub(crate) fn note_committed(&self, last: LogId) {
+        self.decide_after(|table| table.committed = last);
+    }
+
+    /// Records that a snapshot replaces the log up to `last`. It may contain any batch that has been sent, and has no
+    /// batch ids.
+    pub(crate) fn note_snapshot(&self, last: LogId) {
+        self.decide_after(|table| {
+            table.attempts().for_each(Attempt::note_skipped_entries);
+            table.committed = last;
+        });
+    }
+
+    /// Records that the connection with this `number` has ended.
+    pub(crate) fn note_closed(&self, number: u64) {
         let now = runtime::now();
-        let (lost, next_due) = {
+        self.table.lock().attempts().for_each(|attempt| attempt.note_closed(number, now));
+        self.disconnected.notify_one();
+    }
+
+    /// Waits until a batch depends on a connection that has ended. Returns the term that the batch was sent for, and the
+    /// connection that the leader of that term has to fence.
+    pub(crate) async fn wait_for_unfenced(&self) -> (u64, ConnectionId) {
+        loop {
+            // The newest term, because the leader of an older one may never answer.
+            let unfenced = self.table.lock().attempts().filter_map(|attempt| attempt.unfenced()).max();
+            if let Some(unfenced) = unfenced {
+                return unfenced;
+            }
+            self.disconnected.notified().await;
+        }
+    }
+
+    /// Records that the leader of `term` has fenced `connection` when its log ended at `last_index`.
+    pub(crate) fn note_fenced(&self, term: u64, connection: ConnectionId, last_index: u64) {
+        self.decide_after(|table| {
+            table.attempts().for_each(|attempt| attempt.note_fenced(term, connection, last_index));
+        });
+    }
+
+    /// Makes a change, and then tells the waiters of all batches that have a verdict.
+    fn decide_after(&self, change: impl FnOnce(&mut BatchTable)) {
+        let decided = {
             let mut table = self.table.lock();
-            table.settled_term = table.settled_term.max(term);
-            let lost =
-                table.remove_where(|pending| is_earlier(pending) && pending.refusal_due.is_none_or(|due| due <= now));
-            let spared = table.slots.iter().flatten().filter(|pending| is_earlier(pending));
-            (lost, spared.filter_map(|pending| pending.refusal_due).max())
+            change(&mut table);
+            let committed = table.committed;
+            table.remove_where(|pending| pending.attempt.as_ref()?.verdict(committed, self.election))
         };
-        fail_all(lost, ProposeError::LeaderLost);
-        if let Some(due) = next_due {
-            let pending = self.clone();
-            runtime::spawn(async move {
-                runtime::sleep(due - now).await;
-                pending.end_earlier_terms(term);
-            });
+        for (PendingBatch { batch, waiter, .. }, verdict) in decided {
+            match verdict {
+                Verdict::Lost => waiter.hand_back(batch.commands()),
+                Verdict::Unknown(why) => waiter.fail(why),
+            }
         }
-    }
-
-    /// Records that `connection` has ended, so that no refusal can arrive on it. Returns whether a batch that was sent
-    /// on it still waits for its commit.
-    pub(crate) fn note_closed(&self, connection: u64) -> bool {
-        let mut is_used = false;
-        for pending in self.table.lock().slots.iter_mut().flatten().filter(|pending| pending.sent_on == connection) {
-            (pending.refusal_due, is_used) = (None, true);
-        }
-        is_used
-    }
-
-    /// Fails the batches that were sent on `connection`, with `ConnectionLost`.
-    pub(crate) fn fail_sent_on(&self, connection: u64) {
-        let lost = self.table.lock().remove_where(|pending| pending.sent_on == connection);
-        fail_all(lost, ProposeError::ConnectionLost);
     }
 
     /// Fails all batches with `Stopped`, and also those that are admitted later.
@@ -302,13 +324,14 @@ impl Pending {
         let all = {
             let mut table = self.table.lock();
             table.is_stopped = true;
-            table.remove_where(|_| true)
+            table.remove_where(|_| Some(()))
         };
-        fail_all(all, ProposeError::Stopped);
+        fail_all(all.into_iter().map(|(pending, ())| pending), ProposeError::Stopped);
     }
 
-    /// Fails the batches whose deadline has passed.
+    /// Fails the batches whose deadline has passed, or whose outcome is not to be expected any more.
     pub(crate) fn expire(&self) {
+        self.decide_after(|_| {});
         let now = runtime::now();
         let expired = {
             let mut table = self.table.lock();
@@ -362,10 +385,18 @@ impl BatchTable {
         Some(removed)
     }
 
-    fn remove_where(&mut self, matches: impl Fn(&PendingBatch) -> bool) -> Vec<PendingBatch> {
-        let removed: Vec<_> =
-            self.slots.iter_mut().filter_map(|slot| slot.take_if(|pending| matches(pending))).collect();
-        self.bytes -= removed.iter().map(|pending| pending.batch.payload_bytes()).sum::<usize>();
+    fn attempts(&mut self) -> impl Iterator<Item = &mut Attempt> {
+        self.slots.iter_mut().flatten().filter_map(|pending| pending.attempt.as_mut())
+    }
+
+    /// Removes the batches for which `reason` has one, and returns them with it.
+    fn remove_where<T>(&mut self, reason: impl Fn(&PendingBatch) -> Option<T>) -> Vec<(PendingBatch, T)> {
+        let take = |slot: &mut Option<PendingBatch>| {
+            let reason = reason(slot.as_ref()?)?;
+            Some((slot.take()?, reason))
+        };
+        let removed: Vec<_> = self.slots.iter_mut().filter_map(take).collect();
+        self.bytes -= removed.iter().map(|(pending, _)| pending.batch.payload_bytes()).sum::<usize>();
         self.drop_empty_slots();
         removed
     }
@@ -384,8 +415,8 @@ impl BatchTable {
 
     /// See [`Pending::pause_for`].
     fn note_not_leading(&mut self, sequence: u64) {
-        let term = self.get(sequence).filter(|pending| pending.is_with_settled_leader).map(|pending| pending.sent_term);
-        if let Some(term) = term {
+        let pending = self.get(sequence).filter(|pending| pending.is_with_settled_leader);
+        if let Some(term) = pending.and_then(|pending| Some(pending.attempt.as_ref()?.term)) {
             self.leaving = self.leaving.max(Some((term, runtime::now() + REFUSAL_PAUSE_MAX)));
         }
     }
@@ -394,8 +425,8 @@ impl BatchTable {
     fn pause_after_refusal(&mut self, sequence: u64) -> Option<Duration> {
         let pending = self.get(sequence)?;
         let (term, refusals) = pending.refused;
-        pending.refused = (pending.sent_term, if term == pending.sent_term { refusals + 1 } else { 0 });
-        (pending.sent_term, pending.sent_on) = (0, 0);
+        let sent_term = pending.attempt.take()?.term;
+        pending.refused = (sent_term, if term == sent_term { refusals + 1 } else { 0 });
         let pause = REFUSAL_PAUSE * (1 << pending.refused.1.min(8));
         Some(pause.min(REFUSAL_PAUSE_MAX))
     }
@@ -404,10 +435,38 @@ impl BatchTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::batch::testing::Told::{Failed, HandedBack};
     use crate::batch::testing::{Failures, GIVEN_UP, TestWaiter, proposal};
 
     fn pending() -> Arc<Pending> {
-        Arc::new(Pending::new(9, u64::MAX - 1, Duration::from_secs(5), Duration::from_millis(500)))
+        Arc::new(Pending::new(9, u64::MAX - 1, Duration::from_secs(3600), Duration::from_secs(1)))
+    }
+
+    /// A connection to a leader of this version.
+    fn on(number: u64) -> Route {
+        Route::Connection { number, id: Some(ConnectionId(100 + number)) }
+    }
+
+    /// A connection to a leader before 0.7.0.
+    fn on_old(number: u64) -> Route {
+        Route::Connection { number, id: None }
+    }
+
+    fn at(term: u64, index: u64) -> LogId {
+        LogId { term, index }
+    }
+
+    /// Forwards a new batch in term 3.
+    fn forward(pending: &Pending, number: u32, route: Route, failures: &Failures) -> SealedBatch {
+        assert!(pending.admit(proposal(number, failures), 0).is_none());
+        pending.take_held(3, route).unwrap()
+    }
+
+    fn expire_until(pending: &Pending, failures: &Failures, count: usize) {
+        while failures.lock().len() < count {
+            std::thread::sleep(REFUSAL_PAUSE);
+            pending.expire();
+        }
     }
 
     #[test]
@@ -422,8 +481,8 @@ mod tests {
             assert_eq!(waiter.0 as usize, number);
             assert!(pending.commit(ids[number]).is_none(), "taken once");
         }
-        pending.end_earlier_terms(2);
-        assert_eq!(*failures.lock(), [(1, ProposeError::LeaderLost)]);
+        pending.note_committed(at(2, 9));
+        assert_eq!(*failures.lock(), [(1, HandedBack)]);
         assert_eq!(pending.table.lock().bytes, 0);
     }
 
@@ -456,10 +515,10 @@ mod tests {
         let (pending, proposal) = (pending(), proposal(0, &failures));
         runtime::build().unwrap().block_on(async {
             assert!(pending.admit(proposal, 0).is_none(), "held");
-            let sent = pending.take_held(3, 7).unwrap();
+            let sent = pending.take_held(3, on(7)).unwrap();
             pending.clone().refused(sent.id().sequence, ProposeError::TooManyRequests);
             runtime::timeout(Duration::from_secs(60), pending.wait_for_held()).await.expect("it is held again");
-            assert_eq!(pending.take_held(3, 7), Some(sent));
+            assert_eq!(pending.take_held(3, on(7)), Some(sent));
         });
         assert!(failures.lock().is_empty());
     }
@@ -472,19 +531,22 @@ mod tests {
         pending.stop();
         assert!(pending.commit(id).is_none());
         assert!(pending.admit(proposal(1, &failures), 1).is_none());
-        assert_eq!(*failures.lock(), [(0, ProposeError::Stopped), (1, ProposeError::Stopped)]);
+        assert_eq!(*failures.lock(), [(0, Failed(ProposeError::Stopped)), (1, Failed(ProposeError::Stopped))]);
     }
 
     #[test]
-    fn a_new_leader_fails_only_batches_of_earlier_leaders() {
+    fn a_new_term_hands_back_only_batches_of_earlier_terms() {
         let failures = Failures::default();
         let pending = pending();
         pending.admit(proposal(1, &failures), 3).unwrap();
         let current = pending.admit(proposal(2, &failures), 4).unwrap().id();
+        forward(&pending, 3, on(7), &failures);
         assert!(pending.admit(proposal(0, &failures), 0).is_none());
-        pending.end_earlier_terms(4);
-        assert_eq!(*failures.lock(), [(1, ProposeError::LeaderLost)]);
-        let held = pending.take_held(4, 0).unwrap().id();
+        pending.note_committed(at(3, 9));
+        assert!(failures.lock().is_empty(), "the next leader may still commit them");
+        pending.note_committed(at(4, 10));
+        assert_eq!(*failures.lock(), [(1, HandedBack), (3, HandedBack)]);
+        let held = pending.take_held(4, Route::Local).unwrap().id();
         assert!(pending.commit(current).is_some() && pending.commit(held).is_some());
         assert_eq!(pending.table.lock().bytes, 0);
     }
@@ -492,24 +554,32 @@ mod tests {
     /// Three batches are forwarded just before a hand-over. One is refused after the next leader has committed, one gets
     /// no answer, and the connection of one has ended.
     #[test]
-    fn a_refusal_may_come_after_the_next_leaders_first_entry() {
+    fn an_old_leader_may_refuse_after_the_next_ones_first_entry() {
         let failures = Failures::default();
         let pending = pending();
+        let sent = [(0, 7), (1, 7), (2, 6)].map(|(number, on)| forward(&pending, number, on_old(on), &failures));
+        pending.note_closed(6);
+        pending.note_committed(at(4, 10));
+        assert_eq!(failures.lock()[0], (2, Failed(ProposeError::LeaderLost)));
         runtime::build().unwrap().block_on(async {
-            (0..3).for_each(|n| assert!(pending.admit(proposal(n, &failures), 0).is_none()));
-            let sent = [7, 7, 6].map(|connection| pending.take_held(3, connection).unwrap());
-            assert!(pending.note_closed(6));
-            pending.end_earlier_terms(4);
             pending.clone().refused(sent[0].id().sequence, ProposeError::NoLeader);
-            assert_eq!(*failures.lock(), [(2, ProposeError::LeaderLost)]);
             pending.wait_for_held().await;
-            assert_eq!(pending.take_held(4, 8).as_ref(), Some(&sent[0]));
-            while failures.lock().len() < 2 {
-                runtime::sleep(REFUSAL_PAUSE).await;
-            }
-            assert!(pending.commit(sent[0].id()).is_some());
         });
-        assert_eq!(*failures.lock(), [(2, ProposeError::LeaderLost), (1, ProposeError::LeaderLost)]);
+        assert_eq!(pending.take_held(4, on(8)).as_ref(), Some(&sent[0]));
+        expire_until(&pending, &failures, 2);
+        assert!(pending.commit(sent[0].id()).is_some());
+        assert_eq!(failures.lock()[1..], [(1, Failed(ProposeError::LeaderLost))]);
+    }
+
+    #[test]
+    fn a_batch_that_a_snapshot_may_contain_is_not_handed_back() {
+        let failures = Failures::default();
+        let pending = pending();
+        pending.admit(proposal(0, &failures), 3).unwrap();
+        pending.note_snapshot(at(3, 50));
+        pending.admit(proposal(1, &failures), 3).unwrap();
+        pending.note_committed(at(4, 60));
+        assert_eq!(*failures.lock(), [(0, Failed(ProposeError::LeaderLost)), (1, HandedBack)]);
     }
 
     /// A new leader refuses until it has heard from its quorum, which takes only a moment.
@@ -519,12 +589,12 @@ mod tests {
         let pending = pending();
         let leaving_after = |why| {
             assert!(pending.admit(proposal(0, &failures), 0).is_none());
-            pending.clone().refused(pending.take_held(3, 7).unwrap().id().sequence, why);
+            pending.clone().refused(pending.take_held(3, on(7)).unwrap().id().sequence, why);
             pending.table.lock().leaving.map(|(term, _)| term)
         };
         runtime::build().unwrap().block_on(async {
             assert_eq!(leaving_after(ProposeError::NoLeader), None);
-            pending.end_earlier_terms(3);
+            pending.note_committed(at(3, 9));
             assert_eq!(leaving_after(ProposeError::TooManyRequests), None);
             assert_eq!(leaving_after(ProposeError::NoLeader), Some(3));
             assert_eq!(pending.pause_for(4), None, "its successor gets the batches at once");
@@ -534,16 +604,31 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_fails_only_its_own_batches() {
+    fn a_fence_hands_back_the_batches_of_its_connection() {
         let failures = Failures::default();
         let pending = pending();
-        (0..4).for_each(|n| assert!(pending.admit(proposal(n, &failures), 0).is_none()));
-        let ids = [7, 8, 7, 0].map(|connection| pending.take_held(3, connection).unwrap().id());
+        let ids = [(0, 7), (1, 8), (2, 7)].map(|(number, it)| forward(&pending, number, on(it), &failures).id());
+        pending.note_closed(7);
+        let (term, connection) = runtime::build().unwrap().block_on(pending.wait_for_unfenced());
+        assert_eq!((term, connection), (3, ConnectionId(107)));
+        pending.note_fenced(term, connection, 20);
+        pending.note_committed(at(3, 19));
+        assert!(failures.lock().is_empty(), "entry 20 may be one of them");
         pending.commit(ids[2]).unwrap();
-        assert!(pending.note_closed(7) && !pending.note_closed(9));
-        pending.fail_sent_on(7);
-        assert_eq!(*failures.lock(), [(0, ProposeError::ConnectionLost)]);
-        assert!(!pending.note_closed(7) && pending.commit(ids[1]).is_some() && pending.commit(ids[3]).is_some());
+        pending.note_committed(at(3, 20));
+        assert_eq!(*failures.lock(), [(0, HandedBack)]);
+        assert!(pending.commit(ids[1]).is_some());
+    }
+
+    #[test]
+    fn a_lost_connection_to_an_old_leader_fails_its_batches() {
+        let failures = Failures::default();
+        let pending = pending();
+        let ids = [(0, 7), (1, 8)].map(|(number, on)| forward(&pending, number, on_old(on), &failures).id());
+        pending.note_closed(7);
+        expire_until(&pending, &failures, 1);
+        assert_eq!(*failures.lock(), [(0, Failed(ProposeError::ConnectionLost))]);
+        assert!(pending.commit(ids[1]).is_some());
     }
 
     /// It may still be the leader and wait for its quorum. The next leader gets the batch at once.
@@ -553,7 +638,7 @@ mod tests {
         let pending = pending();
         assert!(pending.admit(proposal(0, &failures), 0).is_none());
         let refused_in = |term| {
-            let sequence = pending.take_held(term, 7).unwrap().id().sequence;
+            let sequence = pending.take_held(term, on(7)).unwrap().id().sequence;
             let pause = pending.table.lock().pause_after_refusal(sequence).unwrap();
             pending.hold(sequence);
             pause
@@ -580,8 +665,8 @@ mod tests {
         let failures = Failures::default();
         let pending = pending();
         [GIVEN_UP, 1].iter().for_each(|number| assert!(pending.admit(proposal(*number, &failures), 0).is_none()));
-        assert!(pending.take_held(3, 7).is_some() && pending.take_held(3, 7).is_none());
-        assert_eq!(*failures.lock(), [(GIVEN_UP, ProposeError::TimedOut)]);
+        assert!(pending.take_held(3, on(7)).is_some() && pending.take_held(3, on(7)).is_none());
+        assert_eq!(*failures.lock(), [(GIVEN_UP, Failed(ProposeError::TimedOut))]);
     }
 
     #[test]
@@ -591,7 +676,7 @@ mod tests {
             let pending = Pending::new(9, 0, timeout, timeout);
             pending.admit(proposal(0, &failures), 1).unwrap();
             pending.expire();
-            assert_eq!(std::mem::take(&mut *failures.lock()), [(0, ProposeError::TimedOut)][..expired]);
+            assert_eq!(std::mem::take(&mut *failures.lock()), [(0, Failed(ProposeError::TimedOut))][..expired]);
         }
     }
 }

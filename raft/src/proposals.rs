@@ -1,11 +1,12 @@
 //! Delivers this member's command batches to the leader's log. A command batch holds the commands for one log entry,
-//! and is called a proposal until it has an id. The module `driver` runs the two tasks of this module on the thread
+//! and is called a proposal until it has an id. The module `driver` runs the three tasks of this module on the thread
 //! "raft", which also runs openraft.
 //!
 //! [`propose`] registers each batch in [`Pending`](crate::pending::Pending), the table of uncommitted batches. If this
 //! member is the leader, `propose` passes the batch to openraft. Otherwise the batch is held, that is, it waits in
 //! `Pending` until [`send_held`] sends it to the leader. A batch that may have reached a leader's log is never sent
-//! again, because its commands could be applied twice.
+//! again, because its commands could be applied twice. If its connection ends, [`fence_lost_connections`] finds out
+//! whether it has.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +15,15 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
 
+use crate::attempt::{ConnectionId, Route};
 use crate::batch::{Proposal, ProposeError, RefusalHandler, SealedBatch};
 use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 use crate::transport::connection::Connection;
-use crate::transport::message::tag;
+use crate::transport::message::{Fence, Wire, tag};
 use crate::transport::peers::Peers;
-use crate::types::{BatchResponder, TypeConfig};
+use crate::types::{BatchResponder, RaftLogId, TypeConfig};
 
 /// Bytes of batches that wait to be written to the connection to the leader. One batch may exceed this.
 const FORWARD_BYTES_MAX: usize = 8 << 20;
@@ -56,7 +58,7 @@ pub(crate) async fn propose(
         let view = shared.leadership.view();
         let term = if view.is_leader { view.term } else { 0 };
         if let Some(batch) = shared.pending.admit(proposal, term)
-            && let Err(fatal) = append(&raft, &shared, batch, shared.pending.clone()).await
+            && let Err(fatal) = append(&raft, &shared, batch, Some(term), shared.pending.clone()).await
         {
             return fatal;
         }
@@ -66,10 +68,14 @@ pub(crate) async fn propose(
 
 /// Passes a batch to openraft, without waiting for its commit. If openraft refuses the batch, for example because this
 /// member does not lead, `origin` is notified later. An error means that openraft has ended.
+///
+/// The batch enters the log only in `term`, because its member proposes the commands again once that term is over.
+/// Members before 0.7.0 name no term, and never do that.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
     shared: &Shared,
     batch: SealedBatch,
+    term: Option<u64>,
     origin: Arc<dyn RefusalHandler>,
 ) -> Result<(), String> {
     if shared.leadership.holds_proposals() {
@@ -82,7 +88,12 @@ pub(crate) async fn append(
         Box::pin(raft.client_write_ff(stamp, Some(responder))).await.map_err(|fatal| fatal.to_string())?;
     }
     let responder = BatchResponder::new(origin, batch.id().sequence, refusal_of);
-    raft.client_write_ff(batch, Some(responder)).await.map_err(|fatal| fatal.to_string())
+    let write = raft.write(batch).responder(responder);
+    let write = match term {
+        Some(term) => write.with_leader(term),
+        None => write,
+    };
+    write.await.map_err(|fatal| fatal.to_string())
 }
 
 /// Returns an error if the batch certainly did not enter the log. A batch that was appended and then removed from this
@@ -101,8 +112,8 @@ pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc
         shared.pending.wait_for_held().await;
         let (leader, term) = shared.leadership.wait_for_leader().await;
         if leader == shared.member_id {
-            while let Some(batch) = shared.pending.take_held(term, 0) {
-                if let Err(fatal) = append(&raft, &shared, batch, shared.pending.clone()).await {
+            while let Some(batch) = shared.pending.take_held(term, Route::Local) {
+                if let Err(fatal) = append(&raft, &shared, batch, Some(term), shared.pending.clone()).await {
                     return fatal;
                 }
             }
@@ -112,27 +123,59 @@ pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc
             shared.leadership.wait_for_change(pause).await;
             continue;
         }
-        match peers.connect_to_leader(leader, term).await {
-            Some(Ok(connection)) => forward(&shared, &connection, leader, term).await,
-            Some(Err(_)) => shared.leadership.wait_for_change(CONNECT_PAUSE).await,
-            None => {}
+        let forwarding = async {
+            match peers.peer(leader).forward.connection().await {
+                Ok(connection) => forward(&shared, &connection, term).await,
+                Err(_) => runtime::sleep(CONNECT_PAUSE).await,
+            }
+        };
+        shared.leadership.while_leading(leader, term, forwarding).await;
+    }
+}
+
+/// Sends the held batches to the leader of `term`, as long as the connection lasts.
+async fn forward(shared: &Shared, connection: &Connection, term: u64) {
+    let route = Route::Connection { number: connection.number, id: connection.id };
+    loop {
+        connection.outbox.wait_for_space(FORWARD_BYTES_MAX).await;
+        if !connection.is_open() || shared.pending.pause_for(term).is_some() {
+            return;
+        }
+        let Some(batch) = shared.pending.take_held(term, route) else { return };
+        let is_sent = match connection.id {
+            Some(_) => connection.outbox.push(tag::PROPOSE_IN_TERM, &[term.encode(), batch.payload()]),
+            None => connection.outbox.push(tag::PROPOSE, &[batch.payload()]),
+        };
+        if !is_sent {
+            // The connection has just ended.
+            return shared.pending.return_held(batch.id().sequence);
         }
     }
 }
 
-/// Sends held batches while `leader` leads and the connection lasts.
-async fn forward(shared: &Shared, connection: &Connection, leader: u64, term: u64) {
+/// Has the leader fence each connection that has ended with batches on it. Without that, the batches would wait for
+/// the end of a term that may last for weeks. Never returns.
+pub(crate) async fn fence_lost_connections(shared: Arc<Shared>, peers: Arc<Peers>) -> String {
     loop {
-        connection.outbox.wait_for_space(FORWARD_BYTES_MAX).await;
+        let (term, lost) = shared.pending.wait_for_unfenced().await;
         let view = shared.leadership.view();
-        let is_leading = view.leader == Some(leader) && view.term == term && shared.pending.pause_for(term).is_none();
-        if !connection.is_open() || !is_leading {
-            return;
-        }
-        let Some(batch) = shared.pending.take_held(term, connection.number) else { return };
-        if !connection.outbox.push(tag::PROPOSE, &[batch.payload()]) {
-            // The connection has just ended, so the batch was not sent.
-            return shared.pending.return_held(batch.id().sequence);
+        // In a later term, its first entry settles the batches.
+        let fenced = match view.leader.filter(|_| view.term == term) {
+            Some(leader) => {
+                shared.leadership.while_leading(leader, term, ask_for_fence(&peers, leader, term, lost)).await
+            }
+            None => None,
+        };
+        match fenced.flatten() {
+            Some(last_index) => shared.pending.note_fenced(term, lost, last_index),
+            None => shared.leadership.wait_for_change(CONNECT_PAUSE).await,
         }
     }
+}
+
+/// Returns the index at which the log of `leader` ended when it had fenced the connection `lost`.
+async fn ask_for_fence(peers: &Peers, leader: u64, term: u64, lost: ConnectionId) -> Option<u64> {
+    let connection = peers.peer(leader).forward.connection().await.ok().filter(|connection| connection.id.is_some())?;
+    let answer = connection.request(tag::FENCE, Fence { term, connection: lost }.encode()).await.ok()?;
+    Some(Option::<RaftLogId>::decode(answer).ok()??.index)
 }

@@ -15,6 +15,7 @@ use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, StorageError};
 
 use crate::config;
+use crate::durability::Durability;
 use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
 use crate::host::Host;
@@ -28,12 +29,15 @@ use crate::stamps::Stamps;
 use crate::transport::interface::Calls;
 use crate::transport::snapshot::Snapshots;
 
-/// Bytes of entries that may wait for the log's thread; then new batches have to wait. The log stops the member if it
+/// Bytes of entries that may wait for the log's thread; then new batches and appends have to wait. The log stops the member if it
 /// has to refuse an append, so `QUEUE_BYTES_MAX + PENDING_BYTES_MAX` must stay below `WalOptions::queue_bytes_max`:
 /// everything that was admitted just below this limit still fits.
 ///
 /// As many may wait for apply. That keeps a member that catches up from loading the whole log into memory.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
+
+/// The memory that an append needs beside its entries, while it waits for the log's thread.
+const QUEUED_APPEND_BYTES: u64 = 256;
 
 /// The applied index, shared between Raft and the server's apply thread, which executes committed entries. The server
 /// creates this value, and gives one clone to [`RaftOptions`](crate::RaftOptions) and one to that thread.
@@ -80,6 +84,8 @@ pub struct Shared {
 
     /// This member's uncommitted batches. A batch holds the commands for one log entry.
     pub(crate) pending: Arc<Pending>,
+    /// Which of the writes to the log are durable.
+    pub(crate) durability: Durability,
     /// Lets linearizable reads skip the quorum check while this member is alone in its cluster.
     pub(crate) read_gate: ReadGate,
     /// The current term, leader and membership.
@@ -119,7 +125,7 @@ pub struct Shared {
 impl Shared {
     /// Creates the initial state, without `log`, `snapshots` and `calls`. `election` is the election timeout.
     pub fn new(member_id: u64, election: Duration, applied: AppliedProgress) -> Self {
-        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election), election / 2);
+        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election), election);
         Self {
             member_id,
             election,
@@ -130,6 +136,7 @@ impl Shared {
             snapshots: None,
             calls: None,
             pending: Arc::new(pending),
+            durability: Durability::default(),
             read_gate: ReadGate::default(),
             leadership: Leadership::new(election),
             campaign: Campaign::default(),
@@ -171,9 +178,15 @@ impl Shared {
         self.log.as_ref().and_then(Wal::last)
     }
 
-    /// Whether so many bytes are queued for the log that new batches have to wait.
+    /// Whether so many bytes are queued for the log that new batches and appends have to wait.
     pub(crate) fn is_log_behind(&self) -> bool {
-        self.log.as_ref().is_some_and(|log| log.stats().queue_bytes > self.queue_bytes)
+        let (operations, bytes) = self.log.as_ref().map(Wal::queued).unwrap_or_default();
+        bytes + operations * QUEUED_APPEND_BYTES > self.queue_bytes
+    }
+
+    /// Whether the entry at `index` is durable in the log.
+    pub(crate) fn is_durable(&self, index: u64) -> bool {
+        self.log.as_ref().is_some_and(|log| index < log.durable_end())
     }
 
     /// The entry up to which the log may be purged, because no member needs it. `None` if nothing may be purged.

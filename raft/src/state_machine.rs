@@ -149,8 +149,6 @@ impl StateMachine {
         let id = log_id(&entry.log_id);
         let body = match entry.payload {
             EntryPayload::Blank => {
-                // Every surviving entry of earlier leaders stands before a leader's first entry.
-                self.shared.pending.end_earlier_terms(id.term);
                 chunk.blank = Some(id);
                 EntryBody::Blank
             }
@@ -169,6 +167,7 @@ impl StateMachine {
 
     async fn submit(&mut self, mut chunk: Chunk) -> io::Result<()> {
         let Some(last) = chunk.entries.last().map(|entry| entry.id) else { return Ok(()) };
+        self.shared.pending.note_committed(last);
         self.pause_while_apply_is_far_behind().await;
         // After such a pause very many commits may wait, each with a call of its own.
         self.submitted.in_a_row += 1;
@@ -289,6 +288,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             )));
         }
         self.shared.note_committed(last);
+        self.shared.pending.note_snapshot(last);
         let (done, installed) = oneshot::channel();
         self.shared.is_installing.store(true, Ordering::Relaxed);
         // The receiver is dropped only when the member stops.
@@ -297,8 +297,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let installed = installed.await.unwrap_or(Err(StorageError::Stopped));
         self.shared.is_installing.store(false, Ordering::Relaxed);
         installed.map_err(|error| self.shared.io_error(error))?;
-        // The entries of pending batches may be in the snapshot, which has no waiters.
-        self.shared.pending.end_earlier_terms(last.term);
         self.described = Some(meta.clone());
         Ok(())
     }
@@ -345,12 +343,12 @@ impl Apply for NoState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::testing::{Failures, proposal};
+    use crate::batch::testing::{Failures, Told, proposal};
     use crate::shared::AppliedProgress;
 
-    /// Clients would retry it, although it may have been proposed.
-    #[test]
-    fn a_batch_that_did_not_survive_its_leader_fails_as_unknown() {
+    /// The batch before the new term's first entry is in the same chunk, and must not be taken for lost.
+    #[tokio::test]
+    async fn only_a_batch_that_did_not_survive_its_leader_is_lost() {
         let shared = Arc::new(Shared::new(1, Duration::from_secs(1), AppliedProgress::default()));
         let failures = Failures::default();
         let admit = |(number, term)| shared.pending.admit(proposal(number, &failures), term).expect("not held");
@@ -364,8 +362,9 @@ mod tests {
             let log_id = raft_log_id(LogId { term, index });
             machine.add(&mut chunk, RaftEntry { log_id, payload }, None);
         }
-        assert_eq!(*failures.lock(), [(1, ProposeError::LeaderLost)]);
         let has_waiter = |entry: &Committed| matches!(entry.body, EntryBody::Commands { waiter: Some(_), .. });
         assert!(chunk.entries.iter().map(has_waiter).eq([true, false, true]));
+        machine.submit(chunk).await.unwrap();
+        assert_eq!(*failures.lock(), [(1, Told::HandedBack)]);
     }
 }

@@ -16,6 +16,7 @@ use openraft::{Instant as _, ServerState};
 use daymark_storage::LogId;
 
 use crate::config;
+use crate::disk_block::DiskBlock;
 use crate::election::disk_watch::DiskWatch;
 use crate::leadership::{CHECKS_PER_ELECTION, ClusterView};
 use crate::membership::{is_alone, is_sole_voter, replica_ids, stored_id};
@@ -59,10 +60,12 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
     let leadership = &shared.leadership;
     let mut server = raft.server_metrics();
     let mut disk = DiskWatch::default();
+    let mut block = DiskBlock::default();
     loop {
         let before = leadership.view();
         let seen = server.borrow_and_update().clone();
-        let view = view(&raft.metrics().borrow_watched(), &before, shared);
+        let mut view = view(&raft.metrics().borrow_watched(), &before, shared);
+        view.is_blocked_by_disk = block.check(shared, view.is_elected);
         update_readiness(shared, &view, leadership.last_blank());
         if before.is_leader {
             shared.lag.note_leading();
@@ -186,6 +189,8 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
         is_leader,
         is_elected,
         term: metrics.current_term,
+        term_since: if metrics.current_term == before.term { before.term_since } else { Some(runtime::now()) },
+        is_blocked_by_disk: before.is_blocked_by_disk,
         is_sole_voter,
         is_alone: is_alone(membership, metrics.id),
         membership_id: stored_id(&metrics.membership_config),

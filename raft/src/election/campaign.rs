@@ -15,7 +15,7 @@
 //! Upstream: not reported. This file can be removed when `Engine::handle_pre_vote_req` refuses pre-votes while the
 //! member is a candidate that may still win.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -34,8 +34,8 @@ pub(crate) struct Campaign {
     own: Mutex<Election>,
     /// Until this time, the last election in which this member has voted may still be undecided.
     undecided_until: Mutex<Option<Instant>>,
-    /// Whether openraft is waiting for a vote to become durable.
-    is_saving_vote: AtomicBool,
+    /// The number of votes that are not durable yet.
+    unsaved_votes: AtomicUsize,
     /// The longest time that a vote has lately taken, this member's own or an answer, and when that vote ended.
     slowest_vote: Mutex<Option<(Duration, Instant)>>,
     /// Until this time, this member leaves elections to the target of its leadership transfer.
@@ -121,14 +121,19 @@ impl Campaign {
         self.abstains_until.lock().is_some_and(|until| runtime::now() < until)
     }
 
-    /// Called by the log store before and after it makes a vote durable.
-    pub(crate) fn set_saving_vote(&self, is_saving: bool) {
-        self.is_saving_vote.store(is_saving, Ordering::Relaxed);
+    /// Called by the log store before it queues a vote.
+    pub(crate) fn begin_saving_vote(&self) {
+        self.unsaved_votes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Called by the log store when that vote is durable.
+    pub(crate) fn end_saving_vote(&self) {
+        self.unsaved_votes.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Whether a vote is being written to the disk right now.
     pub(crate) fn is_saving_vote(&self) -> bool {
-        self.is_saving_vote.load(Ordering::Relaxed)
+        self.unsaved_votes.load(Ordering::Relaxed) > 0
     }
 
     /// Records that this member has saved a vote. `took` is the time that saving took, and `election` is the election
@@ -142,7 +147,9 @@ impl Campaign {
     /// Whether the last election in which this member has voted may still produce a leader. While this is true,
     /// openraft's pre-vote requests are not sent, and those of others are refused.
     pub(crate) fn is_undecided(&self) -> bool {
-        self.undecided_until.lock().is_some_and(|until| runtime::now() < until) || self.are_votes_due(&self.own.lock())
+        self.is_saving_vote()
+            || self.undecided_until.lock().is_some_and(|until| runtime::now() < until)
+            || self.are_votes_due(&self.own.lock())
     }
 }
 

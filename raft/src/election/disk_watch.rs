@@ -58,13 +58,14 @@ impl DiskWatch {
         let Some(to) = leader_transfer::most_advanced(raft, shared, |_| true).filter(has_it) else { return };
         // The other member may have had the entry since just after the last check.
         let taken = *awaited.taken.get_or_insert(waited.saturating_sub(shared.election / CHECKS_PER_ELECTION));
-        if waited < shared.election / 2 + SLOWER_MAX * taken || shared.leadership.is_transferring() {
+        let is_leaving = shared.leadership.is_transferring() || shared.leadership.holds_proposals();
+        if waited < shared.election / 2 + SLOWER_MAX * taken || is_leaving {
             return;
         }
         if can_others_elect(raft, shared, awaited, waited) {
             let waited_ms = waited.as_millis() as u64;
             tracing::warn!(waited_ms, to = shared.label(to), "the disk of the log hangs: handing leadership over");
-            let transfer = leader_transfer::hand_over(raft.clone(), shared.clone(), to);
+            let transfer = leader_transfer::hand_over_soon(raft.clone(), shared.clone(), to);
             // After a failure the next check decides again.
             runtime::spawn(async move { _ = transfer.await });
         }

@@ -147,9 +147,24 @@ async fn would_win(peers: &Peers, voters: &[u64], old: RaftVote) -> bool {
     quorum_read::ask_quorum(peers, voters.len(), others, tag::PRE_VOTE, request, is_granted).await == Ok(true)
 }
 
-/// Answers another member's request for a vote or a pre-vote. If this member doubts its leader, the leader lease is
-/// ignored; openraft alone would refuse both requests until the lease has ended.
+/// Answers another member's request for a vote or a pre-vote. A vote is answered once it is durable.
 pub(crate) async fn vote(
+    peers: &Peers,
+    raft: &DaymarkRaft,
+    request: VoteRequest<TypeConfig>,
+    is_pre_vote: bool,
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    let shared = &peers.context.shared;
+    let answer = decide_vote(peers, raft, request, is_pre_vote).await?;
+    if !is_pre_vote && (answer.vote_granted || shared.campaign.is_saving_vote()) {
+        shared.durability.wait_for_queued().await;
+    }
+    Ok(answer)
+}
+
+/// If this member doubts its leader, the leader lease is ignored; openraft alone would refuse votes and pre-votes until
+/// the lease has ended.
+async fn decide_vote(
     peers: &Peers,
     raft: &DaymarkRaft,
     request: VoteRequest<TypeConfig>,
@@ -191,9 +206,8 @@ pub(crate) async fn vote(
 /// - This member has just told a voter with the whole log to take over, which may still be saving its own vote.
 /// - The last election may still be won, by this member or by the one that it has just voted for, and the other
 ///   member's log is not ahead of its own.
-/// - The disk is saving a vote, which may take seconds. openraft would answer the pre-vote after the sync but before it
-///   sends the vote. The candidate that waits for the vote would begin the next election, and the vote would come too
-///   late, again and again.
+/// - The disk is saving a vote, which may take seconds. The candidate that waits for the vote would begin the next
+///   election, and the vote would come too late, again and again.
 /// - The candidate has just lost its office because nobody could connect to it, and this member still cannot. With the
 ///   longest log and the earliest timeout, it would win every election that is meant to replace it.
 fn refuse_pre_vote(
@@ -213,13 +227,22 @@ fn refuse_pre_vote(
 }
 
 /// Whether the process of a member has ended: connections are refused, or end before the handshake.
+///
+/// The system closes the sockets of a process one by one. So an attempt may still find the listener, and then fail in
+/// another way: with a reset before it is established, or in the TLS handshake. Such an attempt is repeated.
 async fn has_ended(context: &Context, member: u64) -> bool {
     let is_end =
         |kind| matches!(kind, ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
-    match context.open(member, Kind::Control).await {
-        Err(OpenError::Dial(error)) => error.kind() == ErrorKind::ConnectionRefused,
-        Err(OpenError::Ended | OpenError::Frame(FrameError::Cut)) => true,
-        Err(OpenError::Frame(FrameError::Io(error))) => is_end(error.kind()),
-        _ => false,
+    let (begun, slot) = (runtime::now(), context.shared.election / SLOTS);
+    loop {
+        match context.open(member, Kind::Control).await {
+            Ok(_) => return false,
+            Err(OpenError::Dial(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
+            Err(OpenError::Ended | OpenError::Frame(FrameError::Cut)) => return true,
+            Err(OpenError::Frame(FrameError::Io(error))) if is_end(error.kind()) => return true,
+            Err(_) if begun.elapsed() >= ANSWER_SLOTS * slot => return false,
+            // Short at first, and then longer, in case the error lasts.
+            Err(_) => runtime::sleep(begun.elapsed().max(slot / 8)).await,
+        }
     }
 }

@@ -16,14 +16,16 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use tokio::sync::oneshot;
 
 use super::context::Context;
+use super::fences::Fenceable;
 use super::frame::{FRAME_BYTES_MAX, FrameError, FrameReader};
-use super::hello::{Answer, HELLO_BYTES_MAX, Halves, Hello, Kind, PROTOCOL, Refusal};
+use super::hello::{Accepted, Answer, HELLO_BYTES_MAX, Halves, Hello, Kind, PROTOCOL, Refusal};
 use super::inbound;
 use super::interface::PeerStream;
 use super::peers::Peers;
 use super::reverse::SPARES;
 use super::snapshot::{self, Receiver};
 use super::stats::Transfer;
+use crate::attempt::ConnectionId;
 use crate::election::failover;
 use crate::runtime;
 use crate::state_machine::DaymarkRaft;
@@ -77,7 +79,7 @@ pub(crate) async fn supply_reverse(peers: Arc<Peers>) -> String {
 async fn keep_spare_open(peers: &Arc<Peers>, member: u64) {
     let context = &peers.context;
     loop {
-        if let Ok((mut reader, writer)) = context.try_open(member, Kind::Reverse).await
+        if let Ok(Accepted { mut reader, writer, .. }) = context.try_open(member, Kind::Reverse).await
             && (!reader.buffered().is_empty() || matches!(reader.fill().await, Ok(true)))
         {
             reader.set_payload_bytes_max(HELLO_BYTES_MAX);
@@ -91,8 +93,8 @@ async fn keep_spare_open(peers: &Arc<Peers>, member: u64) {
 /// Does the handshake, and serves the connection until it ends. Errors are logged.
 async fn accept(peers: &Arc<Peers>, (mut reader, write): Halves) {
     let (raft, permit) = (peers.raft(), peers.incoming.try_acquire());
-    let handshake = handshake(&peers.context, &mut reader, write, permit.is_err() || raft.is_none());
-    let (sender, kind, writer) = match runtime::timeout(HELLO_TIMEOUT, handshake).await {
+    let handshake = handshake(peers, &mut reader, write, permit.is_err() || raft.is_none());
+    let Greeted { sender, kind, writer, fenceable } = match runtime::timeout(HELLO_TIMEOUT, handshake).await {
         Some(Ok(Some(accepted))) => accepted,
         Some(Ok(None)) => return,
         // An etcd that is not taken over yet sends dozens of HTTP requests a second.
@@ -113,7 +115,7 @@ async fn accept(peers: &Arc<Peers>, (mut reader, write): Halves) {
             let serving = inbound::serve(peers, raft, sender, kind, reader, writer);
             peers.context.reverse.connected_during(sender, serving).await
         }
-        _ => inbound::serve(peers, raft, sender, kind, reader, writer).await,
+        _ => fenceable.serve(inbound::serve(peers, raft, sender, kind, reader, writer)).await.unwrap_or(Ok(())),
     };
     // The connection has ended. If it came from the leader, the leader's process may have ended, too.
     failover::suspect(peers, sender);
@@ -126,28 +128,40 @@ async fn accept(peers: &Arc<Peers>, (mut reader, write): Halves) {
     }
 }
 
-/// Reads the hello and answers it. Returns the id of the other member, the purpose of the connection and the writer, or
-/// `None` if the connection was refused, which is logged here.
-async fn handshake(
-    context: &Context,
+/// A connection whose hello this member has accepted.
+struct Greeted<'a> {
+    sender: u64,
+    kind: Kind,
+    writer: WriteHalf<PeerStream>,
+    fenceable: Fenceable<'a>,
+}
+
+/// Reads the hello and answers it. Returns `None` if the connection was refused, which is logged here.
+async fn handshake<'a>(
+    peers: &'a Peers,
     reader: &mut FrameReader,
     mut writer: WriteHalf<PeerStream>,
     is_busy: bool,
-) -> Result<Option<(u64, Kind, WriteHalf<PeerStream>)>, FrameError> {
+) -> Result<Option<Greeted<'a>>, FrameError> {
+    let context = &peers.context;
     let frame = reader.next().await?.ok_or(FrameError::Cut)?;
     let hello = Hello::decode(&frame)?;
     let checked = if is_busy { Err(Refusal::Busy) } else { check(context, &hello) };
+    // Random, so that an id from before a restart names no connection.
+    let connection_id = ConnectionId(runtime::random_u64());
+    let fenceable = peers.fences.register(hello.sender, connection_id);
     let answer = Answer {
         refusal: checked.err(),
         protocol: PROTOCOL,
         cluster_id: context.identity.cluster_id,
         member_id: context.identity.member_id,
         version: context.options.version.clone(),
+        connection_id: Some(connection_id),
     };
     writer.write_all(&answer.encode()).await?;
     writer.flush().await?;
     match checked {
-        Ok(kind) => Ok(Some((hello.sender, kind, writer))),
+        Ok(kind) => Ok(Some(Greeted { sender: hello.sender, kind, writer, fenceable })),
         Err(refusal) => {
             if context.is_new_refusal(hello.sender, refusal) {
                 let is_replaced = refusal == Refusal::OtherTarget && context.is_for_successor(&hello);
@@ -218,6 +232,8 @@ async fn receive_snapshot(
     };
     let install = |vote, snapshot| async move {
         let installed = raft.install_full_snapshot(vote, snapshot).await;
+        // A member that has all of the snapshot in its log installs nothing, and its answer stands for those entries.
+        shared.durability.wait_for_queued().await;
         installed.map(|response| response.vote).map_err(|fatal| fatal.to_string())
     };
     // The sender may be unknown, because a member that joins does not know the others yet.

@@ -1,8 +1,9 @@
 //! The leader's side of a stream of appends (AppendEntries requests) to one member. The module `network` makes an
-//! [`AppendStream`] whenever openraft begins to replicate, and `inbound` is the other end.
+//! [`AppendStream`] whenever openraft begins to replicate, and `append_receiver` is the other end.
 //!
-//! Three limits hold appends back. The `window` follows the link, and counts bytes until they have arrived. The bytes
-//! and the number of unanswered appends follow the member's disk, and bound its memory.
+//! The `window` holds appends back. It follows the link, and counts bytes until they have arrived. Answers wait for the
+//! member's disk, and hold nothing back: a member whose disk hangs needs the entries to serve its clients, and stops
+//! reading when its memory for them is used up. Members before 0.7.0 do not, so the leader bounds their unanswered appends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,29 +19,28 @@ use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::mpsc;
 
+use super::commit_feed;
 use super::connection::{Appended, Connection};
 use super::frame::FrameError;
 use super::message::{self, tag};
-use super::peers::Peer;
+use super::peers::{Peer, Peers};
 use crate::runtime;
-use crate::shared::Shared;
-use crate::types::{RaftEntry, RaftLogId, TypeConfig, log_id};
+use crate::types::{RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id};
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 pub(super) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(super) type RpcError = RPCError<TypeConfig>;
 
-/// The number of unanswered appends to a member nearby. On the follower, openraft's buffer holds the same number.
+/// The number of unanswered appends to a member before 0.7.0 that is nearby. Its openraft takes no more than that.
 const APPENDS_NEARBY: u64 = 64;
 /// A distant member may have one more for each such part of its round trip: a batch and a commit notice every
 /// millisecond.
 const APPEND_INTERVAL: Duration = Duration::from_micros(500);
-/// The most unanswered appends to any member.
-pub(super) const APPENDS_MAX: u64 = 1024;
+/// The most unanswered appends to any such member.
+const APPENDS_MAX: u64 = 1024;
 
-/// An append that has arrived and is not answered closes its connection after one to two times this number of election
-/// timeouts. So does one that makes no progress on its way.
-const TIMEOUT_ELECTIONS: u32 = 5;
+/// A member that has not answered openraft's last append within its round trip and this time gets the `commit_feed`.
+const FEED_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) fn lost(why: impl std::error::Error + 'static) -> RpcError {
     RPCError::Network(NetworkError::new(&why))
@@ -52,14 +52,13 @@ pub(super) fn lost(why: impl std::error::Error + 'static) -> RpcError {
 /// none is awaited. It gets one only if it fails, or from a member of version 0.2.0.
 pub(super) struct AppendStream<S> {
     peer: Arc<Peer>,
-    shared: Arc<Shared>,
-    /// The term in which this member leads.
-    term: u64,
+    peers: Arc<Peers>,
+    /// The vote by which this member leads, once an append was sent.
+    vote: Option<RaftVote>,
     connection: Arc<Connection>,
     session: u64,
     answers: mpsc::UnboundedReceiver<Appended>,
-    /// None once openraft has ended the stream.
-    input: Option<S>,
+    input: Input<S>,
     /// What is left of a request that was too large for the window.
     rest: Option<Append>,
     unanswered: VecDeque<Unanswered>,
@@ -80,9 +79,27 @@ pub(super) struct AppendStream<S> {
     /// No append is taken from openraft until this has ended, so that entries for a replica gather. It is boxed because
     /// the stream's future is copied for each answer.
     pause: Option<BoxFuture<'static, ()>>,
-    next_check: BoxFuture<'static, ()>,
-    /// At the last check: the number of the oldest unanswered append, and the offset up to which it had arrived.
-    checked: Option<(u64, u64)>,
+}
+
+/// Where the appends come from.
+enum Input<S> {
+    Openraft(S),
+    /// openraft has ended its stream after `asked` appends, and waits for their answers. `feed` has further appends.
+    Ended {
+        asked: u64,
+        feed: Option<BoxStream<'static, Append>>,
+    },
+}
+
+impl<S: Stream<Item = Append> + Unpin> Input<S> {
+    /// The next append, or `None` if its source has just ended.
+    async fn next(&mut self) -> Option<Append> {
+        match self {
+            Self::Openraft(input) => input.next().await,
+            Self::Ended { feed: Some(feed), .. } => feed.next().await,
+            Self::Ended { feed: None, .. } => std::future::pending().await,
+        }
+    }
 }
 
 /// An append whose answer is awaited.
@@ -94,20 +111,19 @@ struct Unanswered {
 }
 
 impl<S> AppendStream<S> {
-    pub(super) fn new(peer: Arc<Peer>, shared: Arc<Shared>, connection: Arc<Connection>, input: S) -> Self {
+    pub(super) fn new(peer: Arc<Peer>, peers: Arc<Peers>, connection: Arc<Connection>, input: S) -> Self {
         let (session, answers) = connection.begin_appends();
         let (began, window_bytes) = (connection.outbox.pushed_bytes(), peer.window.lock().bytes());
         let unanswered_bytes_max = peer.window.lock().bytes_max;
         Self {
-            next_check: Box::pin(runtime::sleep(TIMEOUT_ELECTIONS * shared.election)),
             appends_max: appends_max(peer.stats.round_trip()),
             peer,
-            shared,
-            term: 0,
+            peers,
+            vote: None,
             connection,
             session,
             answers,
-            input: Some(input),
+            input: Input::Openraft(input),
             rest: None,
             unanswered: VecDeque::new(),
             unanswered_bytes: 0,
@@ -120,7 +136,6 @@ impl<S> AppendStream<S> {
             next_answer: 0,
             last_sent: None,
             pause: None,
-            checked: None,
         }
     }
 }
@@ -135,7 +150,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         }))
     }
 
-    /// Sends appends until an answer arrives, and returns it. None when everything is sent and answered.
+    /// Sends appends until an answer arrives, and returns it. None when all of openraft's are sent and answered.
     async fn next(&mut self) -> Option<Result<AppendResult, RpcError>> {
         loop {
             let may_send = self.may_send();
@@ -143,7 +158,9 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
                 self.send(rest);
                 continue;
             }
-            if self.input.is_none() && self.unanswered.is_empty() {
+            if let Input::Ended { asked, .. } = self.input
+                && self.unanswered.front().is_none_or(|oldest| oldest.number >= asked)
+            {
                 return None;
             }
             let is_paused = self.pause.is_some();
@@ -151,29 +168,42 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
                 biased;
                 said = self.answers.recv() => match said {
                     Some(Appended::Answer(number, result)) => return Some(self.answered(number, result)),
-                    Some(Appended::Received(offset)) => self.note_received(offset),
+                    Some(Appended::Received(offset)) => {
+                        self.note_received(offset);
+                        self.ask_for_receipt();
+                    }
                     None => return Some(Err(lost(self.connection.lost()))),
                 },
-                request = next_of(&mut self.input), if may_send && !is_paused && self.input.is_some() => match request {
+                request = self.input.next(), if may_send && !is_paused => match request {
                     Some(request) => self.send(request),
-                    None => self.input = None,
+                    None => self.end_input(),
                 },
                 _ = OptionFuture::from(self.pause.as_mut()), if is_paused => self.pause = None,
-                () = &mut self.next_check => {
-                    if let Err(error) = self.check() {
-                        return Some(Err(error));
-                    }
-                }
             }
         }
     }
 
+    fn end_input(&mut self) {
+        if let Input::Ended { feed, .. } = &mut self.input {
+            *feed = None;
+            return;
+        }
+        let delay = self.peer.stats.round_trip().unwrap_or_default() + FEED_DELAY;
+        let feed = self.vote.zip(self.last_sent).filter(|_| !self.is_to_old_member());
+        let feed = feed.map(|(vote, last)| commit_feed::committed_after(self.peers.clone(), vote, last, delay).boxed());
+        self.input = Input::Ended { asked: self.sent, feed };
+    }
+
+    fn is_to_old_member(&self) -> bool {
+        self.connection.id.is_none()
+    }
+
     fn may_send(&self) -> bool {
-        // On the follower, commit notices wait behind an unanswered append, so they count.
         self.unanswered.front().is_none_or(|oldest| {
-            self.sent - oldest.number < self.appends_max
-                && self.unanswered_bytes < self.unanswered_bytes_max
-                && self.bytes_under_way() < self.window_bytes
+            // On an old member, commit notices wait behind an unanswered append, so they count.
+            let is_full =
+                self.sent - oldest.number >= self.appends_max || self.unanswered_bytes >= self.unanswered_bytes_max;
+            self.bytes_under_way() < self.window_bytes && !(is_full && self.is_to_old_member())
         })
     }
 
@@ -181,22 +211,15 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         self.pushed.saturating_sub(self.received.max(self.began))
     }
 
-    /// Closes the connection if the oldest append has made no progress since the last check. A member whose disk hangs
-    /// still answers pings, and openraft cannot release the log behind an unanswered append.
-    fn check(&mut self) -> Result<(), RpcError> {
-        let timeout = TIMEOUT_ELECTIONS * self.shared.election;
-        let progress = self.unanswered.front().map(|oldest| (oldest.number, self.received.min(oldest.end)));
-        if progress.is_some() && progress == self.checked {
-            self.connection.close(&format!("an append was not answered for {timeout:?}"));
-            return Err(lost(self.connection.lost()));
+    /// Asks how much has arrived before the window is full. The answers tell that too, but they wait for the disk.
+    fn ask_for_receipt(&self) {
+        if !self.unanswered.is_empty() && self.bytes_under_way() >= self.window_bytes / 2 {
+            self.connection.ping();
         }
-        self.checked = progress;
-        self.next_check = Box::pin(runtime::sleep(timeout));
-        Ok(())
     }
 
     fn send(&mut self, mut request: Append) {
-        self.term = request.vote.leader_id.term;
+        self.vote = Some(request.vote);
         // With half of the window, one append is answered while the next one travels.
         self.rest = split_off(&mut request, self.window_bytes / 2);
         let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -210,8 +233,9 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             self.unanswered_bytes += bytes;
         }
         self.sent += 1;
+        self.ask_for_receipt();
         if self.peer.pacing.is_replica()
-            && end.as_ref().map(log_id) >= self.shared.last_log_id()
+            && end.as_ref().map(log_id) >= self.peers.context.shared.last_log_id()
             && let Some(until) = self.peer.pacing.note_append(runtime::now())
         {
             let peer = self.peer.clone();
@@ -240,9 +264,10 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             self.unanswered_bytes -= answered.bytes;
             self.note_received(answered.end);
         }
+        let term = self.vote.map_or(0, |vote| vote.leader_id.term);
         match &result {
-            Ok(matching) => self.peer.note_acknowledged(self.term, matching.as_ref().map_or(0, |id| id.index() + 1)),
-            Err(AppendError::Conflict { log_id, .. }) => self.peer.note_missing(self.term, log_id.index()),
+            Ok(matching) => self.peer.note_acknowledged(term, matching.as_ref().map_or(0, |id| id.index() + 1)),
+            Err(AppendError::Conflict { log_id, .. }) => self.peer.note_missing(term, log_id.index()),
             Err(AppendError::HigherVote(_)) => {}
         }
         Ok(result)
@@ -267,11 +292,4 @@ fn split_off(request: &mut Append, bytes_max: u64) -> Option<Append> {
     let entries = Some(request.entries.split_off(kept)).filter(|entries| !entries.is_empty())?;
     let prev_log_id = request.entries.last().map(|entry| entry.log_id);
     Some(Append { vote: request.vote, prev_log_id, entries, leader_commit: request.leader_commit })
-}
-
-async fn next_of<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
-    match input {
-        Some(input) => input.next().await,
-        None => None,
-    }
 }

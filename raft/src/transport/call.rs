@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
 use super::frame::{self, FrameReader};
-use super::hello::{self, Answer, HELLO_BYTES_MAX, Hello, Kind, PROTOCOL};
+use super::hello::{self, Accepted, Answer, HELLO_BYTES_MAX, Hello, Kind, PROTOCOL};
 use super::interface::{CallError, CallReply, PeerStream};
 use super::message::{Wire, call_outcome, tag};
 use super::peers::Peers;
@@ -52,7 +52,7 @@ pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Resul
     let hello = Hello { protocol: PROTOCOL, kind, cluster_id: 0, sender: 0, target: 0, version };
     let asking = async {
         let opened = hello::handshake(stream, &hello).await;
-        let (mut reader, mut writer) = opened.map_err(|error| unreachable(error.to_string()))?;
+        let Accepted { mut reader, mut writer, .. } = opened.map_err(|error| unreachable(error.to_string()))?;
         // The number of the request is 0.
         let frame = frame::encode(tag::CALL, &[&[0; 8][..], &request].concat());
         writer.write_all(&frame).await.map_err(|error| unreachable(error.to_string()))?;
@@ -79,7 +79,14 @@ pub async fn answer_ask(stream: PeerStream, respond: impl FnOnce(Bytes) -> Optio
     if (hello.protocol, hello.kind) != (PROTOCOL, Ok(Kind::Ask)) {
         return Ok(());
     }
-    let accepted = Answer { refusal: None, protocol: PROTOCOL, cluster_id: 0, member_id: 0, version: String::new() };
+    let accepted = Answer {
+        refusal: None,
+        protocol: PROTOCOL,
+        cluster_id: 0,
+        member_id: 0,
+        version: String::new(),
+        connection_id: None,
+    };
     writer.write_all(&accepted.encode()).await?;
     writer.flush().await?;
     let request = reader.next().await.map_err(io::Error::other)?;
@@ -121,8 +128,14 @@ mod tests {
     #[tokio::test]
     async fn a_closed_connection_is_not_taken_for_a_refusal() {
         let (near, mut far) = tokio::io::duplex(1024);
-        let accepted =
-            hello::Answer { refusal: None, protocol: PROTOCOL, cluster_id: 1, member_id: 2, version: String::new() };
+        let accepted = hello::Answer {
+            refusal: None,
+            protocol: PROTOCOL,
+            cluster_id: 1,
+            member_id: 2,
+            version: String::new(),
+            connection_id: None,
+        };
         far.write_all(&accepted.encode()).await.expect("written");
         far.shutdown().await.expect("closed");
         let asked = ask(Box::new(near), Bytes::new(), Duration::from_secs(60)).await;

@@ -20,6 +20,7 @@ use super::hello::Kind;
 use super::interface::PeerStream;
 use super::message::{self, Pong, Wire, tag};
 use super::stats::PeerStats;
+use crate::attempt::ConnectionId;
 use crate::batch::RefusalHandler;
 use crate::runtime::{self, Instant};
 use crate::types::TypeConfig;
@@ -57,6 +58,8 @@ pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
     pub(crate) number: u64,
+    /// The other member's name for this connection; `None` if that member is older than 0.7.0.
+    pub(crate) id: Option<ConnectionId>,
     context: Arc<Context>,
     target: u64,
     kind: Kind,
@@ -88,9 +91,16 @@ pub(crate) struct Lost(pub(crate) String);
 impl Connection {
     /// Creates a connection, which transfers nothing until [`run`](Self::run) is called. `kind` is the kind of messages
     /// that it carries to the member `target`.
-    pub(crate) fn new(context: Arc<Context>, target: u64, kind: Kind, stats: Arc<PeerStats>) -> Arc<Self> {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        target: u64,
+        kind: Kind,
+        id: Option<ConnectionId>,
+        stats: Arc<PeerStats>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             number: context.next_connection(),
+            id,
             context,
             target,
             kind,
@@ -223,7 +233,7 @@ impl Connection {
     }
 
     /// Sends a ping, unless one is still unanswered.
-    fn ping(&self) {
+    pub(super) fn ping(&self) {
         let mut pinged = self.pinged.lock();
         if pinged.is_none() {
             *pinged = Some(runtime::now());
@@ -261,7 +271,7 @@ impl Connection {
                     let _ = appends.answers.send(Appended::Answer(number, result));
                 }
             }
-            tag::CONTROL_ANSWER | tag::READ_AT | tag::CALLED => {
+            tag::CONTROL_ANSWER | tag::READ_AT | tag::FENCED | tag::CALLED => {
                 let number = u64::take(&mut payload)?;
                 let request = self.waiting.lock().as_mut().and_then(|waiting| waiting.remove(&number));
                 if let Some(request) = request {

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use daymark_storage::wal::Identity;
 
-use super::hello::{self, Halves, Hello, Kind, OpenError, PROTOCOL, Refusal};
+use super::hello::{self, Accepted, Hello, Kind, OpenError, PROTOCOL, Refusal};
 use super::interface::{PeerOptions, PeerStream, Unreachable};
 use super::reverse::Reverse;
 use super::stats::PeerStats;
@@ -73,7 +73,7 @@ impl Context {
 
     /// Opens a connection of this `kind` to the member `target` and does the handshake. If this member cannot connect,
     /// it takes a connection that `target` has opened for that purpose. The error is that of the direct way.
-    pub(crate) async fn open(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+    pub(crate) async fn open(&self, target: u64, kind: Kind) -> Result<Accepted, OpenError> {
         let hello = self.hello(target, kind);
         let mut direct = pin!(self.open_directly(target, kind));
         let reversed = async {
@@ -82,8 +82,8 @@ impl Context {
                 self.reverse.want(target);
             }
             loop {
-                if let Ok(halves) = self.greet(self.reverse.take(target).await, &hello).await {
-                    return halves;
+                if let Ok(accepted) = self.greet(self.reverse.take(target).await, &hello).await {
+                    return accepted;
                 }
             }
         };
@@ -91,10 +91,10 @@ impl Context {
         let error = tokio::select! {
             biased;
             opened = &mut direct => match opened {
-                Ok(halves) => return Ok(halves),
+                Ok(accepted) => return Ok(accepted),
                 Err(error) => error,
             },
-            halves = &mut reversed => return Ok(halves),
+            accepted = &mut reversed => return Ok(accepted),
         };
         if error.refusal_of(&hello).is_some() {
             return Err(error);
@@ -105,7 +105,7 @@ impl Context {
             let is_gone = self.reverse.wait_until_disconnected(target);
             return tokio::select! {
                 biased;
-                halves = runtime::timeout(self.patience(), reversed) => halves.ok_or(error),
+                accepted = runtime::timeout(self.patience(), reversed) => accepted.ok_or(error),
                 () = is_gone => Err(error),
             };
         }
@@ -116,7 +116,7 @@ impl Context {
     }
 
     /// As [`Self::open`], without reverse connections. Records the outcome for status, and logs a new kind of failure.
-    pub(crate) async fn open_directly(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+    pub(crate) async fn open_directly(&self, target: u64, kind: Kind) -> Result<Accepted, OpenError> {
         let opened = self.try_open(target, kind).await;
         match &opened {
             Ok(_) => self.note_reached(target),
@@ -126,7 +126,7 @@ impl Context {
     }
 
     /// As [`Self::open_directly`], for a member that this one need not be able to reach.
-    pub(crate) async fn try_open(&self, target: u64, kind: Kind) -> Result<Halves, OpenError> {
+    pub(crate) async fn try_open(&self, target: u64, kind: Kind) -> Result<Accepted, OpenError> {
         let (dialer, hello, begun) = (&self.options.dialer, self.hello(target, kind), runtime::now());
         let stream = dialer.dial(target, self.patience()).await.map_err(OpenError::Dial)?;
         let opened = self.greet(stream, &hello).await;
@@ -147,7 +147,7 @@ impl Context {
     }
 
     /// Does the handshake. If the other member answers that this one was removed, makes the Raft node stop.
-    async fn greet(&self, stream: PeerStream, hello: &Hello) -> Result<Halves, OpenError> {
+    async fn greet(&self, stream: PeerStream, hello: &Hello) -> Result<Accepted, OpenError> {
         let greeted = runtime::timeout(self.patience(), hello::handshake(stream, hello)).await;
         let greeted = greeted.unwrap_or(Err(OpenError::TimedOut(self.patience())));
         if greeted.as_ref().is_err_and(|error| error.refusal_of(hello) == Some(Refusal::Removed))

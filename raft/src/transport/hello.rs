@@ -12,6 +12,7 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 
 use super::frame::{self, FRAME_BYTES_MAX, Frame, FrameError, FrameReader};
 use super::interface::PeerStream;
+use crate::attempt::ConnectionId;
 
 /// The first bytes of the payload of every hello and answer. They must not change.
 pub(crate) const MAGIC: [u8; 8] = *b"DAYMARKP";
@@ -153,6 +154,9 @@ pub(crate) struct Answer {
     pub(crate) member_id: u64,
     /// The version of Daymark, for log lines.
     pub(crate) version: String,
+    /// Members before 0.7.0 send none. A member that sends one accepts batches for a term and fences, and bounds the
+    /// memory of unanswered appends itself.
+    pub(crate) connection_id: Option<ConnectionId>,
 }
 
 impl Hello {
@@ -192,6 +196,9 @@ impl Answer {
         out.put_u64_le(self.cluster_id);
         out.put_u64_le(self.member_id);
         put_version(&mut out, &self.version);
+        if let Some(ConnectionId(id)) = self.connection_id {
+            out.put_u64_le(id);
+        }
         frame::encode(TAG_ANSWER, &out)
     }
 
@@ -203,7 +210,8 @@ impl Answer {
         };
         let (protocol, cluster_id, member_id) = (rest.get_u16_le(), rest.get_u64_le(), rest.get_u64_le());
         let version = take_version(&mut rest)?;
-        Ok(Self { refusal, protocol, cluster_id, member_id, version })
+        let connection_id = rest.try_get_u64_le().ok().map(ConnectionId);
+        Ok(Self { refusal, protocol, cluster_id, member_id, version, connection_id })
     }
 }
 
@@ -267,8 +275,16 @@ impl OpenError {
 /// The two halves of a stream, ready for frames.
 pub(crate) type Halves = (FrameReader, WriteHalf<PeerStream>);
 
+/// A connection that the other member has accepted.
+pub(crate) struct Accepted {
+    pub(crate) reader: FrameReader,
+    pub(crate) writer: WriteHalf<PeerStream>,
+    /// See [`Answer::connection_id`].
+    pub(crate) id: Option<ConnectionId>,
+}
+
 /// Sends `hello` on a new stream and waits for the answer.
-pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Halves, OpenError> {
+pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Accepted, OpenError> {
     let (read, mut write) = tokio::io::split(stream);
     write.write_all(&hello.encode()).await.map_err(FrameError::Io)?;
     write.flush().await.map_err(FrameError::Io)?;
@@ -277,7 +293,7 @@ pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Halve
         Ok(frame) => frame.ok_or(OpenError::Ended)?,
         Err(error) => return Err(foreign_protocol(reader.buffered()).unwrap_or(error.into())),
     };
-    let Answer { refusal, protocol, cluster_id, member_id, version } = Answer::decode(&frame)?;
+    let Answer { refusal, protocol, cluster_id, member_id, version, connection_id } = Answer::decode(&frame)?;
     if let Some(refusal) = refusal {
         return Err(OpenError::Refused { refusal, member_id, cluster_id, version });
     }
@@ -285,7 +301,7 @@ pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Halve
         return Err(FrameError::Malformed("it answers with a protocol version that was not asked for").into());
     }
     reader.set_payload_bytes_max(FRAME_BYTES_MAX);
-    Ok((reader, write))
+    Ok(Accepted { reader, writer: write, id: connection_id })
 }
 
 /// Recognises the first bytes of what other servers answer to a hello. Without a valid request line, some HTTP servers
@@ -337,8 +353,13 @@ mod tests {
         expected.extend_from_slice(b"\x030.1\n");
         assert_eq!(bytes[9..], expected);
         for refusal in [None, Some(Refusal::Removed), Some(Refusal::Busy)] {
-            let answer = Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into() };
-            assert_eq!(Answer::decode(&frame(&answer.encode())).unwrap(), answer);
+            let old =
+                Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into(), connection_id: None };
+            let new = Answer { connection_id: Some(ConnectionId(5)), ..old.clone() };
+            assert_eq!(new.encode()[9..], [&old.encode()[9..], &5_u64.to_le_bytes()].concat());
+            for answer in [old, new] {
+                assert_eq!(Answer::decode(&frame(&answer.encode())).unwrap(), answer);
+            }
         }
     }
 

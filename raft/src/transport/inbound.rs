@@ -1,27 +1,29 @@
 //! The receiving side of the protocol between members. When another member has connected and finished the handshake,
 //! the module `accept` calls [`serve`], which reads that member's requests and writes the answers.
 //!
-//! Each connection carries one [`Kind`] of traffic. Appends, heartbeats and votes go to openraft, and so do the batches
-//! of commands that followers forward. Requests for a read index go to the module `read_barrier`. Requests that are not
-//! part of Raft ("calls") go to the server's callbacks. The module `snapshot` receives snapshots.
+//! Each connection carries one [`Kind`] of traffic. Heartbeats and votes go to openraft, and so do the batches of
+//! commands that followers forward. Appends go to the module `append_receiver`, and requests for a read index to the
+//! module `read_barrier`. Requests that are not part of Raft ("calls") go to the server's callbacks. The module
+//! `snapshot` receives snapshots.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use tokio::io::WriteHalf;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 
-use super::appends::APPENDS_MAX;
+use super::append_receiver::AppendReceiver;
 use super::call::CALLS_MAX;
 use super::connection::CHECKS;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::{CallReply, PeerStream};
-use super::message::{self, HeartbeatAnswer, Pong, Wire, call_outcome, tag};
+use super::message::{self, Fence, HeartbeatAnswer, Pong, Wire, call_outcome, tag};
 use super::peers::{Peer, Peers};
 use crate::batch::{BATCH_BYTES_MAX, ProposeError, RefusalHandler, SealedBatch};
 use crate::election::failover;
@@ -30,7 +32,7 @@ use crate::read_barrier;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
-use crate::types::{LeaderId, TypeConfig};
+use crate::types::{LeaderId, RaftVote};
 
 /// Votes, heartbeats and read barriers of one connection that may be in progress.
 const CONTROLS_MAX: usize = 256;
@@ -49,6 +51,7 @@ struct Inbound {
     /// `None` if this member knew nothing of `from` when it connected. A leader knows all members.
     peer: Option<Arc<Peer>>,
     outbox: Arc<Outbox>,
+    appends: AppendReceiver,
     /// Permits for requests in progress.
     permits: Arc<Semaphore>,
 }
@@ -67,7 +70,9 @@ pub(crate) async fn serve(
     let permits = Arc::new(Semaphore::new(requests_max));
     let peer = peers.member(from);
     let stats = peer.as_ref().map(|peer| peer.stats.clone());
-    let inbound = Arc::new(Inbound { peers: peers.clone(), raft, from, peer, outbox: Arc::default(), permits });
+    let outbox = Arc::<Outbox>::default();
+    let appends = AppendReceiver::new(peers.context.shared.clone(), outbox.clone());
+    let inbound = Arc::new(Inbound { peers: peers.clone(), raft, from, peer, outbox, appends, permits });
     let _close = CloseOnDrop(inbound.outbox.clone());
     let note_sent = |bytes: usize| {
         if let Some(stats) = &stats {
@@ -80,6 +85,7 @@ pub(crate) async fn serve(
         }
     };
     tokio::select! {
+        never = inbound.appends.answer_when_durable(), if kind == Kind::Append => match never {},
         written = inbound.outbox.write_to(writer, note_sent) => written,
         read = inbound.read(kind, &mut reader, note_received) => read,
     }
@@ -112,7 +118,6 @@ impl Inbound {
         reader: &mut FrameReader,
         note_received: impl Fn(usize),
     ) -> Result<(), FrameError> {
-        let mut appends = AppendQueue::default();
         // The other member pings several times within its election timeout, which is about as long as that of this
         // member.
         let silence_max = (3 * self.shared().election).max(SILENCE_MIN);
@@ -145,7 +150,8 @@ impl Inbound {
             }
             self.outbox.wait_for_space(OUTBOX_BYTES_MAX).await;
             match kind {
-                Kind::Append => appends.take(self, frame).await?,
+                // Nothing is read meanwhile, so the end of the connection would go unnoticed.
+                Kind::Append => runtime::timeout(silence_max, self.append(frame)).await.ok_or_else(log_is_stuck)??,
                 Kind::Control => self.control(frame)?,
                 Kind::Forward => self.forwarded(frame).await?,
                 Kind::Call | Kind::Ask => self.call(kind, frame)?,
@@ -191,6 +197,20 @@ impl Inbound {
             self.shared().leadership.note_contact(leader.voted_for);
         }
         is_followed
+    }
+
+    async fn append(&self, frame: Frame) -> Result<(), FrameError> {
+        if frame.tag != tag::APPEND {
+            return Err(FrameError::Malformed("not an append"));
+        }
+        let (session, number, request) = message::decode_append(frame.payload)?;
+        let leader = request.vote.leader_id;
+        let is_followed = self.note_contact(leader);
+        let result = self.appends.take(&self.raft, session, number, request).await;
+        if !is_followed && result.is_some_and(|result| !matches!(result, Err(AppendError::HigherVote(_)))) {
+            self.shared().leadership.note_contact(leader.voted_for);
+        }
+        Ok(())
     }
 
     fn control(self: &Arc<Self>, frame: Frame) -> Result<(), FrameError> {
@@ -242,12 +262,19 @@ impl Inbound {
         Ok(())
     }
 
-    /// Handles a command batch or a request for a read index that a follower has sent.
+    /// Handles a command batch, a fence or a request for a read index that a follower has sent.
     async fn forwarded(self: &Arc<Self>, frame: Frame) -> Result<(), FrameError> {
+        let mut body = frame.payload;
         match frame.tag {
-            tag::PROPOSE => self.propose(frame.payload).await,
+            tag::PROPOSE => self.propose(None, body).await,
+            tag::PROPOSE_IN_TERM => self.propose(Some(u64::take(&mut body)?), body).await,
+            tag::FENCE => {
+                let number = u64::take(&mut body)?;
+                self.fence(number, Fence::decode(body)?).await;
+                Ok(())
+            }
             tag::READ => {
-                let number = u64::take(&mut frame.payload.clone())?;
+                let number = u64::take(&mut body)?;
                 let inbound = self.clone();
                 let is_taken = self.spawn(async move {
                     let index = read_barrier::read_index(&inbound.raft, &inbound.peers).await;
@@ -263,7 +290,18 @@ impl Inbound {
         }
     }
 
-    async fn propose(&self, payload: Bytes) -> Result<(), FrameError> {
+    /// Ends the connection that `fence` names, and answers with the end of the log. openraft takes requests in order, so
+    /// that end includes every batch which the connection has passed to it.
+    async fn fence(&self, number: u64, fence: Fence) {
+        self.peers.fences.fence(self.from, fence.connection);
+        let leader_id = LeaderId { term: fence.term, voted_for: self.shared().member_id };
+        let vote = RaftVote { leader_id, committed: true };
+        let last =
+            self.raft.with_raft_state(move |state| state.log_ids.last().copied().filter(|_| *state.vote_ref() == vote));
+        self.answer(tag::FENCED, number, last.await.ok().flatten().encode());
+    }
+
+    async fn propose(&self, term: Option<u64>, payload: Bytes) -> Result<(), FrameError> {
         if payload.len() > BATCH_BYTES_MAX {
             return Err(FrameError::Malformed("a command batch that is too large"));
         }
@@ -287,7 +325,7 @@ impl Inbound {
             // If this member does not lead any more, the next leader may take the batch.
             let why = if shared.leadership.view().is_leader { why } else { ProposeError::NoLeader };
             self.outbox.clone().refused(id.sequence, why);
-        } else if proposals::append(&self.raft, shared, batch, self.outbox.clone()).await.is_err() {
+        } else if proposals::append(&self.raft, shared, batch, term, self.outbox.clone()).await.is_err() {
             // openraft has ended before it took the batch.
             self.outbox.clone().refused(id.sequence, ProposeError::NoLeader);
         }
@@ -322,57 +360,6 @@ impl Inbound {
     }
 }
 
-/// The current stream of appends on a connection. Its session number distinguishes it from earlier streams.
-#[derive(Default)]
-struct AppendQueue {
-    session: Option<u64>,
-    requests: Option<mpsc::Sender<AppendEntriesRequest<TypeConfig>>>,
-}
-
-impl AppendQueue {
-    async fn take(&mut self, inbound: &Arc<Inbound>, frame: Frame) -> Result<(), FrameError> {
-        if frame.tag != tag::APPEND {
-            return Err(FrameError::Malformed("not an append"));
-        }
-        let (session, number, request) = message::decode_append(frame.payload)?;
-        inbound.note_contact(request.vote.leader_id);
-        if self.session != Some(session) {
-            // More than the leader has in flight, so that pings are read even if this member is slow.
-            let (sender, receiver) = mpsc::channel(2 * APPENDS_MAX as usize);
-            (self.session, self.requests) = (Some(session), Some(sender));
-            let leader = request.vote.leader_id.voted_for;
-            runtime::spawn(answer_appends(inbound.clone(), session, number, leader, receiver));
-        }
-        // A stream ends with its first error, and later appends of it get no answer.
-        if let Some(requests) = &self.requests
-            && requests.send(request).await.is_err()
-        {
-            self.requests = None;
-        }
-        Ok(())
-    }
-}
-
-async fn answer_appends(
-    inbound: Arc<Inbound>,
-    session: u64,
-    first: u64,
-    leader: u64,
-    mut requests: mpsc::Receiver<AppendEntriesRequest<TypeConfig>>,
-) {
-    let input = stream::poll_fn(move |cx| requests.poll_recv(cx));
-    let mut results = std::pin::pin!(inbound.raft.stream_append(input));
-    let (mut number, mut last_matching) = (first, None);
-    while let Some(Ok(result)) = results.next().await {
-        // openraft now follows this leader.
-        if number == first && !matches!(result, Err(AppendError::HigherVote(_))) {
-            inbound.shared().leadership.note_contact(leader);
-        }
-        let matching = result.as_ref().ok().copied();
-        let is_repeat = matching.is_some() && std::mem::replace(&mut last_matching, matching) == matching;
-        if !is_repeat || session & message::SESSION_SKIPS_REPEATS == 0 {
-            inbound.outbox.push(tag::APPENDED, &[session.encode(), number.encode(), result.encode()]);
-        }
-        number += 1;
-    }
+fn log_is_stuck() -> FrameError {
+    io::Error::new(io::ErrorKind::TimedOut, "the log takes no more entries: its disk hangs or is full").into()
 }

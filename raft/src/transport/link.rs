@@ -10,16 +10,12 @@ use tokio::sync::Notify;
 
 use super::connection::Connection;
 use super::context::Context;
-use super::hello::Kind;
+use super::hello::{Accepted, Kind};
 use super::stats::PeerStats;
 use crate::runtime::{self, Instant};
 
 /// Pause after the first failure; each further one doubles it, up to an election timeout.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
-
-/// A command batch that was sent on a lost connection may still be committed. It is failed only after the election
-/// timeout divided by this number.
-const LOST_BATCH_SHARE: u32 = 8;
 
 /// Manages the connection to one member for one kind of traffic. A link has three states:
 ///
@@ -129,7 +125,7 @@ impl Link {
 
     async fn open_and_run(self: Arc<Self>, failures: u32) {
         let context = &self.context;
-        let (reader, writer) = match context.open(self.target, self.kind).await {
+        let Accepted { reader, writer, id } = match context.open(self.target, self.kind).await {
             Ok(opened) => opened,
             Err(error) => {
                 self.stats.lock().sent_failures += 1;
@@ -138,28 +134,15 @@ impl Link {
                 return self.set(LinkState::Down { until, failures, why });
             }
         };
-        let connection = Connection::new(context.clone(), self.target, self.kind, self.stats.clone());
+        let connection = Connection::new(context.clone(), self.target, self.kind, id, self.stats.clone());
         context.note_open(self.target, &self.stats);
         self.set(LinkState::Up(connection.clone()));
         let why = connection.run(reader, writer, context.shared.election).await;
         context.note_lost(self.target, self.kind, &self.stats, &why);
-        self.fail_batches(connection.number);
+        context.shared.pending.note_closed(connection.number);
         // A short pause, because the other member may accept connections and drop them.
         let until = runtime::now() + context.pause(FIRST_PAUSE, 0);
         self.set(LinkState::Down { until, failures: 1, why });
-    }
-
-    /// Fails the batches that were sent on a lost connection, unless they are applied within a short time. Nobody knows
-    /// whether they were proposed, but those that were are usually applied soon.
-    fn fail_batches(&self, connection: u64) {
-        let shared = &self.context.shared;
-        let (pending, grace) = (shared.pending.clone(), shared.election / LOST_BATCH_SHARE);
-        if pending.note_closed(connection) {
-            runtime::spawn(async move {
-                runtime::sleep(grace).await;
-                pending.fail_sent_on(connection);
-            });
-        }
     }
 
     fn set(&self, state: LinkState) {

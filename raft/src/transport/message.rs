@@ -14,6 +14,7 @@ use daymark_storage::LogId;
 use daymark_storage::wal::{EntryKind, LogEntry};
 
 use super::frame::FrameError;
+use crate::attempt::ConnectionId;
 use crate::batch::ProposeError;
 use crate::entry::{raft_entry, wal_entry};
 use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id, raft_log_id};
@@ -36,14 +37,21 @@ pub(crate) mod tag {
     pub(crate) const TRANSFER: u8 = 35;
     /// The answer to `VOTE`, `PRE_VOTE`, `HEARTBEAT` or `TRANSFER`.
     pub(crate) const CONTROL_ANSWER: u8 = 36;
-    /// A command batch that a follower forwards to the leader. The leader answers only if it refuses the batch.
+    /// As `PROPOSE_IN_TERM`, for any term. Used if one of the two members is older than 0.7.0.
     pub(crate) const PROPOSE: u8 = 64;
-    /// The answer to `PROPOSE` if the batch was not proposed.
+    /// The answer to `PROPOSE` or `PROPOSE_IN_TERM` if the batch was not proposed.
     pub(crate) const REFUSED: u8 = 65;
     /// A follower's request for a read index.
     pub(crate) const READ: u8 = 66;
     /// The answer to `READ`.
     pub(crate) const READ_AT: u8 = 67;
+    /// A term, and a command batch that a follower forwards to the leader of that term. The leader answers only if it
+    /// refuses the batch.
+    pub(crate) const PROPOSE_IN_TERM: u8 = 68;
+    /// A follower's request to take no more batches from a connection that it has lost; see [`Fence`](super::Fence).
+    pub(crate) const FENCE: u8 = 69;
+    /// The answer to `FENCE`: the leader's last log id, or none if it does not lead in that term.
+    pub(crate) const FENCED: u8 = 70;
     /// A call: a request from one member's server to another's, for example to renew a lease. Raft does not read it.
     pub(crate) const CALL: u8 = 80;
     /// The answer to `CALL`.
@@ -333,6 +341,24 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
     }
 }
 
+/// Asks the leader of `term` to append no more batches that arrive on `connection`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fence {
+    pub(crate) term: u64,
+    pub(crate) connection: ConnectionId,
+}
+
+impl Wire for Fence {
+    fn put(&self, out: &mut BytesMut) {
+        self.term.put(out);
+        self.connection.0.put(out);
+    }
+
+    fn take(rest: &mut Bytes) -> Result<Self, FrameError> {
+        Ok(Self { term: u64::take(rest)?, connection: ConnectionId(u64::take(rest)?) })
+    }
+}
+
 /// The answer to a request for a read index.
 impl Wire for Result<u64, ProposeError> {
     fn put(&self, out: &mut BytesMut) {
@@ -570,6 +596,7 @@ mod tests {
         check(VoteRequest::new(vote(false), Some(id(2, 8))));
         check(VoteResponse::new(vote(true), None, true));
         check(TransferLeaderRequest::new(vote(true), 4, Some(id(3, 9))));
+        check(Fence { term: 3, connection: ConnectionId(u64::MAX) });
         check::<Result<u64, ProposeError>>(Ok(7));
         check::<Result<u64, ProposeError>>(Err(ProposeError::NoLeader));
         for why in [ProposeError::TooManyRequests, ProposeError::DiskFull] {

@@ -15,6 +15,7 @@
 
 pub(crate) mod interface;
 
+mod fences;
 pub(crate) mod frame;
 pub(crate) mod hello;
 pub(crate) mod message;
@@ -31,8 +32,10 @@ mod link;
 pub(crate) mod peers;
 
 pub(crate) mod accept;
+mod append_receiver;
 mod appends;
 pub(crate) mod call;
+mod commit_feed;
 mod inbound;
 pub(crate) mod network;
 

@@ -163,7 +163,7 @@ impl Network {
                 return Err(unreachable(why));
             }
         };
-        Ok(AppendStream::new(self.peer.clone(), self.peers.context.shared.clone(), connection, input))
+        Ok(AppendStream::new(self.peer.clone(), self.peers.clone(), connection, input))
     }
 }
 
@@ -256,7 +256,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             opened = context.open(self.peer.id, Kind::Snapshot) => opened,
             closed = cancel.as_mut() => return Err(closed.into()),
         };
-        let opened = opened.and_then(|(reader, writer)| Ok(reader.into_stream(writer)?));
+        let opened = opened.and_then(|opened| Ok(opened.reader.into_stream(opened.writer)?));
         let stream = opened.map_err(|error| Unreachable::from_string(error.to_string()))?;
         // Counted only from here on: a member that cannot be reached has not failed to install a snapshot.
         let transfer = Transfer::begin(&self.peer.stats, |traffic| &mut traffic.sent_snapshots);

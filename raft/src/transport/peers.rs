@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 
 use daymark_storage::wal::Identity;
 
-use super::connection::Connection;
 use super::context::Context;
+use super::fences::Fences;
 use super::hello::Kind;
 use super::interface::PeerOptions;
 use super::link::Link;
@@ -38,6 +38,8 @@ pub(crate) struct Peers {
     peers: Mutex<HashMap<u64, Arc<Peer>>>,
     /// Limits incoming connections. Each such connection holds a permit.
     pub(crate) incoming: Semaphore,
+    /// The incoming connections on which other members forward batches.
+    pub(crate) fences: Fences,
     /// Lets the snapshots for replicas take turns.
     pub(crate) snapshot_turns: SnapshotTurns,
     /// None before raft is open and after it was closed. Closing has to clear it, because openraft and the connections
@@ -117,6 +119,7 @@ impl Peers {
             context: Arc::new(Context::new(identity, options, shared)),
             peers: Mutex::default(),
             incoming: Semaphore::new(INCOMING_MAX),
+            fences: Fences::default(),
             snapshot_turns: SnapshotTurns::new(),
             raft: Mutex::default(),
         })
@@ -198,20 +201,6 @@ impl Peers {
         match view.is_leader {
             true => self.quorum_round_trip().unwrap_or_default(),
             false => 2 * self.round_trips(&view.voters).pop().unwrap_or_default(),
-        }
-    }
-
-    /// Returns the `forward` connection to `leader`, or `Some(Err(reason))` if connecting fails. Returns `None` as soon
-    /// as the known leader or the term differs from `leader` and `term`: an attempt to connect may take two election
-    /// timeouts, and the caller should turn to the new leader instead.
-    pub(crate) async fn connect_to_leader(&self, leader: u64, term: u64) -> Option<Result<Arc<Connection>, String>> {
-        let peer = self.peer(leader);
-        let leadership = &self.context.shared.leadership;
-        let deposed = leadership.wait_until(|view| ((view.leader, view.term) != (Some(leader), term)).then_some(()));
-        tokio::select! {
-            biased;
-            () = deposed => None,
-            connection = peer.forward.connection() => Some(connection),
         }
     }
 

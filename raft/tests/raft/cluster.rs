@@ -25,7 +25,9 @@ use daymark_storage::wal::{Identity, Wal, WalOptions};
 use daymark_test_support::time_limit;
 
 use crate::net::Net;
-use crate::support::{Client, Contents, ELECTION, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log};
+use crate::support::{
+    Client, Contents, ELECTION, HANDED_BACK, HEARTBEAT, State, Told, WAIT_TIMEOUT, eventually, open_log,
+};
 
 const CLUSTER: u64 = 0xc1;
 const DIR: &str = "/member/wal";
@@ -341,10 +343,7 @@ fn the_loss_of_a_leader_costs_an_election_and_nothing_else() {
     assert_eq!(told, held);
     match outcome {
         Ok(_) => acknowledged.push(held),
-        Err(why) => assert!(
-            matches!(why, ProposeError::LeaderLost | ProposeError::ConnectionLost),
-            "{why}: it may have been given to the one that stopped"
-        ),
+        Err(why) => assert_eq!(why, HANDED_BACK, "it may have been given to the one that stopped"),
     }
     let second = cluster.leader_of(&others);
     assert!(cluster.members[&second].handle.term() > term);
@@ -443,7 +442,7 @@ fn a_leader_without_a_quorum_knows_it_and_is_replaced() {
     cluster.net.heal();
     assert_eq!(cluster.leader_of(&[1, 2, 3]), new);
     let (told, outcome) = cluster.next_told(old);
-    assert_eq!((told, outcome), (lost, Err(ProposeError::LeaderLost)), "its outcome was unknown");
+    assert_eq!((told, outcome), (lost, Err(HANDED_BACK)));
     acknowledged.push(cluster.write(old).0);
     cluster.expect_same(&acknowledged);
     assert!(!cluster.numbers(old).contains(&lost), "it never was in a quorum");
@@ -516,7 +515,7 @@ fn late_answers_count_as_round_trips_not_as_failures() {
 }
 
 #[test]
-fn a_batch_fails_soon_after_its_connection_was_lost() {
+fn a_batch_on_a_lost_connection_is_soon_handed_back() {
     let mut cluster = Cluster::start(15);
     let leader = cluster.leader_of(&[1, 2, 3]);
     let [follower, other] = cluster.others(leader);
@@ -531,11 +530,13 @@ fn a_batch_fails_soon_after_its_connection_was_lost() {
     }
     std::thread::sleep(HEARTBEAT);
     cluster.net.break_between(follower, leader);
+    let is_connected = |peer: &PeerTraffic| peer.member_id == leader && peer.open > 0;
+    eventually("it notices", || !cluster.members[&follower].handle.peer_traffic().iter().any(is_connected));
+    cluster.net.heal();
     let begun = Instant::now();
-    assert_eq!(cluster.next_told(follower), (lost, Err(ProposeError::ConnectionLost)));
+    assert_eq!(cluster.next_told(follower), (lost, Err(HANDED_BACK)));
     println!("told {:?} after the connection was lost", begun.elapsed());
     assert!(begun.elapsed() < time_limit(ELECTION), "not by a time-out");
-    cluster.net.heal();
     acknowledged.extend([cluster.write(follower).0, cluster.write(other).0]);
     assert_eq!(cluster.leader_of(&[1, 2, 3]), leader, "the leader has stayed");
     assert_eq!(cluster.members[&leader].handle.term(), term);

@@ -12,7 +12,7 @@ use daymark_raft::internals::{LogStore, Shared};
 use daymark_raft::{ProposeError, limits};
 use daymark_storage::disk::{DirLock, Disk, DiskFile, OpenMode, RealDisk};
 use daymark_storage::sim_disk::SimDisk;
-use daymark_storage::wal::{EntryKind, LogEntry, Wal};
+use daymark_storage::wal::{Done, EntryKind, LogEntry, Wal};
 use daymark_storage::{LogId, Result, StorageError};
 use daymark_test_support::size;
 use futures_util::StreamExt;
@@ -341,29 +341,37 @@ fn log_on_a_held_disk(dir: &Path) -> (Wal, LogStore, Arc<RwLock<Duration>>) {
     (wal.clone(), LogStore::new(wal, shared), held)
 }
 
-/// A snapshot may replace the dropped entries and be durable at once. A start refuses a log that continues behind its
-/// state in an older term.
+/// The disk still has the dropped entries. The entries that replace them must not be acknowledged on that account.
 #[test]
-fn a_truncation_is_durable_before_the_next_append() {
+fn truncated_entries_do_not_count_as_durable() {
     let dir = tempfile::tempdir().unwrap();
     let (wal, mut log, held) = log_on_a_held_disk(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let entry =
+        |term, index| LogEntry { id: LogId { term, index }, kind: EntryKind::Blank, payload: [].as_slice().into() };
+    let (tell, told) = mpsc::channel();
+    let report_end = || -> Done {
+        let (wal, tell) = (wal.clone(), tell.clone());
+        Box::new(move |_| tell.send(wal.durable_end()).unwrap())
+    };
     let hold = held.write().unwrap();
-    let mut dropped = Box::pin(log.truncate_after(None));
-    let early = runtime.block_on(async { tokio::time::timeout(Duration::from_millis(50), &mut dropped).await });
-    assert!(early.is_err(), "dropped without a sync");
+    wal.append(vec![entry(1, 4)], report_end()).unwrap();
+    eventually("the log's thread has taken the append", || wal.queued().0 == 0);
+    runtime.block_on(log.truncate_after(None)).unwrap();
+    wal.append(vec![entry(2, 1)], report_end()).unwrap();
+    assert_eq!(wal.durable_end(), 0);
     drop(hold);
-    runtime.block_on(dropped).unwrap();
-    assert_eq!(wal.last(), None);
+    assert_eq!([(); 2].map(|()| told.recv_timeout(WAIT_TIMEOUT).unwrap()), [0, 2]);
 }
 
-/// After a power cut the member could otherwise vote for a second candidate of that term.
+/// After a power cut the member could otherwise vote for a second candidate of that term. The simulation checks the votes
+/// for other members.
 #[test]
-fn a_vote_is_durable_before_it_is_given() {
+fn a_candidates_own_vote_is_durable_before_it_counts() {
     let dir = tempfile::tempdir().unwrap();
     let (_wal, mut log, held) = log_on_a_held_disk(dir.path());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    for vote in [openraft::Vote::new(2, 7), openraft::Vote::new(3, 7), openraft::Vote::new_committed(4, 8)] {
+    for vote in [openraft::Vote::new(2, MEMBER), openraft::Vote::new(3, MEMBER)] {
         let hold = held.write().unwrap();
         let mut saved = Box::pin(log.save_vote(&vote));
         let early = runtime.block_on(async { tokio::time::timeout(Duration::from_millis(50), &mut saved).await });

@@ -31,6 +31,9 @@ pub const ELECTION: Duration = Duration::from_millis(1000);
 /// The result of a waiter: the number of its batch, and the entry or the error.
 pub type Told = (u64, Result<LogId, ProposeError>);
 
+/// What a [`Client`] reports if its batch is handed back. Raft itself fails no batch with this error.
+pub const HANDED_BACK: ProposeError = ProposeError::LeaderChanged;
+
 pub struct Client {
     pub number: u64,
     pub tell: mpsc::Sender<Told>,
@@ -40,6 +43,10 @@ impl Waiter for Client {
     fn fail(self: Box<Self>, why: ProposeError) {
         // An error means that the test has ended.
         let _ = self.tell.send((self.number, Err(why)));
+    }
+
+    fn hand_back(self: Box<Self>, _commands: Bytes) {
+        self.fail(HANDED_BACK);
     }
 }
 

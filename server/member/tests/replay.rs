@@ -16,7 +16,7 @@ use daymark_state::apply::state::lease;
 use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::auth::token;
 use daymark_state::published::Published;
-use daymark_state::published::mailbox::{CommandResult, Mailbox, ReplyTo};
+use daymark_state::published::mailbox::{BatchOutcome, CommandResult, Mailbox, ReplyTo};
 use daymark_storage::backend::{Family, MemBackend, Span, WriteBatch};
 use daymark_storage::disk::RealDisk;
 use daymark_storage::mvcc::{Caches, Indexer, KeyRange, Keyspace};
@@ -71,7 +71,7 @@ impl Machine {
     fn answers(&self) -> Vec<CommandResult> {
         let mut answers = Vec::new();
         while let Some(replies) = self.mailbox.pop_replies() {
-            let results = replies.results.expect("nothing fails");
+            let BatchOutcome::Applied(results) = replies.outcome else { panic!("nothing fails") };
             answers.extend(results.into_iter().map(|answer| answer.result));
         }
         answers

@@ -274,6 +274,8 @@ impl Wal {
         let mut state = self.shared.lock_running()?;
         state.tail.check_truncate(last_kept)?;
         state.tail.truncate_after(last_kept);
+        state.truncated_ends.push_back(end_behind(last_kept));
+        self.shared.durable_end.fetch_min(end_behind(last_kept), Ordering::Release);
         self.shared.enqueue(&mut state, Op::Truncate { last_kept, done });
         Ok(())
     }
@@ -288,6 +290,13 @@ impl Wal {
         }
         state.tail.release(up_to);
         self.shared.enqueue(&mut state, Op::Release { up_to });
+        Ok(())
+    }
+
+    /// Calls `done` once all operations that are queued now are durable.
+    pub fn after_queued(&self, done: Done) -> Result<()> {
+        let mut state = self.shared.lock_running()?;
+        self.shared.enqueue(&mut state, Op::Notify { done });
         Ok(())
     }
 
@@ -312,7 +321,8 @@ impl Wal {
         self.shared.state.lock().tail.last()
     }
 
-    /// One past the index of the last durable entry, or 0 while the log is empty. Takes no lock.
+    /// One past the index of the last durable entry, or 0 while the log is empty. Entries that a truncation has removed
+    /// do not count, even if they are still on the disk. Takes no lock.
     pub fn durable_end(&self) -> u64 {
         self.shared.durable_end.load(Ordering::Acquire)
     }
@@ -383,6 +393,12 @@ impl Wal {
             && matches!(self.shared.admit(&self.shared.state.lock(), entries), Err(StorageError::Full { .. }))
     }
 
+    /// The number of operations that wait to be written, and the bytes of their entries.
+    pub fn queued(&self) -> (u64, u64) {
+        let state = self.shared.state.lock();
+        (state.ops.len() as u64, state.queue_bytes)
+    }
+
     /// Metrics of the log.
     pub fn stats(&self) -> WalStats {
         let counters = &self.shared.counters;
@@ -424,6 +440,7 @@ enum Op {
     Vote { vote: Vote, done: Done },
     Truncate { last_kept: Option<LogId>, done: Done },
     Release { up_to: LogId },
+    Notify { done: Done },
     Stop { done: Done },
 }
 
@@ -431,9 +448,11 @@ impl Op {
     /// Reports the result to the caller, if it waits for one.
     fn complete(self, result: Result<()>) {
         match self {
-            Self::Append { done, .. } | Self::Vote { done, .. } | Self::Truncate { done, .. } | Self::Stop { done } => {
-                done(result);
-            }
+            Self::Append { done, .. }
+            | Self::Vote { done, .. }
+            | Self::Truncate { done, .. }
+            | Self::Notify { done }
+            | Self::Stop { done } => done(result),
             Self::Release { .. } => {}
         }
     }
@@ -472,6 +491,8 @@ struct LogState {
     queue_bytes: u64,
     /// Operations that the worker has taken from `ops` since the log was opened.
     taken_ops: u64,
+    /// Where the log ends after each truncation that is not durable yet, in order.
+    truncated_ends: VecDeque<u64>,
     worker_waits: bool,
     /// Set once nothing more is accepted: to the error, or to `Stopped`.
     ended: Option<StorageError>,

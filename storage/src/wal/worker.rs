@@ -123,6 +123,7 @@ impl WalWorker {
             ops: VecDeque::new(),
             queue_bytes: 0,
             taken_ops: 0,
+            truncated_ends: VecDeque::new(),
             worker_waits: false,
             ended: None,
             vote: begun.superblock.vote.clone(),
@@ -283,7 +284,7 @@ impl WalWorker {
                 }
                 self.recycle_due = true;
             }
-            Op::Vote { .. } | Op::Stop { .. } => {}
+            Op::Vote { .. } | Op::Notify { .. } | Op::Stop { .. } => {}
         }
         Ok(())
     }
@@ -388,8 +389,11 @@ impl WalWorker {
     /// Publishes the durable end of the log and the positions of the batch's entries, and evicts
     /// old entries from memory.
     fn publish(&mut self) {
-        self.shared.durable_end.store(end_behind(self.last), Ordering::Release);
+        let truncations = self.batch.iter().filter(|op| matches!(op, Op::Truncate { .. })).count();
         let mut state = self.shared.state.lock();
+        state.truncated_ends.drain(..truncations);
+        let durable_end = state.truncated_ends.iter().copied().fold(end_behind(self.last), u64::min);
+        self.shared.durable_end.store(durable_end, Ordering::Release);
         for placement in self.placements.drain(..) {
             state.tail.place(placement.index, placement.serial, placement.position);
         }

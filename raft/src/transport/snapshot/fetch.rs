@@ -75,7 +75,7 @@ pub async fn ask_for_state(
     let failed = |error: &dyn std::error::Error| FetchError::Source(error.to_string());
     let greeted =
         in_time(async { Ok(hello::handshake(stream, &hello).await) }).await.map_err(|error| failed(&error))?;
-    let (reader, writer) = greeted.map_err(|error| match error.refusal_of(&hello) {
+    let hello::Accepted { reader, writer, .. } = greeted.map_err(|error| match error.refusal_of(&hello) {
         Some(Refusal::Removed) => FetchError::Removed,
         _ => failed(&error),
     })?;

@@ -30,8 +30,7 @@ impl Frontend {
         let mailbox = self.mailbox().clone();
         let batcher = &self.proposer.batcher;
         // These are tasks of their own, because the loop below wakes several times for each batch.
-        let following = self.clone();
-        tokio::task::spawn_local(async move { following.proposer.follow_leadership().await });
+        tokio::task::spawn_local(self.clone().follow_raft());
         tokio::task::spawn_local(self.clone().tick());
         tokio::task::spawn_local(self.clone().answer_about_load());
         let mail = async {
@@ -50,6 +49,17 @@ impl Frontend {
             }
         };
         tokio::join!(batcher.run(), mail);
+    }
+
+    /// Tells the writes and reads that wait about each change of Raft's status. Never returns.
+    async fn follow_raft(self: Rc<Self>) {
+        let mut changed = self.shared.raft.status_changed();
+        loop {
+            self.proposer.follow_raft();
+            self.reader.wake_applied();
+            // This cannot fail, because the sender lives as long as this member.
+            let _ = changed.changed().await;
+        }
     }
 
     /// For the front end of a tenant, in place of [`Frontend::run`]: sends its events to its watchers. It has ticks only

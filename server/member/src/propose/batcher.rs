@@ -1,7 +1,7 @@
 //! Combines commands (encoded write requests) into batches, so that many commands share one Raft log entry. Each net
 //! thread (a thread that serves client connections) has one [`Batcher`]. The thread's services submit commands to the
-//! batcher through a `Proposer`. The batcher proposes each batch at most once, and gives the caller of each command its
-//! answer when the batch has been applied.
+//! batcher through a `Proposer`. The batcher gives the caller of each command its answer when the batch has been
+//! applied. It proposes a command again only if Raft has proved that its batch is lost, and its caller still waits.
 //!
 //! A turn is one round of the thread's event loop: it ends when all tasks that were ready have run. Commands that
 //! arrive in the same turn join the same batch, which is called the open batch.
@@ -34,7 +34,7 @@ use daymark_core::limits;
 use daymark_core::memory;
 use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
-use daymark_state::published::mailbox::{Answer, BatchReplies, CommandResult, Mailbox, ReplyTo};
+use daymark_state::published::mailbox::{Answer, BatchOutcome, BatchReplies, CommandResult, Mailbox, ReplyTo};
 use prost::Message;
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio::time::Instant;
@@ -115,7 +115,20 @@ struct Batches {
     /// When the first command of this turn arrived. All commands of a turn use this time, which saves reading the
     /// clock.
     turn: Option<Instant>,
-    is_leaderless: bool,
+    raft: RaftState,
+}
+
+/// What Raft would do with a batch now.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub enum RaftState {
+    #[default]
+    Ready,
+    /// Commands wait in the batcher and not in Raft, because only the batcher knows whether their callers still wait.
+    /// If a caller gives up during this wait, its command must not be proposed later. The command could overwrite what
+    /// other clients have written in the meantime.
+    Leaderless,
+    /// This member cannot apply a batch before its disk is back. Commands are refused, so that clients move on.
+    BlockedByDisk,
 }
 
 #[derive(Default)]
@@ -139,8 +152,8 @@ struct Batch {
 /// A proposed batch without an answer.
 struct InFlight {
     number: u64,
-    callers: Vec<Caller>,
-    since: Option<Instant>,
+    /// Without its bytes, which Raft has.
+    batch: Batch,
     /// Known only between distant members.
     proposed: Option<Instant>,
 }
@@ -270,18 +283,22 @@ impl Batcher {
         self.state.borrow_mut().distance.set_syncs(syncs);
     }
 
-    /// Sets whether the cluster has no leader. Call this whenever the leader may have changed. Without a leader,
-    /// commands wait in the batcher and not in Raft, because only the batcher knows whether their callers still wait.
-    /// If a caller gives up during this wait, its command must not be proposed later. The command could overwrite what
-    /// other clients have written in the meantime.
-    pub fn set_leaderless(&self, is_leaderless: bool) {
+    /// Call this whenever the leader or the state may have changed.
+    pub fn set_raft_state(&self, raft: RaftState) {
         let mut state = self.state.borrow_mut();
-        state.is_leaderless = is_leaderless;
-        // This runs even if the flag did not change: the cluster may have lost a leader and found one between two
+        state.raft = raft;
+        // This runs even if the state did not change: the cluster may have lost a leader and found one between two
         // updates.
-        if !is_leaderless {
-            state.remove_abandoned();
-            self.work.notify_one();
+        match raft {
+            RaftState::Ready => {
+                state.remove_abandoned();
+                self.work.notify_one();
+            }
+            RaftState::Leaderless => {}
+            RaftState::BlockedByDisk => {
+                state.close_open();
+                state.fail_where(|_| true, &Error::NoLeader);
+            }
         }
     }
 
@@ -301,7 +318,7 @@ impl Batcher {
     #[inline]
     pub fn admit_within(&self, time_left: Option<Duration>) -> Result<(), Error> {
         let state = self.state.borrow();
-        if state.full.is_empty() || state.is_leaderless {
+        if state.full.is_empty() || state.is_leaderless() {
             return Ok(());
         }
         // The write is answered after those in flight, those that wait, and its own batch.
@@ -317,7 +334,7 @@ impl Batcher {
         let state = self.state.borrow();
         let is_large = |batch: &Batch| batch.bytes.len() > batch.callers.len() * daymark_net::SMALL_BYTES_MAX;
         state.full.front().is_some_and(is_large)
-            && !state.is_leaderless
+            && !state.is_leaderless()
             && time_left().is_none_or(|left| left > self.timeout)
     }
 
@@ -369,6 +386,9 @@ impl Batcher {
     ) -> Result<Submitted, Error> {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
+        if state.raft == RaftState::BlockedByDisk {
+            return Err(Error::NoLeader);
+        }
         if !state.full.is_empty() {
             // The keys of a disconnected client remain until its lease is revoked.
             let has_priority = self.revokes_first && matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpire);
@@ -438,13 +458,14 @@ impl Batcher {
     pub fn handle_replies(&self, replies: BatchReplies) {
         let mut state = self.state.borrow_mut();
         let Some(place) = state.in_flight.iter().position(|batch| batch.number == replies.batch) else { return };
-        let batch = state.in_flight.remove(place).expect("found just now");
-        match replies.results {
-            Ok(answers) => {
+        let InFlight { batch, .. } = state.in_flight.remove(place).expect("found just now");
+        match replies.outcome {
+            BatchOutcome::Applied(answers) => {
                 assert_eq!(answers.len(), batch.callers.len(), "apply answers every command of a batch");
                 batch.callers.into_iter().zip(answers).for_each(|(caller, answer)| caller.answer(answer));
             }
-            Err(error) => fail_all(batch.callers, &error),
+            BatchOutcome::Failed(error) => fail_all(batch.callers, &error),
+            BatchOutcome::Lost { commands, first } => state.queue_again(batch, &commands, first),
         }
         self.notify_if_waiting(&state);
     }
@@ -461,22 +482,14 @@ impl Batcher {
         let mut state = self.state.borrow_mut();
         let is_late =
             |since: Option<Instant>| since.is_some_and(|since| now.saturating_duration_since(since) > self.timeout);
-        while state.in_flight.front().is_some_and(|batch| is_late(batch.since)) {
-            let batch = state.in_flight.pop_front().expect("looked at just now");
-            fail_all(batch.callers, &Error::TimedOut);
-        }
         if is_late(state.open.since) {
             state.close_open();
         }
         // As in etcd, a command that could not be proposed for lack of a leader fails with `DeadlineExceeded`.
-        let why = if state.is_leaderless { Error::DeadlineExceeded } else { Error::TimedOut };
-        while state.full.front().is_some_and(|batch| is_late(batch.since)) {
-            let batch = state.full.pop_front().expect("looked at just now");
-            state.waiting_bytes -= batch.bytes.len();
-            fail_all(batch.callers, &why);
-        }
+        let why = if state.is_leaderless() { Error::DeadlineExceeded } else { Error::TimedOut };
+        state.fail_where(|batch| is_late(batch.since), &why);
         // Raft may keep proposals until there is a leader, and drops those without a waiting caller.
-        let first_awaited = state.in_flight.iter().find(|batch| batch.callers.iter().any(Caller::is_waiting));
+        let first_awaited = state.in_flight.iter().find(|sent| sent.batch.callers.iter().any(Caller::is_waiting));
         self.mailbox.give_up_before(first_awaited.map_or(state.next_number, |batch| batch.number));
         self.notify_if_waiting(&state);
     }
@@ -504,10 +517,48 @@ impl Batches {
         used > bytes_max / 3 * 2 && memory::is_exhausted(used, bytes_max, CALL_BYTES)
     }
 
+    fn is_leaderless(&self) -> bool {
+        self.raft == RaftState::Leaderless
+    }
+
     fn close_open(&mut self) {
-        let mut batch = self.open.take();
+        let batch = self.open.take();
+        self.queue(self.full.len(), batch);
+    }
+
+    fn queue(&mut self, place: usize, mut batch: Batch) {
         batch.share.insert(self.memory.share()).grow_unchecked(batch.bytes.len() + batch.callers.len() * CALL_BYTES);
-        self.full.push_back(batch);
+        self.full.insert(place, batch);
+    }
+
+    /// Queues a lost batch ahead of all younger ones, without the commands whose callers have gone or are out of time.
+    /// `commands` are those of the lost entry, in which the batch began at the index `first`.
+    fn queue_again(&mut self, mut batch: Batch, commands: &[u8], first: usize) {
+        batch.bytes = [&[0; BATCH_HEADER_BYTES][..], commands].concat();
+        let (own, mut indexes) = (first..first + batch.callers.len(), 0..);
+        command::retain(&mut batch.bytes, BATCH_HEADER_BYTES + 1, || {
+            indexes.next().is_some_and(|it| own.contains(&it))
+        });
+        let now = Instant::now().into_std();
+        let is_wanted = |caller: &Caller| caller.is_waiting() && caller.terms.deadline.is_none_or(|end| now < end);
+        fail_all(batch.retain(is_wanted), &Error::DeadlineExceeded);
+        if !batch.callers.is_empty() {
+            self.waiting_bytes += batch.bytes.len();
+            self.queue(self.full.partition_point(|other| other.since <= batch.since), batch);
+        }
+    }
+
+    /// Fails the closed batches that `matches`: with `why` if they wait, and with a timeout if they were proposed. `full`
+    /// is ordered by age, and only its oldest batches may match.
+    fn fail_where(&mut self, matches: impl Fn(&Batch) -> bool, why: &Error) {
+        while let Some(place) = self.in_flight.iter().position(|sent| matches(&sent.batch)) {
+            let sent = self.in_flight.remove(place).expect("found just now");
+            fail_all(sent.batch.callers, &Error::TimedOut);
+        }
+        while let Some(batch) = self.full.pop_front_if(|batch| matches(batch)) {
+            self.waiting_bytes -= batch.bytes.len();
+            fail_all(batch.callers, why);
+        }
     }
 
     /// Whether another batch may be in flight.
@@ -518,7 +569,7 @@ impl Batches {
             self.distance.allows_more(self.in_flight.len(), oldest)
                 || (is_large && self.distance.allows_large(self.in_flight.len(), oldest))
         };
-        !self.is_leaderless && (self.in_flight.len() < COMMAND_BATCHES_IN_FLIGHT_MAX || is_on_time())
+        !self.is_leaderless() && (self.in_flight.len() < COMMAND_BATCHES_IN_FLIGHT_MAX || is_on_time())
     }
 
     /// If the open batch waits only for the interval between distant batches: when that ends.
@@ -532,7 +583,7 @@ impl Batches {
         if !self.has_room() {
             return None;
         }
-        let Batch { bytes, callers, since, clock, weight, rewritten, .. } = match self.next_full() {
+        let mut batch = match self.next_full() {
             Some(batch) => batch,
             None if ends_turn
                 && !self.open.callers.is_empty()
@@ -543,15 +594,18 @@ impl Batches {
             }
             None => return None,
         };
-        self.waiting_bytes -= bytes.len();
+        let payload = std::mem::take(&mut batch.bytes);
+        self.waiting_bytes -= payload.len();
+        batch.share = None;
         let number = self.next_number;
         self.next_number += 1;
-        let (commands, proposed) = (callers.len(), self.distance.note_proposed());
-        self.in_flight.push_back(InFlight { number, callers, since, proposed });
-        let reply_to = ReplyTo { mailbox: mailbox.clone(), batch: number, clock };
+        let proposed = self.distance.note_proposed();
+        let reply_to = ReplyTo { mailbox: mailbox.clone(), batch: number, clock: batch.clock.clone() };
         // Another thread may rewrite the same keys, which neither weight accounts for.
-        let goes_alone = proposed.is_some() || !rewritten.is_empty();
-        Some(ClosedBatch { payload: bytes, reply_to, commands, weight, goes_alone })
+        let goes_alone = proposed.is_some() || !batch.rewritten.is_empty();
+        let closed = ClosedBatch { payload, reply_to, commands: batch.callers.len(), weight: batch.weight, goes_alone };
+        self.in_flight.push_back(InFlight { number, batch, proposed });
+        Some(closed)
     }
 
     /// Takes the first full batch, without the commands that would be answered too late. The pace may have been unknown

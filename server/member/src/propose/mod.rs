@@ -26,7 +26,7 @@ use daymark_state::published::mailbox::CommandResult;
 use prost::Message;
 
 use crate::config::requests::Settings;
-use batcher::{Batcher, ClosedBatch, Submitted, Terms};
+use batcher::{Batcher, ClosedBatch, RaftState, Submitted, Terms};
 use combiner::Combiner;
 
 /// A command batch with this many commands is full.
@@ -132,16 +132,14 @@ impl Proposer {
         })
     }
 
-    /// Keeps the batcher informed whether there is a leader. The batcher holds commands back while there is none. Never
-    /// returns.
-    pub async fn follow_leadership(&self) {
-        let mut changed = self.raft.status_changed();
-        loop {
-            self.batcher.set_leaderless(self.raft.is_leaderless());
-            self.published.activity.note();
-            // This cannot fail, because the sender lives as long as this member.
-            let _ = changed.changed().await;
-        }
+    /// Tells the batcher whether Raft can take a batch now. Call it after each change of Raft's status.
+    pub fn follow_raft(&self) {
+        self.batcher.set_raft_state(match (self.raft.is_blocked_by_disk(), self.raft.is_leaderless()) {
+            (true, _) => RaftState::BlockedByDisk,
+            (false, true) => RaftState::Leaderless,
+            (false, false) => RaftState::Ready,
+        });
+        self.published.activity.note();
     }
 
     /// Counts a command that did not reach apply, or whose outcome is unknown.

@@ -117,15 +117,19 @@ impl Reader {
     }
 
     /// Whether this member knows a leader. A replica that is so far behind that linearizable reads time out has none,
-    /// even if heartbeats arrive. Its watchers would otherwise wait in silence, for example for a snapshot's turn.
+    /// even if heartbeats arrive. Nor has a member that is blocked by its disk. Their watchers would otherwise wait in
+    /// silence.
     pub fn has_leader(&self) -> bool {
-        let is_left_behind =
-            || self.published.role() == Role::Replica && self.raft.lag().time > self.settings.request_timeout();
+        let is_left_behind = || {
+            self.raft.is_blocked_by_disk()
+                || self.published.role() == Role::Replica && self.raft.lag().time > self.settings.request_timeout()
+        };
         self.raft.read_barrier_now().is_some() || (self.raft.status().leader.is_some() && !is_left_behind())
     }
 
     /// Waits until this member has applied every write that any member acknowledged before this call. A read that
-    /// follows this wait is linearizable. Fails if there is no leader or the request timeout passes.
+    /// follows this wait is linearizable. Fails if there is no leader, this member is blocked by its disk, or the
+    /// request timeout passes.
     pub async fn read_barrier(&self) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
@@ -144,8 +148,9 @@ impl Reader {
         let _step = Timeline::step("read_index");
         let confirmed = async {
             let index = self.raft.read_barrier().await?;
-            self.wait_applied(index).await;
-            Ok(())
+            self.wait_applied_unless(index, || self.raft.is_blocked_by_disk()).await;
+            let is_serving = self.published.applied_index() >= index && !self.raft.is_blocked_by_disk();
+            if is_serving { Ok(()) } else { Err(Error::NoLeader) }
         };
         let begun = Instant::now();
         let result = tokio::time::timeout(self.settings.request_timeout(), confirmed).await;
@@ -162,8 +167,13 @@ impl Reader {
 
     /// Waits until the applied index reaches `index`.
     pub async fn wait_applied(&self, index: u64) {
+        self.wait_applied_unless(index, || false).await;
+    }
+
+    /// Also returns when `gives_up` says so, which is asked whenever [`Reader::wake_applied`] wakes the task.
+    async fn wait_applied_unless(&self, index: u64, gives_up: impl Fn() -> bool) {
         poll_fn(|context| {
-            if self.published.applied_index() >= index {
+            if self.published.applied_index() >= index || gives_up() {
                 return Poll::Ready(());
             }
             self.waiting.borrow_mut().push((index, context.waker().clone()));
@@ -178,14 +188,14 @@ impl Reader {
         .await;
     }
 
-    /// Wakes the tasks in [`Reader::wait_applied`] whose index has been applied. The event loop of the net thread calls
-    /// this method after a notification from the apply thread.
+    /// Wakes the tasks in [`Reader::wait_applied`] whose index has been applied, and all of them if this member is
+    /// blocked by its disk. The net thread calls this method after a notification from the apply thread or from Raft.
     pub fn wake_applied(&self) {
         let mut waiting = self.waiting.borrow_mut();
         if waiting.is_empty() {
             return;
         }
-        let applied = self.published.applied_index();
+        let applied = if self.raft.is_blocked_by_disk() { u64::MAX } else { self.published.applied_index() };
         waiting.extract_if(.., |(index, _)| *index <= applied).for_each(|(_, waker)| waker.wake());
         if waiting.is_empty() {
             self.published.threads[self.thread].set_wants_applied(false);

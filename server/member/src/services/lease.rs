@@ -209,14 +209,19 @@ impl Leases {
             true => renewal().await,
             false => Err(Error::NotLeader),
         };
-        let answer = match answer {
-            Err(Error::NotLeader | Error::TimedOutByLeaderLoss) => {
+        let is_for_next_leader = match answer {
+            Err(Error::NotLeader | Error::TimedOutByLeaderLoss) => true,
+            // A leader that cannot confirm its leadership and has no successor returns this error. As with etcd, clients
+            // then try another member.
+            Err(Error::NotPrimaryLessor) => self.reader.has_leader() || self.raft.is_changing_leader(),
+            _ => false,
+        };
+        let answer = match is_for_next_leader {
+            true => {
                 self.permit_keep_alive(Some(context), id).await?;
                 self.by_leader(PeerRequest::LeaseRenew { id }, renewal).await
             }
-            // This includes the error of a leader that cannot confirm its leadership: as with etcd,
-            // clients then try another member.
-            answer => answer,
+            false => answer,
         };
         match answer? {
             PeerReply::LeaseRenewed { ttl_secs } => Ok(pb::LeaseKeepAliveResponse { header, id, ttl: ttl_secs }),
@@ -313,7 +318,10 @@ impl Leases {
             let leader = wait_leader(&self.raft, deadline).await?;
             let answer = match leader == self.published.member_id {
                 true => here().await,
-                false => ask_member(&self.raft, leader, &question, deadline).await,
+                false => {
+                    let asking = ask_member(&self.raft, leader, &question, deadline);
+                    self.raft.while_leading(leader, asking).await.unwrap_or(Err(Error::NotLeader))
+                }
             };
             match answer {
                 Err(
@@ -325,7 +333,8 @@ impl Leases {
                     // The connection to the leader may be lost.
                     | Error::TimedOut,
                 ) if Instant::now() < deadline => {
-                    tokio::time::sleep(OVER_POLL).await;
+                    // The next leader is asked at once.
+                    self.raft.while_leading(leader, tokio::time::sleep(OVER_POLL)).await;
                 }
                 Err(Error::NotLeader) => return Err(Error::TimedOut),
                 answer => return answer,

@@ -39,7 +39,7 @@ use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, Result, StorageError};
 
 use crate::published::Published;
-use crate::published::mailbox::{Answer, BatchReplies, JoinedReplyTo, Mailbox, ReplyTo};
+use crate::published::mailbox::{Answer, BatchOutcome, BatchReplies, JoinedReplyTo, Mailbox, ReplyTo};
 
 use log_lines::AuthLine;
 use registry::Registry;
@@ -465,7 +465,7 @@ impl Applier {
             if let Some(clock) = &to.clock {
                 clock.stamp(|times| &mut times.applied);
             }
-            to.mailbox.push_replies(BatchReplies { batch: to.batch, results: Ok(results) });
+            to.mailbox.push_replies(BatchReplies { batch: to.batch, outcome: BatchOutcome::Applied(results) });
             match self.published.mailboxes.iter().position(|mailbox| Arc::ptr_eq(mailbox, &to.mailbox)) {
                 Some(thread) => self.wakes[thread] = true,
                 None => to.mailbox.wake(),

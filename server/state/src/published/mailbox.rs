@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use daymark_core::budget::Share;
 use daymark_core::error::Error;
@@ -79,8 +80,20 @@ impl From<CommandResult> for Answer {
 pub struct BatchReplies {
     /// The sequence number that the net thread gave the batch.
     pub batch: u64,
-    /// One reply for each command in order, or the error of the whole batch.
-    pub results: Result<Vec<Answer>, Error>,
+    pub outcome: BatchOutcome,
+}
+
+/// What has become of a command batch.
+pub enum BatchOutcome {
+    /// One reply for each command, in order.
+    Applied(Vec<Answer>),
+    Failed(Error),
+    /// Its log entry will never be committed, so it may be proposed again. `commands` are those of that entry, and the
+    /// batch begins with the one at the index `first`.
+    Lost {
+        commands: Bytes,
+        first: usize,
+    },
 }
 
 /// The return address of a command batch. Raft keeps the address while the batch is replicated. Raft then passes the
@@ -93,11 +106,20 @@ pub struct ReplyTo {
     pub clock: Option<Arc<BatchClock>>,
 }
 
+impl ReplyTo {
+    fn tell(&self, outcome: BatchOutcome) {
+        self.mailbox.push_replies(BatchReplies { batch: self.batch, outcome });
+        self.mailbox.wake();
+    }
+}
+
 impl Waiter for ReplyTo {
     fn fail(self: Box<Self>, why: ProposeError) {
-        let results = Err(Error::from(why));
-        self.mailbox.push_replies(BatchReplies { batch: self.batch, results });
-        self.mailbox.wake();
+        self.tell(BatchOutcome::Failed(why.into()));
+    }
+
+    fn hand_back(self: Box<Self>, commands: Bytes) {
+        self.tell(BatchOutcome::Lost { commands, first: 0 });
     }
 
     fn is_given_up(&self) -> bool {
@@ -130,6 +152,14 @@ impl Waiter for JoinedReplyTo {
         self.parts.into_iter().for_each(|(to, _)| Box::new(to).fail(why));
     }
 
+    fn hand_back(self: Box<Self>, commands: Bytes) {
+        let mut first = 0;
+        for (to, count) in &self.parts {
+            to.tell(BatchOutcome::Lost { commands: commands.clone(), first });
+            first += count;
+        }
+    }
+
     fn is_given_up(&self) -> bool {
         self.parts.iter().all(|(to, _)| to.is_given_up())
     }
@@ -140,8 +170,8 @@ impl Waiter for JoinedReplyTo {
     }
 }
 
-/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the errors of command
-/// batches that have failed.
+/// The incoming queues of one net thread. The apply thread adds replies and events, and Raft adds the command batches
+/// that have failed or are lost.
 pub struct Mailbox {
     replies: SegQueue<BatchReplies>,
     applied: SegQueue<Arc<AppliedBatch>>,

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use daymark_raft::internals::encode_frame;
 use daymark_raft::{BoxFuture, Dialer, Handle, PeerStream};
 use daymark_storage::sim_disk::SimDisk;
 use rand::rngs::StdRng;
@@ -29,6 +30,10 @@ const KIND_AT: usize = 19;
 const HELLO_AT: usize = 8;
 const HELLO: &[u8] = b"\x01DAYMARKP";
 const APPENDS: u8 = 1;
+const FORWARDS: u8 = 4;
+/// The answer to a hello begins like this at `HELLO_AT`. Since 0.7.0 it ends with the id of the connection.
+const ANSWER: &[u8] = b"\x02DAYMARKP";
+const CONNECTION_ID_BYTES: usize = 8;
 
 /// The network. Clones are the same one.
 #[derive(Clone)]
@@ -47,12 +52,16 @@ struct Inner {
     refused: BTreeSet<(u64, u64)>,
     /// From and to: attempts to connect get no answer. Connections that the other one opens work both ways.
     dropped: BTreeSet<(u64, u64)>,
+    /// From and to: the next attempt to connect is reset.
+    resets: BTreeSet<(u64, u64)>,
     /// What a member needs to look up an address.
     lookups: BTreeMap<u64, Duration>,
     /// From and to.
     narrow: BTreeMap<(u64, u64), Narrow>,
     /// Members at which nothing arrives on the connections for appends.
     clogged: BTreeSet<u64>,
+    /// Members whose answer to a hello is that of 0.6.0. Others then send them only what that version knows.
+    old: BTreeSet<u64>,
     loses_packets: bool,
     /// Attempts to connect.
     dialed: u64,
@@ -94,6 +103,10 @@ struct Connection {
     ways: [Way; 2],
     closed: [bool; 2],
     is_broken: bool,
+    /// What the opener sends does not arrive.
+    is_held: bool,
+    /// The opener finds it broken. The other end does not, and still gets what is under way.
+    is_half_broken: bool,
 }
 
 #[derive(Default)]
@@ -133,9 +146,11 @@ impl Net {
             cut: BTreeSet::new(),
             refused: BTreeSet::new(),
             dropped: BTreeSet::new(),
+            resets: BTreeSet::new(),
             lookups: BTreeMap::new(),
             narrow: BTreeMap::new(),
             clogged: BTreeSet::new(),
+            old: BTreeSet::new(),
             loses_packets: true,
             dialed: 0,
             detour: BTreeMap::new(),
@@ -225,6 +240,11 @@ impl Net {
         });
     }
 
+    /// The next attempt of `from` to connect is reset, as it is if the listener of `to` closes at that moment.
+    pub fn reset_next_dial(&self, from: u64, to: u64) {
+        self.change(|inner| inner.resets.insert((from, to)));
+    }
+
     /// Each attempt of this member to connect begins with a lookup that takes so long.
     pub fn slow_lookups(&self, id: u64, time: Duration) {
         self.change(|inner| inner.lookups.insert(id, time));
@@ -238,6 +258,24 @@ impl Net {
     /// Appends to this member get stuck. All other messages pass.
     pub fn clog(&self, to: u64) {
         self.change(|inner| inner.clogged.insert(to));
+    }
+
+    /// What `from` forwards to `to` on its present connection gets stuck. All other messages pass.
+    pub fn hold_forwards(&self, from: u64, to: u64) {
+        self.change(|inner| inner.forwards(from, to).for_each(|connection| connection.is_held = true));
+    }
+
+    /// `from` loses the connection on which it forwards to `to`, which does not notice.
+    pub fn reset_forwards(&self, from: u64, to: u64) {
+        self.change(|inner| inner.forwards(from, to).for_each(|connection| connection.is_half_broken = true));
+    }
+
+    /// From now on the others take this member for one of 0.6.0. Its connections are lost.
+    pub fn pass_off_as_old(&self, id: u64) {
+        self.change(|inner| {
+            inner.old.insert(id);
+            inner.break_all(|ends| ends[1] == id);
+        });
     }
 
     /// From now on no message is late by chance.
@@ -257,6 +295,7 @@ impl Net {
                 let both = ways.iter_mut().zip([(*one, *other), (*other, *one)]);
                 both.filter(|(_, link)| inner.narrow.contains_key(link)).for_each(|(way, _)| way.hurry());
             }
+            inner.connections.values_mut().for_each(|connection| connection.is_held = false);
             inner.narrow.clear();
             inner.lookups.clear();
             inner.dropped.clear();
@@ -280,6 +319,11 @@ impl Inner {
         }
     }
 
+    fn forwards(&mut self, from: u64, to: u64) -> impl Iterator<Item = &mut Connection> {
+        let all = self.connections.values_mut();
+        all.filter(move |connection| connection.ends == [from, to] && connection.kind == Some(FORWARDS))
+    }
+
     fn has_power(&self, id: u64) -> bool {
         !matches!(self.hosts.get(&id), Some(Host::Dark)) && !self.disks.get(&id).is_some_and(SimDisk::crashed)
     }
@@ -296,6 +340,9 @@ impl Inner {
 
     /// Whether `from` gets through to `to`, which needs both directions.
     fn reach(&mut self, from: u64, to: u64, context: &Context<'_>) -> Poll<io::Result<Handle>> {
+        if self.resets.remove(&(from, to)) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
         let is_cut =
             self.cut.contains(&(from, to)) || self.cut.contains(&(to, from)) || self.dropped.contains(&(from, to));
         match self.hosts.get(&to) {
@@ -315,11 +362,12 @@ impl Inner {
         let (from, to) = (connection.ends[1 - side], connection.ends[side]);
         let way = &mut connection.ways[1 - side];
         let is_clogged = connection.kind == Some(APPENDS) && self.clogged.contains(&to);
-        if is_clogged || self.cut.contains(&(from, to)) {
+        let is_held = connection.is_held && side == 1;
+        if is_clogged || is_held || self.cut.contains(&(from, to)) {
             way.reader = Some(context.waker().clone());
             return Read::Waits;
         }
-        if connection.is_broken {
+        if connection.is_broken || connection.is_half_broken && side == 0 {
             return Read::Done(Err(io::ErrorKind::ConnectionReset.into()));
         }
         let Some((due, bytes)) = way.under_way.front_mut() else {
@@ -348,11 +396,22 @@ impl Inner {
     }
 
     fn write(&mut self, number: u64, side: usize, bytes: &[u8], context: &Context<'_>) -> Poll<io::Result<usize>> {
-        let ends = self.connections[&number].ends;
-        let (from, to) = (ends[side], ends[1 - side]);
+        let from = self.connections[&number].ends[side];
         if !self.has_power(from) {
             return Poll::Ready(Ok(bytes.len()));
         }
+        if self.old.contains(&from)
+            && let Some(answer) = bytes.get(HELLO_AT..).filter(|rest| rest.starts_with(ANSWER))
+        {
+            let shorter = encode_frame(answer[0], &answer[1..answer.len() - CONNECTION_ID_BYTES]);
+            return self.send(number, side, &shorter, context).map_ok(|_| bytes.len());
+        }
+        self.send(number, side, bytes, context)
+    }
+
+    fn send(&mut self, number: u64, side: usize, bytes: &[u8], context: &Context<'_>) -> Poll<io::Result<usize>> {
+        let ends = self.connections[&number].ends;
+        let (from, to) = (ends[side], ends[1 - side]);
         let latency = self.latency(from, to);
         let is_heard = !self.cut.contains(&(to, from));
         let connection = self.connections.get_mut(&number).expect("it is there as long as it has an end");
@@ -416,6 +475,8 @@ impl Dialer for Port {
                     ways: Default::default(),
                     closed: Default::default(),
                     is_broken: false,
+                    is_held: false,
+                    is_half_broken: false,
                 };
                 inner.connections.insert(number, connection);
                 number

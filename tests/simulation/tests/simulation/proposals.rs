@@ -18,6 +18,12 @@ pub struct Proposal {
     outcome: Arc<OnceLock<Result<(), ProposeError>>>,
 }
 
+/// The waiter of a [`Proposal`]. As the server does, it proposes a batch again that is handed back.
+struct Proposer {
+    proposal: Proposal,
+    raft: Handle,
+}
+
 impl Proposal {
     pub fn send(raft: &Handle, truth: &mut Truth, key: Bytes, value: Bytes) -> Self {
         truth.note_asked(&[(key.clone(), Some(value.clone()))]);
@@ -25,7 +31,10 @@ impl Proposal {
         let put = pb::PutRequest { key: key.clone(), value, ..Default::default() };
         command::append(&mut commands, Kind::Put, None, &put);
         let proposal = Self { key, outcome: Arc::default() };
-        raft.propose(CommandBatch::copy_of(&commands, Box::new(proposal.clone())));
+        raft.propose(CommandBatch::copy_of(
+            &commands,
+            Box::new(Proposer { proposal: proposal.clone(), raft: raft.clone() }),
+        ));
         proposal
     }
 
@@ -39,18 +48,22 @@ impl Proposal {
     }
 }
 
-impl Waiter for Proposal {
+impl Waiter for Proposer {
     fn fail(self: Box<Self>, why: ProposeError) {
-        self.end(Err(why));
+        self.proposal.end(Err(why));
+    }
+
+    fn hand_back(self: Box<Self>, commands: Bytes) {
+        self.raft.clone().propose(CommandBatch::copy_of(&commands, self));
     }
 }
 
 /// Acknowledges the proposal that waits for this entry, and takes it out: apply knows only the server's waiters.
 pub fn acknowledge(entry: &mut Committed) {
     if let EntryBody::Commands { waiter, .. } = &mut entry.body
-        && let Some(proposal) = waiter.as_deref().and_then(|waiter| (waiter as &dyn Any).downcast_ref::<Proposal>())
+        && let Some(proposer) = waiter.as_deref().and_then(|waiter| (waiter as &dyn Any).downcast_ref::<Proposer>())
     {
-        proposal.end(Ok(()));
+        proposer.proposal.end(Ok(()));
         *waiter = None;
     }
 }

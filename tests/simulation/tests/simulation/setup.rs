@@ -30,6 +30,8 @@ pub struct Setup {
     pub checkpoints: Option<Duration>,
     /// The size of a segment of the log. Each entry has to fit into one.
     pub segment_bytes: u64,
+    /// The memory for entries that wait for the disk.
+    pub queue_bytes: u64,
     pub lie: Option<Lie>,
 }
 
@@ -41,6 +43,7 @@ impl Setup {
             tokens: if random.random_ratio(1, 3) { signed_tokens() } else { TokenSpec::Simple },
             checkpoints: random.random_ratio(1, 3).then(|| Duration::from_millis(random.random_range(500..2_500))),
             segment_bytes: SEGMENT_BYTES,
+            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
             lie,
         }
     }

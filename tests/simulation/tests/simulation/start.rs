@@ -161,7 +161,7 @@ impl Start {
             wal: log,
             heartbeat: HEARTBEAT,
             election: settings.election,
-            queue_bytes: daymark_raft::limits::QUEUE_BYTES_MAX,
+            queue_bytes: setup.queue_bytes,
             bootstrap,
             applied: progress,
             peers: PeerOptions { dialer: net.dialer(id), calls, version: "simulated".into() },

@@ -31,7 +31,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(15);
 const SLOWNESS_MAX_MILLIS: u64 = 2_000;
 
 /// Kinds of trouble: the arms of [`Trouble::begin_one`].
-const KINDS: u32 = 27;
+const KINDS: u32 = 30;
 
 /// Has things go wrong, some at once.
 pub struct Trouble {
@@ -205,6 +205,24 @@ impl Trouble {
                 // Only a leader sends snapshots.
                 let leader = nodes.iter().find(|node| node.serving().is_some_and(|up| up.raft.status().is_leader));
                 leader.unwrap_or(node).rot(is_cached);
+            }
+            kind @ 27..=28 => {
+                tally::count("faults", "delayed forwarded writes");
+                journal::tell(format_args!("what {} forwards gets stuck", node.id));
+                nodes.iter().for_each(|other| cluster.net.hold_forwards(node.id, other.id));
+                if kind == 28 {
+                    let (net, id, delay) = (cluster.net.clone(), node.id, self.millis(10..500));
+                    let others: Vec<u64> = nodes.iter().map(|other| other.id).collect();
+                    spawn_local(async move {
+                        sleep(delay).await;
+                        others.into_iter().for_each(|other| net.reset_forwards(id, other));
+                    });
+                }
+            }
+            29 => {
+                tally::count("faults", "members that pass for 0.6.0");
+                journal::tell(format_args!("{} passes for a member of 0.6.0", node.id));
+                cluster.net.pass_off_as_old(node.id);
             }
             _ => node.flush(),
         }

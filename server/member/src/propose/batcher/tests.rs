@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use daymark_api::etcdserverpb as pb;
-use daymark_raft::ProposeError;
+use daymark_raft::{ProposeError, Waiter};
+use daymark_state::published::mailbox::JoinedReplyTo;
 use futures_util::FutureExt;
 
 use super::*;
@@ -37,7 +38,7 @@ fn replies(batch: u64, revisions: &[i64]) -> BatchReplies {
         let header = Some(pb::ResponseHeader { revision: *revision, ..Default::default() });
         Answer::from(Ok(Reply::Put(pb::PutResponse { header, prev_kv: None })))
     };
-    BatchReplies { batch, results: Ok(revisions.iter().map(reply).collect()) }
+    BatchReplies { batch, outcome: BatchOutcome::Applied(revisions.iter().map(reply).collect()) }
 }
 
 fn revision(result: Option<CommandResult>) -> Option<i64> {
@@ -191,14 +192,14 @@ fn callers_that_go_away_leave_nothing_behind() {
 #[test]
 fn what_was_given_up_while_there_was_no_leader_is_not_proposed() {
     let (batcher, _mailbox, sent) = batcher();
-    batcher.set_leaderless(true);
+    batcher.set_raft_state(RaftState::Leaderless);
     let a_whole_batch: Vec<_> = (0..4).map(|_| submit(&batcher, 300 << 10)).collect();
     let (gone, mut stays) = (submit(&batcher, 1), submit(&batcher, 2));
     drop((a_whole_batch, gone));
     batcher.seal(true);
     assert_eq!(sent.borrow().len(), 0, "there is nobody to take them");
 
-    batcher.set_leaderless(false);
+    batcher.set_raft_state(RaftState::Ready);
     batcher.seal(true);
     let commands = Bytes::copy_from_slice(&sent.borrow()[0].payload[BATCH_HEADER_BYTES..]);
     let value_bytes = |command| match command {
@@ -226,10 +227,10 @@ fn reservations_last_until_the_command_is_answered() {
     batcher.handle_replies(replies(0, &[2]));
     assert_eq!(Rc::strong_count(&reserved), 1);
 
-    batcher.set_leaderless(true);
+    batcher.set_raft_state(RaftState::Leaderless);
     drop(submit_with_it());
     assert_eq!(Rc::strong_count(&reserved), 2);
-    batcher.set_leaderless(false);
+    batcher.set_raft_state(RaftState::Ready);
     batcher.seal(true);
     assert_eq!((sent.borrow().len(), Rc::strong_count(&reserved)), (1, 1));
 }
@@ -265,6 +266,69 @@ fn a_batch_that_raft_fails_tells_every_caller_why() {
     }
 }
 
+/// The sizes of the values in each proposed batch, which is taken out.
+fn take_sizes(sent: &Sent) -> Vec<Vec<usize>> {
+    let size = |decoded: Result<_, Error>| match decoded {
+        Ok((_, command::Command::Put(put))) => put.value.len(),
+        _ => panic!("not a put"),
+    };
+    let commands = |batch: CommandBatch| command::commands(Bytes::from(batch.payload).slice(BATCH_HEADER_BYTES..));
+    sent.take().into_iter().map(|batch| commands(batch).map(size).collect()).collect()
+}
+
+#[test]
+fn a_lost_batch_is_proposed_again_for_those_who_wait() {
+    let (batcher, mailbox, sent) = batcher();
+    let put = pb::PutRequest { key: "k".into(), value: vec![0; 3].into(), ..Default::default() };
+    let (mut stays, gone) = (submit(&batcher, 1), submit(&batcher, 2));
+    let terms = Terms { reserved: None, deadline: Some(Instant::now().into_std()) };
+    let mut late = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
+    batcher.seal(true);
+    let _younger = submit(&batcher, 4);
+    drop(gone);
+    let CommandBatch { payload, waiter } = sent.borrow_mut().pop().expect("proposed");
+    waiter.hand_back(Bytes::from(payload).slice(BATCH_HEADER_BYTES..));
+    batcher.handle_replies(mailbox.pop_replies().expect("told"));
+    assert!(matches!((&mut late).now_or_never(), Some(Err(Error::DeadlineExceeded))));
+    batcher.seal(true);
+    assert_eq!(take_sizes(&sent), [[1], [4]]);
+    batcher.handle_replies(replies(1, &[7]));
+    assert_eq!(revision((&mut stays).now_or_never()), Some(7));
+}
+
+#[test]
+fn each_thread_gets_its_own_part_of_a_lost_entry() {
+    let threads = [batcher(), batcher()];
+    let (mut entry, mut parts, mut callers) = (Vec::new(), Vec::new(), Vec::new());
+    for ((batcher, mailbox, sent), sizes) in threads.iter().zip([[1, 2], [3, 4]]) {
+        callers.extend(sizes.map(|size| submit(batcher, size)));
+        batcher.seal(true);
+        let format_bytes = usize::from(!entry.is_empty());
+        entry.extend(&sent.take()[0].payload[BATCH_HEADER_BYTES + format_bytes..]);
+        parts.push((ReplyTo { mailbox: mailbox.clone(), batch: 0, clock: None }, sizes.len()));
+    }
+    Box::new(JoinedReplyTo { parts, guard: Box::new(()) }).hand_back(entry.into());
+    let again = threads.each_ref().map(|(batcher, mailbox, sent)| {
+        batcher.handle_replies(mailbox.pop_replies().expect("told"));
+        batcher.seal(true);
+        take_sizes(sent)
+    });
+    assert_eq!(again, [[[1, 2]], [[3, 4]]]);
+}
+
+#[test]
+fn a_member_blocked_by_its_disk_keeps_no_caller_waiting() {
+    let (batcher, _mailbox, _sent) = batcher();
+    let proposed = submit(&batcher, 1);
+    batcher.seal(true);
+    let queued = submit(&batcher, 1);
+    batcher.set_raft_state(RaftState::BlockedByDisk);
+    assert!(matches!(proposed.now_or_never(), Some(Err(Error::TimedOut))), "it may be applied");
+    assert!(matches!(queued.now_or_never(), Some(Err(Error::NoLeader))));
+    assert!(matches!(batcher.submit(Kind::Put, 1, None, &pb::PutRequest::default(), None), Err(Error::NoLeader)));
+    assert!(!batcher.has_commands());
+}
+
 #[test]
 fn who_waits_too_long_is_told_and_a_late_answer_is_dropped() {
     let (batcher, _mailbox, _sent) = batcher();
@@ -289,7 +353,7 @@ fn who_waits_in_vain_for_a_leader_is_told_otherwise_than_who_was_proposed() {
     let (batcher, _mailbox, _sent) = batcher();
     let mut proposed = submit(&batcher, 1);
     batcher.seal(true);
-    batcher.set_leaderless(true);
+    batcher.set_raft_state(RaftState::Leaderless);
     let mut waiting = submit(&batcher, 1);
     batcher.expire(Instant::now() + TIMEOUT * 2);
     assert!(matches!((&mut proposed).now_or_never(), Some(Err(Error::TimedOut))));

@@ -1,8 +1,5 @@
 //! A leader goes if its own disk hangs and another member can do better. With all other slow disks it stays.
 
-use daymark_api::etcdserverpb as pb;
-use daymark_core::request::{Reply, Request};
-
 use super::*;
 
 #[test]

@@ -18,6 +18,18 @@ fn a_leader_whose_process_ends_is_replaced_at_once() {
     });
 }
 
+#[test]
+fn a_reset_by_the_dying_leader_does_not_delay_the_election() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers, .. } = trio.settle().await;
+        let begun = Instant::now();
+        followers.into_iter().for_each(|id| trio.net.reset_next_dial(id, leader));
+        trio.node(leader).kill();
+        trio.leader_of(&followers).await;
+        assert!(begun.elapsed() < ELECTION / 5, "the next leader came only after {:?}", begun.elapsed());
+    });
+}
+
 /// The connections of a leader do not all end at once. A second election would cost two more syncs.
 #[test]
 fn a_late_end_of_a_connection_starts_no_second_election() {

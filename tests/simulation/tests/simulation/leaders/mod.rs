@@ -4,20 +4,28 @@
 
 mod disks;
 mod failover;
+mod hung_disks;
 mod links;
+mod lost_writes;
 mod network;
 mod snapshots;
 mod stops;
 mod transfers;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use daymark_api::etcdserverpb as pb;
+use daymark_core::error::Error;
+use daymark_core::request::{Reply, Request};
 use daymark_raft::{Handle, ProposeError};
 use daymark_test_support::size;
 use daymark_tests::retry::this_test;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
@@ -39,6 +47,8 @@ const POLL: Duration = Duration::from_millis(2);
 const SLOW_SYNC: Duration = Duration::from_millis(300);
 const SEEDS: u64 = 8;
 const ALL: [u64; 3] = [1, 2, 3];
+/// The memory for entries that wait for the disk, as on a member with 64 MiB.
+const QUEUE_BYTES: u64 = 4 << 20;
 
 /// Runs the calling test's script with the usual seeds.
 fn on_every_seed(script: impl AsyncFnOnce(&Trio) + Send + 'static) {
@@ -104,6 +114,8 @@ struct Trio {
     cluster: Rc<Cluster>,
     net: Net,
     proposals: RefCell<Vec<Proposal>>,
+    /// The number of puts that went through a server.
+    puts: Cell<u64>,
     /// The pause before the script's first fault, so that timers and ticks are in another phase with each seed.
     phase: Duration,
 }
@@ -112,12 +124,13 @@ impl Trio {
     /// No member has done anything yet when this returns.
     async fn start(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let setup =
-            Setup { tenant: None, has_auth: false, segment_bytes: 1 << 20, ..Setup::new(seed, None, &mut random) };
+        let setup = Setup::new(seed, None, &mut random);
+        let setup = Setup { tenant: None, has_auth: false, segment_bytes: 1 << 20, queue_bytes: QUEUE_BYTES, ..setup };
         let cluster = Cluster::start(3, Rc::new(setup), &mut random).await;
         let net = cluster.net.clone();
         net.lose_no_packets();
-        Self { cluster, net, proposals: RefCell::default(), phase: random.random_range(Duration::ZERO..ELECTION) }
+        let phase = random.random_range(Duration::ZERO..ELECTION);
+        Self { cluster, net, proposals: RefCell::default(), puts: Cell::new(0), phase }
     }
 
     /// Waits until all members serve, have written, and have the same state.
@@ -219,6 +232,58 @@ impl Trio {
             assert_eq!(outcome(&proposal).await, Ok(()), "{:?}", proposal.key);
         }
         result
+    }
+
+    /// Puts a new key as a client of this member does.
+    async fn put(&self, id: u64, value_bytes: usize) -> Result<(), Error> {
+        let key = Bytes::from(format!("put/{}", self.puts.replace(self.puts.get() + 1)));
+        let value = Bytes::from(vec![7; value_bytes]);
+        self.cluster.truth().note_asked(&[(key.clone(), Some(value.clone()))]);
+        let put = Request::Put(pb::PutRequest { key, value, ..Default::default() });
+        self.serving(id).call(put).await.expect("it keeps running").map(drop)
+    }
+
+    /// Reads linearizably as a client of this member does.
+    async fn get(&self, id: u64) -> Result<(), Error> {
+        let range = Request::Range(pb::RangeRequest { key: "key".into(), ..Default::default() });
+        self.serving(id).call(range).await.expect("it keeps running").map(drop)
+    }
+
+    /// Runs `action` while each of these members gets a put, a read and the renewal of a lease at every `interval`, until
+    /// it is done. All have to succeed. Returns the times of the slowest put, read and renewal.
+    async fn under_clients(&self, ids: &[u64], interval: Duration, action: impl Future<Output = ()>) -> [Duration; 3] {
+        let id = self.cluster.truth().leases.plan(WAIT_MAX);
+        let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: WAIT_MAX.as_secs() as i64, id });
+        let Some(Ok(Reply::LeaseGrant(lease))) = self.serving(ids[0]).call(grant).await else { panic!("no lease") };
+        let slowest = [(); 3].map(|()| Cell::new(Duration::ZERO));
+        let call = async |id: u64, kind: usize| {
+            let begun = Instant::now();
+            let result = match kind {
+                0 => self.put(id, 100).await,
+                1 => self.get(id).await,
+                _ => {
+                    self.serving(id).keep_alive(lease.id).await.expect("it keeps running").map(|it| assert!(it.ttl > 0))
+                }
+            };
+            assert_eq!(result, Ok(()), "call {kind} at member {id}, after {:?}", begun.elapsed());
+            slowest[kind].set(slowest[kind].get().max(begun.elapsed()));
+        };
+        let mut calls = FuturesUnordered::new();
+        let mut ticks = tokio::time::interval(interval);
+        let mut acting = pin!(async {
+            sleep(ELECTION / 2).await;
+            action.await;
+        });
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut acting => break,
+                Some(()) = calls.next() => {}
+                _ = ticks.tick() => calls.extend(ids.iter().flat_map(|id| [0, 1, 2].map(|kind| call(*id, kind)))),
+            }
+        }
+        while calls.next().await.is_some() {}
+        slowest.each_ref().map(Cell::get)
     }
 
     /// Writes through a member whose connections were disturbed, once it has reached the leader again.

@@ -1,0 +1,116 @@
+//! A member whose disk hangs keeps serving its clients, and acknowledges nothing to other members.
+
+use super::*;
+
+const INTERVAL: Duration = Duration::from_millis(20);
+const HANG: Duration = Duration::from_secs(12);
+const LATE: Duration = Duration::from_millis(100);
+
+async fn expect_no_late_call(trio: &Trio, hangs: u64) {
+    let fault = async {
+        trio.node(hangs).hang_disk(HANG);
+        sleep(HANG + ELECTION).await;
+    };
+    let slowest = trio.under_clients(&[hangs], INTERVAL, fault).await;
+    assert!(slowest.iter().all(|time| *time < LATE), "{slowest:?}");
+}
+
+#[test]
+fn a_follower_serves_while_its_disk_hangs() {
+    on_every_seed(async |trio| {
+        let roles = trio.settle().await;
+        expect_no_late_call(trio, roles.followers[0]).await;
+        trio.expect_kept(roles).await;
+    });
+}
+
+/// It can save neither the new term, nor acknowledge the new leader's probes.
+#[test]
+fn a_leader_whose_disk_hangs_serves_as_a_follower() {
+    on_every_seed(async |trio| {
+        let Roles { leader, .. } = trio.settle().await;
+        expect_no_late_call(trio, leader).await;
+        assert_ne!(trio.leader_of(&ALL).await, leader);
+        trio.expect_same().await;
+    });
+}
+
+#[test]
+fn a_member_whose_disk_hangs_acknowledges_no_entry() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [hangs, gone], .. } = trio.settle().await;
+        trio.node(gone).kill();
+        trio.node(hangs).hang_disk(3 * ELECTION);
+        let proposal = trio.propose(leader);
+        throughout(ELECTION * 29 / 10, "only one disk has the entry", || proposal.outcome().is_none()).await;
+        assert_eq!(outcome(&proposal).await, Ok(()));
+    });
+}
+
+/// After a power cut it could otherwise vote for a second candidate of that term.
+#[test]
+fn a_member_whose_disk_hangs_gives_no_vote() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: followers @ [candidate, hangs], .. } = trio.settle().await;
+        trio.node(hangs).hang_disk(3 * ELECTION);
+        trio.node(leader).kill();
+        throughout(ELECTION * 29 / 10, "nobody is elected", || trio.leader_known_to(candidate) != Some(candidate))
+            .await;
+        trio.write(&[trio.leader_of(&followers).await]).await;
+    });
+}
+
+/// Only the log's disk hangs. The state gets ahead of the log, which still has the old term and entries that were never
+/// committed.
+#[test]
+fn a_member_restarts_with_a_state_of_a_later_term_than_its_log() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers, .. } = trio.settle().await;
+        followers.into_iter().for_each(|id| trio.cut_both(leader, id));
+        let uncommitted: Vec<_> = (0..20).map(|_| trio.propose(leader)).collect();
+        let next = trio.leader_of(&followers).await;
+        // They are not proposed again, so the old log stays longer than the new one.
+        wait_for("they time out", || uncommitted[19].outcome()).await.expect_err("no quorum");
+        trio.node(leader).hang_disk(WAIT_MAX);
+        followers.into_iter().for_each(|id| trio.net.break_between(leader, id));
+        trio.net.mend();
+        trio.write(&[next]).await;
+        trio.expect_same().await;
+        trio.node(leader).flush();
+        for _ in 0..2 {
+            trio.node(leader).cut_power();
+            trio.node(leader).start();
+            trio.settle().await;
+        }
+    });
+}
+
+#[test]
+fn a_member_out_of_memory_for_its_disk_refuses_and_recovers() {
+    on_every_seed(async |trio| {
+        let roles @ Roles { leader, followers: [hangs, _], .. } = trio.settle().await;
+        let (begun, value_bytes) = (Instant::now(), QUEUE_BYTES as usize / 8);
+        trio.node(hangs).hang_disk(HANG);
+        for _ in 0..7 {
+            assert_eq!(trio.put(hangs, value_bytes).await, Ok(()));
+        }
+        for _ in 0..5 {
+            assert_eq!(trio.put(leader, value_bytes).await, Ok(()));
+        }
+        let last_index = |id| trio.raft(id).status().last_index;
+        assert!(last_index(hangs) < last_index(leader), "it has stopped taking entries");
+        // These calls are waiting when the member gives up.
+        let calls = tokio::join!(biased; trio.get(hangs), trio.put(hangs, 1));
+        assert_eq!(calls, (Err(Error::NoLeader), Err(Error::TimedOut)));
+        assert!(begun.elapsed() < 2 * ELECTION, "after {:?}", begun.elapsed());
+        while begun.elapsed() < HANG - ELECTION {
+            let asked = Instant::now();
+            assert_eq!([trio.get(hangs).await, trio.put(hangs, 1).await], [Err(Error::NoLeader), Err(Error::NoLeader)]);
+            assert!(asked.elapsed() < LATE);
+            sleep(ELECTION).await;
+        }
+        eventually("it recovers", || !trio.raft(hangs).is_blocked_by_disk()).await;
+        assert_eq!([trio.get(hangs).await, trio.put(hangs, 1).await], [Ok(()), Ok(())]);
+        trio.expect_kept(roles).await;
+    });
+}
