@@ -7,7 +7,7 @@ cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/common.sh
 . scripts/common.sh
 
-release=ea677ae5922902d37a11b22f6c1ca7790a8b3f6f # 0.5.0
+release=731e0ea070f3cb6f43242f9c764870a1a090da9c # 0.6.0
 crates=(daymark-api daymark-client daymark-testing)
 # It must support the rustdoc JSON format of the toolchain in rust-toolchain.toml, which is 57 for Rust 1.95.
 tool_version=0.51.0

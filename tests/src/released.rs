@@ -50,8 +50,10 @@ pub const V0_3_0: Release = Release {
 pub const V0_4_0: Release = Release { version: "0.4.0", commit: "461b6bc", ..V0_3_0 };
 /// Still format 5. Its only recorded data is a member that has taken over from etcd.
 pub const V0_5_0: Release = Release { version: "0.5.0", commit: "ea677ae", cluster_ports: &[] };
+/// Still format 5. Its recorded data is an incremental backup with users, and the checkpoint of a Rust client.
+pub const V0_6_0: Release = Release { version: "0.6.0", commit: "731e0ea", cluster_ports: &[] };
 /// The release that rolling upgrades start from.
-pub const LAST_RELEASE: Release = V0_5_0;
+pub const LAST_RELEASE: Release = V0_6_0;
 /// The last release with a recorded cluster and fleet. They have the format of [`LAST_RELEASE`].
 pub const LAST_RECORDED: Release = V0_4_0;
 /// The releases whose routes and commands are recorded, oldest first.

@@ -23,8 +23,8 @@ use daymark_tests::{
     process::{Program, Server, http_get},
     proxy::Proxy,
     released::{
-        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, after_restore, bookmarks, client_config,
-        contents,
+        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0, after_restore, bookmarks,
+        client_config, contents,
     },
     wait::{CONDITION_MAX, Deadline},
     wire::runtime,
@@ -268,6 +268,34 @@ fn backups_of_0_3_0_are_restored_with_their_tenants() {
 #[test]
 fn backups_of_0_4_0_are_restored_with_their_bundles() {
     backups_are_restored_with_tenants(&V0_4_0);
+}
+
+/// The users and the tenant's settings have changed since the full backup, so only the incremental backup has them.
+#[test]
+fn a_backup_of_0_6_0_is_restored_with_its_latest_users() {
+    let (directory, place) = V0_6_0.unpack("backup");
+    let restore = ["backup", "restore", "--keep-revision", "--from", text(&place)];
+    let server = assert_restores(&restore, &directory.path().join("data"), &V0_6_0.fixture("backup.txt"));
+    let ask =
+        |line: &str| daymark(&["--endpoints", &server.endpoint()]).args(LONG_TIMEOUTS).args(line.split(' ')).run();
+    ask("auth enable").expect(0, &[]);
+    ask("get jobs/1 --user reader:second").expect(0, &["jobs/1"]);
+    ask("get jobs/1 --user reader:first").expect(1, &["authentication failed"]);
+}
+
+/// The file has a list of three jobs, and a later commit that changes the first and deletes the second.
+#[test]
+fn a_store_resumes_from_a_checkpoint_of_0_6_0() {
+    let (_directory, recorded) = V0_6_0.unpack("consumer");
+    let server = Server::start_on(&Program::daymark(), &recorded.join("member"), &[]);
+    runtime().block_on(async {
+        let client = Client::new(client_config(&server.endpoint())).expect("a valid endpoint");
+        client.put("jobs/4", "missed").await.expect("put");
+        let jobs = client.store("jobs/").checkpoint("cache", recorded.join("checkpoint")).await.expect("opened");
+        assert_eq!(jobs.list_reason(), None);
+        let values = ["jobs/1", "jobs/2", "jobs/3", "jobs/4"].map(|key| jobs.get(key).map(|job| job.value.clone()));
+        assert_eq!(values, [Some("changed".into()), None, Some("listed".into()), Some("missed".into())]);
+    });
 }
 
 /// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every

@@ -18,7 +18,7 @@
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
 #   control-plane  Kubernetes' control plane
 #   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for harness/nodes
-#   0.4.0          that release of Daymark; also 0.2.0 and 0.3.0
+#   0.5.0          that release of Daymark; also 0.2.0, 0.3.0 and 0.4.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/common.sh"

@@ -129,33 +129,39 @@ fn a_tenant_of_0_5_0_is_restored_as_of_one_moment() {
     runtime().block_on(tenant_has_access_of_one_moment(&released));
 }
 
+fn restored_tenant_stays_closed(recorder: &Program, choice: &str) {
+    let (backups, server) = start(&Program::daymark());
+    let protect = ["put a 2 --tenant blue", "user add root:secret --tenant blue", "put a 3 --tenant blue"];
+    runtime().block_on(async {
+        enable_auth(&client(&server), "secret").await;
+        let as_root = async |line: &str| ask(&server, &format!("{line} --user root:secret")).await.expect(line);
+        let open = [&protect[..], &["auth enable --tenant blue", "tenant update blue --open"]].concat();
+        for lines in [&["tenant create blue", "put a 1 --tenant blue"][..], &open] {
+            for line in lines {
+                as_root(line).await;
+            }
+            let line = format!(
+                "backup run --once --user root:secret --to {} --endpoints {}",
+                backups.place,
+                server.endpoint()
+            );
+            run(recorder.command().args(line.split(' '))).await.expect("saved");
+        }
+        as_root(&format!("backup restore --from {} --tenant blue --into-tenant copy {choice}", backups.place)).await;
+        as_root("get a --tenant copy").await;
+        assert!(ask(&server, "get a --tenant copy").await.is_err(), "{choice}: an anonymous client has read it");
+    });
+}
+
 #[test]
 fn earlier_users_do_not_open_a_tenant() {
-    let Some(released) = V0_5_0.program_or_skip("earlier_users_do_not_open_a_tenant") else { return };
-    for (recorder, choice) in [(Program::daymark(), "--revision 3 --allow-incomplete"), (released, "--revision 2")] {
-        let (backups, server) = start(&Program::daymark());
-        let protect = ["put a 2 --tenant blue", "user add root:secret --tenant blue", "put a 3 --tenant blue"];
-        runtime().block_on(async {
-            enable_auth(&client(&server), "secret").await;
-            let as_root = async |line: &str| ask(&server, &format!("{line} --user root:secret")).await.expect(line);
-            let open = [&protect[..], &["auth enable --tenant blue", "tenant update blue --open"]].concat();
-            for lines in [&["tenant create blue", "put a 1 --tenant blue"][..], &open] {
-                for line in lines {
-                    as_root(line).await;
-                }
-                let line = format!(
-                    "backup run --once --user root:secret --to {} --endpoints {}",
-                    backups.place,
-                    server.endpoint()
-                );
-                run(recorder.command().args(line.split(' '))).await.expect("saved");
-            }
-            as_root(&format!("backup restore --from {} --tenant blue --into-tenant copy {choice}", backups.place))
-                .await;
-            as_root("get a --tenant copy").await;
-            assert!(ask(&server, "get a --tenant copy").await.is_err(), "{choice}: an anonymous client has read it");
-        });
-    }
+    restored_tenant_stays_closed(&Program::daymark(), "--revision 3 --allow-incomplete");
+}
+
+#[test]
+fn earlier_users_of_0_5_0_do_not_open_a_tenant() {
+    let Some(released) = V0_5_0.program_or_skip("earlier_users_of_0_5_0_do_not_open_a_tenant") else { return };
+    restored_tenant_stays_closed(&released, "--revision 2");
 }
 
 #[test]
