@@ -1,7 +1,7 @@
 //! The list of all gRPC methods that clients can call. The macro `rpcs!` generates three enums from one table: [`Rpc`]
 //! names each method, and [`Request`] and [`Reply`] hold the messages of the unary methods. The table also says for each
-//! method where it is served ([`Scope`]), whether it needs a read [`Barrier`], and what it [`Writes`]. None of these has
-//! a default.
+//! method where it is served ([`Scope`]), whether it needs a read [`Barrier`], and what it [`Writes`]. For a stream, it
+//! also gives the [`Lifetime`]. None of these has a default.
 //!
 //! The gRPC server finds the method with [`Rpc::from_path`]; the JSON gateway has its own table of paths. Both decode
 //! the request with [`Request::decode`], pass it on to the services, and encode their reply with [`Reply::encode`].
@@ -74,10 +74,19 @@ pub enum Writes {
     ByRequest,
 }
 
+/// Whether the server ends a call by itself. That decides what a graceful stop does with the call.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Lifetime {
+    /// It ends with its last response. A stop lets it finish, because clients do not resume it.
+    Finite,
+    /// It lasts until its client leaves. A stop ends it at once, so that the client resumes it elsewhere.
+    Endless,
+}
+
 macro_rules! rpcs {
     (
         unary { $($unary:ident $service:literal $method:literal [$scope:ident $barrier:ident $writes:ident] ($request:ty) -> $reply:ty;)* }
-        others { $($other:ident $kind:ident $other_service:literal $other_method:literal [$other_scope:ident $other_barrier:ident $other_writes:ident];)* }
+        others { $($other:ident $kind:ident $other_service:literal $other_method:literal [$other_scope:ident $other_barrier:ident $other_writes:ident $lifetime:ident];)* }
     ) => {
         /// A gRPC method of the client API.
         #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -142,6 +151,11 @@ macro_rules! rpcs {
             #[inline]
             pub fn writes(self) -> Writes {
                 match self { $(Self::$unary => Writes::$writes,)* $(Self::$other => Writes::$other_writes,)* }
+            }
+
+            /// Whether the server ends its calls. For unary methods, also see [`Request::waits_for_others`].
+            pub fn lifetime(self) -> Lifetime {
+                match self { $(Self::$other => Lifetime::$lifetime,)* _ => Lifetime::Finite }
             }
         }
 
@@ -214,7 +228,8 @@ macro_rules! rpcs {
     };
 }
 
-// Frequent methods come first, because paths are compared in this order. The brackets have scope, barrier and writes.
+// Frequent methods come first, because paths are compared in this order. The brackets have scope, barrier and writes,
+// and in the second part also the lifetime.
 // Some writes have a barrier: only the front end checks the caller of `BookmarkRewind`, and the others may raise the
 // format or look at the directory before they are proposed.
 rpcs! {
@@ -285,17 +300,17 @@ rpcs! {
         TenantAuthStatus "daymark.v1.Backup" "TenantAuthStatus" [Tenants Always Nothing] (v1::TenantAuthStatusRequest) -> v1::TenantAuthStatusResponse;
     }
     others {
-        RangeStream ServerStream "etcdserverpb.KV" "RangeStream" [Store ByRequest Nothing];
-        Watch BidiStream "etcdserverpb.Watch" "Watch" [Store Never Nothing];
-        LeaseKeepAlive BidiStream "etcdserverpb.Lease" "LeaseKeepAlive" [Store Never Nothing];
-        Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot" [Store Never Nothing];
-        Observe ServerStream "v3electionpb.Election" "Observe" [Store Never Nothing];
-        BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch" [Store Never Indirectly];
-        HealthCheck Unary "grpc.health.v1.Health" "Check" [Store Never Nothing];
-        HealthList Unary "grpc.health.v1.Health" "List" [Store Never Nothing];
-        HealthWatch ServerStream "grpc.health.v1.Health" "Watch" [Store Never Nothing];
-        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo" [Store Never Nothing];
-        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo" [Store Never Nothing];
+        RangeStream ServerStream "etcdserverpb.KV" "RangeStream" [Store ByRequest Nothing Finite];
+        Watch BidiStream "etcdserverpb.Watch" "Watch" [Store Never Nothing Endless];
+        LeaseKeepAlive BidiStream "etcdserverpb.Lease" "LeaseKeepAlive" [Store Never Nothing Endless];
+        Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot" [Store Never Nothing Finite];
+        Observe ServerStream "v3electionpb.Election" "Observe" [Store Never Nothing Endless];
+        BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch" [Store Never Indirectly Endless];
+        HealthCheck Unary "grpc.health.v1.Health" "Check" [Store Never Nothing Finite];
+        HealthList Unary "grpc.health.v1.Health" "List" [Store Never Nothing Finite];
+        HealthWatch ServerStream "grpc.health.v1.Health" "Watch" [Store Never Nothing Endless];
+        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo" [Store Never Nothing Endless];
+        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo" [Store Never Nothing Endless];
     }
 }
 

@@ -18,7 +18,7 @@ use daymark_core::limits;
 use daymark_core::messages;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
 use daymark_core::response::{LongMessage, ResponseMemory};
-use daymark_core::rpc::{Rpc, RpcKind};
+use daymark_core::rpc::{Lifetime, Rpc, RpcKind};
 use daymark_core::subject::{self, Subject, address_text};
 use daymark_core::text;
 use daymark_core::timeline::Timeline;
@@ -425,7 +425,8 @@ impl<D: Handler> Call<D> {
             ended.finish(tokio::select! {
                 biased;
                 () = service => Ok(()),
-                _ = stopping.wait_for(|stop| *stop) => Err(Error::Stopped),
+                // A finite stream has the same grace period as a unary call.
+                _ = stopping.wait_for(|stop| *stop), if rpc.lifetime() == Lifetime::Endless => Err(Error::Stopped),
                 () = deadline => Err(Error::DeadlineExceeded),
             });
         };
@@ -466,7 +467,7 @@ impl<D: Handler> Drop for StreamingCall<D> {
 
 impl<D: Handler> StreamingCall<D> {
     /// Lets the service run, so that it reads requests and queues responses. This also ends the call when its deadline
-    /// passes or the member stops.
+    /// passes, or when the member stops and the call is [`Lifetime::Endless`].
     pub fn poll_service(&mut self, cx: &mut task::Context<'_>) {
         let _current = self.call.timeline().as_ref().map(Timeline::enter);
         if self.service.as_mut().is_some_and(|service| service.poll_unpin(cx).is_ready()) {

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 
 use super::{CELL_FLAGS, Fleet, Operator, assert_says, watch};
 use crate::restore::running::run;
+use crate::stops::assert_finite_streams_finish;
 
 #[tokio::test]
 async fn a_dead_cell_or_directory_fails_no_call_elsewhere() {
@@ -121,6 +122,19 @@ async fn a_client_that_does_not_read_stalls_nobody() {
     proxy.process.signal(Signal::TERM);
     assert_says(&read.end().await, "server stopped");
     assert!(proxy.process.end().await.success());
+}
+
+#[tokio::test]
+async fn finite_streams_outlast_the_stop_of_a_proxy_or_its_member() {
+    let fleet = Fleet::start(1).await;
+    fleet.run("tenant create blue green --fleet").await;
+    let tenants = Some(["blue", "green"]);
+    let mut proxy = fleet.proxy().await;
+    assert_finite_streams_finish(&proxy.endpoint(), tenants, || proxy.process.terminate()).await;
+    assert!(proxy.process.end().await.success());
+
+    let proxy = fleet.proxy().await;
+    assert_finite_streams_finish(&proxy.endpoint(), tenants, || fleet.cells[0].signal(Signal::TERM)).await;
 }
 
 /// The chaos test through two proxies, while the tenant moves to and fro. `DAYMARK_CHAOS_SECONDS` (40) sets twice its time.
