@@ -42,6 +42,7 @@ mod partitions;
 mod pauses;
 mod peer_tls;
 mod pip;
+mod progress;
 mod replicas;
 mod restore;
 mod robustness;

@@ -419,8 +419,8 @@ impl Frontend {
                     false => Box::pin(self.shared.payer(context).pays_for(read)).await?,
                 };
                 // A client that reads and watches the same keys may wait for its watch to reach this revision.
-                if let Some(peer) = context.peer.filter(|_| !range.serializable) {
-                    self.engine.borrow_mut().on_read(peer, &range.key);
+                if let Some(peer) = context.peer {
+                    self.engine.borrow_mut().on_read(peer, range);
                 }
                 reply
             }

@@ -214,6 +214,8 @@ struct StreamState {
     /// Whether the stream is in `unparking`.
     is_unparking: bool,
     requires_leader: bool,
+    /// Whether the client has ever sent a progress request on this stream.
+    has_requested_progress: bool,
     /// The client's end of the connection, if it has an address.
     peer: Option<SocketAddr>,
 }
@@ -305,6 +307,7 @@ impl Engine {
             parked: VecDeque::new(),
             is_unparking: false,
             requires_leader: false,
+            has_requested_progress: false,
             peer: None,
         });
         let signals = self.signals.clone();

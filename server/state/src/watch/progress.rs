@@ -1,6 +1,6 @@
 //! Progress responses (etcd's progress notifications), which tell a client up to which revision it has received all
-//! events. The watch [`Engine`] sends these responses on request, periodically, and after a linearizable read of a
-//! watched range.
+//! events. The watch [`Engine`] sends these responses on request, periodically, and after the read with which
+//! kube-apiserver learns the current revision.
 //!
 //! A progress response carries the engine's *cursor*, the last revision whose events the engine has delivered. The
 //! store's current revision may be newer, and is not used. Only watchers that have received all of their events up to
@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
 
+use daymark_api::etcdserverpb::RangeRequest;
 use hashbrown::DefaultHashBuilder;
 
 use super::watcher::{Flags, Interest};
@@ -40,25 +41,43 @@ impl Readers {
 }
 
 impl Engine {
-    /// Called after the client at address `peer` has made a linearizable read of a range that begins at `key`. Sends a
-    /// progress response to each watcher of that connection that has set `progress_notify` and whose range begins at
-    /// the same key. Such a client probably fills a cache from the watch, and waits for the cache to reach the revision
-    /// of the read. Without this response, the client would have to request progress.
-    pub fn on_read(&mut self, peer: SocketAddr, key: &[u8]) {
-        if self.readers.watchers.is_empty() {
+    /// Called after the client at address `peer` has made a `read`. kube-apiserver reads the prefix of a watch as a
+    /// single key to learn the current revision, and then waits for its cache to reach that revision. This sends it a
+    /// progress response at once, so that it need not wait for its next progress request.
+    ///
+    /// Other clients read again after each watch response, and would never come to rest. So a watcher of that
+    /// connection gets the response only if all of these hold:
+    ///
+    /// - It has set `progress_notify`, and its range begins at the key of the read.
+    /// - Its stream has sent a progress request before.
+    /// - The read is linearizable and of a single key. A library or a proxy may put several clients on one stream, so
+    ///   the progress request may have been that of another client. One that reloads reads the whole range.
+    /// - The response has a later revision than the watcher has reached.
+    pub fn on_read(&mut self, peer: SocketAddr, read: &RangeRequest) {
+        if self.readers.watchers.is_empty() || read.serializable || !read.range_end.is_empty() {
             return;
         }
-        let reader = self.readers.of(peer, key);
+        let reader = self.readers.of(peer, &read.key);
         let found = self.readers.watchers.range((reader, SlotKey::least())..).take_while(|(of, _)| *of == reader);
-        let watchers: Vec<SlotKey> = found.map(|(_, key)| *key).collect();
+        let has_asked = |key: &SlotKey| self.streams[self.watchers[*key].stream].has_requested_progress;
+        let watchers: Vec<SlotKey> = found.map(|(_, key)| *key).filter(has_asked).collect();
         if !watchers.is_empty() {
             self.take_applied();
         }
-        for watcher in watchers.into_iter().filter_map(|key| self.watchers.get(key)) {
-            if watcher.has_seen(self.cursor) && self.streams[watcher.stream].sink.credit() > 0 {
-                self.respond(watcher.stream, self.headers.progress(self.cursor, watcher.watch_id));
+        for key in watchers {
+            let Some(watcher) = self.watchers.get(key) else { continue };
+            let is_news = watcher.next_revision <= self.cursor;
+            if is_news && watcher.has_seen(self.cursor) && self.streams[watcher.stream].sink.credit() > 0 {
+                self.send_progress(key);
             }
         }
+    }
+
+    /// Sends a progress response to one watcher, which must have seen the cursor.
+    fn send_progress(&mut self, key: SlotKey) {
+        self.watchers[key].note_progress(self.cursor);
+        let watcher = &self.watchers[key];
+        self.respond(watcher.stream, self.headers.progress(self.cursor, watcher.watch_id));
     }
 
     /// Answers a progress request for the whole stream if all of its watchers are up to date.
@@ -67,9 +86,11 @@ impl Engine {
         // Published batches are already in the mailbox. Taking them now lets a client that waits
         // for an acknowledged revision succeed with its first request.
         self.take_applied();
-        let Some(state) = self.streams.get(stream.0) else { return };
+        let Some(state) = self.streams.get_mut(stream.0) else { return };
+        state.has_requested_progress = true;
         let is_current = |key: &SlotKey| self.watchers[*key].has_seen(self.cursor);
         if !state.watchers.is_empty() && state.watchers.values().all(is_current) {
+            state.watchers.values().for_each(|key| self.watchers[*key].note_progress(self.cursor));
             self.respond(stream.0, self.headers.progress(self.cursor, NO_ID));
         }
     }
@@ -82,13 +103,13 @@ impl Engine {
     pub fn on_progress_timeout(&mut self, stream: StreamId) {
         self.take_applied();
         let Some(state) = self.streams.get(stream.0) else { return };
-        let wants = |(_, key): &(&i64, &SlotKey)| self.watchers[**key].flags.has(Flags::PROGRESS);
-        let watchers: Vec<(i64, SlotKey)> = state.watchers.iter().filter(wants).map(|(id, key)| (*id, *key)).collect();
+        let wants = |key: &SlotKey| self.watchers[*key].flags.has(Flags::PROGRESS);
+        let watchers: Vec<SlotKey> = state.watchers.values().copied().filter(wants).collect();
         let has_credit = state.sink.credit() > 0;
-        for (watch_id, key) in watchers {
+        for key in watchers {
             let watcher = &self.watchers[key];
             if has_credit && watcher.flags.has(Flags::QUIET) && watcher.has_seen(self.cursor) {
-                self.respond(stream.0, self.headers.progress(self.cursor, watch_id));
+                self.send_progress(key);
             }
             self.watchers[key].flags.set(Flags::QUIET, true);
         }

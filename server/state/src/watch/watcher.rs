@@ -42,7 +42,7 @@ impl Flags {
     /// `PROGRESS`, a progress response is due at the end of the interval.
     pub const QUIET: Self = Self(32);
     /// Watcher: its start revision did not exist yet when the watcher was created. The bit is cleared when the watcher
-    /// receives an event or falls behind.
+    /// receives an event or a progress response, or falls behind.
     pub const FUTURE: Self = Self(64);
     /// Watcher: it is behind, and looking up the history of its keys one by one has proved too expensive. Until it is
     /// live again, its events are found by scanning all changes.
@@ -105,7 +105,8 @@ pub struct Watcher {
     /// The id by which the client knows it.
     pub watch_id: i64,
     // These fields change.
-    /// The first revision that it may still need. For a live watcher, this advances only when it gets an event.
+    /// The first revision that it may still need. For a live watcher, this advances only when it gets an event or a
+    /// progress response.
     pub next_revision: i64,
     pub state: WatcherState,
     /// Its index in [`Group::live`], while it is live.
@@ -122,6 +123,13 @@ impl Watcher {
         let is_future = self.flags.has(Flags::FUTURE);
         let least = if is_future { self.next_revision } else { self.next_revision - 1 };
         self.state == WatcherState::Live && cursor >= least
+    }
+
+    /// Records that it gets a progress response with the revision `cursor`.
+    pub fn note_progress(&mut self, cursor: i64) {
+        debug_assert!(self.has_seen(cursor));
+        self.next_revision = cursor + 1;
+        self.flags.set(Flags::FUTURE, false);
     }
 }
 

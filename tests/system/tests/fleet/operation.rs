@@ -185,3 +185,15 @@ async fn the_demo_of_a_fleet_does_what_it_prints() {
     demo.type_line("quit");
     assert!(demo.end().await.success() && !demo.said().contains("fail"), "{}", demo.said());
 }
+
+/// Both clients use the same connection from the proxy to the member, but only the first has requested progress when
+/// the second begins.
+#[tokio::test]
+async fn a_read_through_a_proxy_notifies_only_who_waits() {
+    let fleet = Fleet::start(1).await;
+    fleet.run("tenant create blue --fleet").await;
+    let proxy = fleet.proxy_with("http", &["--daymark-net-threads=1".to_owned()]).await;
+    for _ in 0..2 {
+        crate::progress::assert_notifies_only_who_waits(proxy.tenant("blue").await).await;
+    }
+}

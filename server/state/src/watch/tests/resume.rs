@@ -162,15 +162,23 @@ fn a_read_of_the_watched_prefix_brings_progress() {
     client.create(on_range("pods/", "pods0"));
     client.create(pb::WatchCreateRequest { progress_notify: true, ..on_range("pods/", "pods0") });
     client.create(pb::WatchCreateRequest { progress_notify: true, ..on_key("pods") });
+    client.ask_progress();
     client.read();
-    world.put("nodes/1", "one");
-    let progress = |peer, key: &str| {
-        world.engine.borrow_mut().on_read(peer, key.as_bytes());
+    let engine = world.engine.clone();
+    let progress = |peer, key: &'static str| {
+        engine.borrow_mut().on_read(peer, &pb::RangeRequest { key: key.into(), ..Default::default() });
         client.read()
     };
+    world.put("nodes/1", "one");
     assert!(progress(other, "pods").is_empty() && progress(own, "pods/1").is_empty());
-    assert_eq!([progress(own, "pods"), progress(own, "pods/")], [["progress 1 @2"], ["progress 1 @2"]]);
+    assert_eq!(progress(own, "pods"), ["progress 1 @2"]);
+    world.put("nodes/1", "two");
+    assert_eq!(progress(own, "pods/"), ["progress 1 @3"]);
+    world.put("nodes/1", "three");
+    client.on_progress_timeout();
+    assert!(client.read().contains(&"progress 1 @4".to_owned()));
+    assert!(progress(own, "pods").is_empty(), "the periodic response had this revision");
     client.cancel(1);
-    assert_eq!(progress(own, "pods"), ["canceled 1 @2"]);
+    assert_eq!(progress(own, "pods"), ["canceled 1 @4"]);
     assert!(world.engine.borrow().readers.watchers.is_empty());
 }
