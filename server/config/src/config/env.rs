@@ -97,6 +97,17 @@ mod tests {
     }
 
     #[test]
+    fn a_demand_for_authentication_without_a_password_warns() {
+        let warnings = |allowed: &str, password: &str| {
+            let variables = [("ALLOW_NONE_AUTHENTICATION", allowed), ("ETCD_ROOT_PASSWORD", password)];
+            let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+            crate::config::gather(RawSettings::default(), variables).expect("gathered").1.concat()
+        };
+        assert!(warnings("no", "").contains("open to everyone"));
+        assert_eq!([warnings("no", "secret"), warnings("yes", "")], ["", ""]);
+    }
+
+    #[test]
     fn variables_beside_a_file_are_named_in_a_warning() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let warnings = |variables: &[(&str, &str)]| {

@@ -49,7 +49,17 @@ pub fn gather(
     given: RawSettings,
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<(RawSettings, Vec<String>), String> {
-    let Sources { given, mut warnings, ignored } = Sources::read(given, variables)?;
+    let variables: Vec<_> = variables.collect();
+    // Bitnami's image of etcd refuses to start with this value and without a password.
+    let demands_password = variables.iter().any(|(name, value)| {
+        name == "ALLOW_NONE_AUTHENTICATION" && ["no", "false", "0"].iter().any(|no| value.eq_ignore_ascii_case(no))
+    });
+    let Sources { given, mut warnings, ignored } = Sources::read(given, variables.into_iter())?;
+    if demands_password && !given.has("root-password") && !given.has("root-password-file") {
+        let warning = "ALLOW_NONE_AUTHENTICATION is ignored, and ETCD_ROOT_PASSWORD is empty or unset: \
+                       a new cluster is open to everyone";
+        warnings.push(warning.to_owned());
+    }
     if !ignored.is_empty() {
         warnings.push(format!("flags and environment are ignored beside --config-file: {}", ignored.join(", ")));
     }
