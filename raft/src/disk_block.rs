@@ -4,44 +4,80 @@
 //!
 //! A member keeps up until the memory for unwritten entries is used up. It falls behind earlier if apply needs the disk,
 //! to read a key or to flush the memtables, or if its leader is older than 0.7.0.
+//!
+//! The state may have a disk of its own. When that hangs, the only sign is that apply stands still, as it also does for a
+//! large entry or a slow flush. So this counts only after the time at which requests fail anyway.
 
 use std::time::Duration;
 
+use crate::config::propose_timeout;
 use crate::runtime::{self, Instant};
 use crate::shared::Shared;
 
 /// What the checks remember.
 #[derive(Default)]
 pub(crate) struct DiskBlock {
-    /// How many operations the log had finished when further ones were first seen to wait, and when that was.
-    waiting: Option<(u64, Instant)>,
     is_blocked: bool,
+    standstill: Option<Standstill>,
+}
+
+/// A time in which committed entries wait, and none is applied.
+struct Standstill {
+    next_index: u64,
+    checked_at: Instant,
+    lasted: Duration,
+    has_handed_over: bool,
 }
 
 impl DiskBlock {
     /// Whether the member is blocked now. It stays so until it has caught up, which takes a moment after the disk is
     /// back. A leader is never blocked: it hands over if another member can do better.
     pub(crate) fn check(&mut self, shared: &Shared, is_elected: bool) -> bool {
-        let hangs = self.stalled_for(shared) >= shared.election;
-        let behind_for = shared.lag.behind_for(shared.applied.next_index(), runtime::now());
-        let is_behind = behind_for >= shared.election || hangs && shared.is_log_behind();
-        let is_blocked = !is_elected && is_behind && (hangs || self.is_blocked);
+        let now = runtime::now();
+        self.time_apply(shared, now);
+        let log_hangs = shared.log.as_ref().is_some_and(|log| log.stalled_for(now.into_std()) >= shared.election);
+        let behind_for = shared.lag.behind_for(shared.applied.next_index(), now);
+        let is_behind = behind_for >= shared.election || log_hangs && shared.is_log_behind();
+        let cannot_keep_up = is_behind && (log_hangs || self.is_blocked) || self.long_standstill(shared).is_some();
+        let is_blocked = !is_elected && cannot_keep_up;
+        let remedy = "repair the disk; the member resumes by itself";
         match (std::mem::replace(&mut self.is_blocked, is_blocked), is_blocked) {
-            (false, true) => tracing::error!(
-                remedy = "repair the disk; the member resumes by itself",
+            (false, true) if log_hangs => tracing::error!(
+                remedy,
                 "refusing requests: the disk of the log hangs, and this member can no longer keep up without it"
             ),
+            (false, true) => {
+                tracing::error!(remedy, "refusing requests: no entry is applied; the disk of the data may hang");
+            }
             (true, false) => tracing::info!("serving requests again: this member has caught up"),
             _ => {}
         }
         is_blocked
     }
 
-    /// For how long the log has had operations to write, and has finished none.
-    fn stalled_for(&mut self, shared: &Shared) -> Duration {
-        let stats = shared.log.as_ref().map(|log| log.stats()).unwrap_or_default();
-        let known = self.waiting.filter(|(finished, _)| *finished == stats.finished_ops);
-        self.waiting = (stats.unfinished_ops > 0).then(|| known.unwrap_or((stats.finished_ops, runtime::now())));
-        self.waiting.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    /// Whether this member, which leads, should hand over because it applies nothing. True only once in a standstill,
+    /// since the others may be held up by the same entry.
+    pub(crate) fn take_hand_over(&mut self, shared: &Shared) -> bool {
+        self.long_standstill(shared).is_some_and(|standstill| !std::mem::replace(&mut standstill.has_handed_over, true))
+    }
+
+    fn long_standstill(&mut self, shared: &Shared) -> Option<&mut Standstill> {
+        self.standstill.as_mut().filter(|standstill| standstill.lasted >= propose_timeout(shared.election))
+    }
+
+    fn time_apply(&mut self, shared: &Shared, now: Instant) {
+        let next_index = shared.applied.next_index();
+        match &mut self.standstill {
+            _ if shared.committed_index() < Some(next_index) => self.standstill = None,
+            Some(standstill) if standstill.next_index == next_index => {
+                // After a longer gap between two checks, the whole process has stood still.
+                standstill.lasted += (now - standstill.checked_at).min(shared.election);
+                standstill.checked_at = now;
+            }
+            other => {
+                *other =
+                    Some(Standstill { next_index, checked_at: now, lasted: Duration::ZERO, has_handed_over: false })
+            }
+        }
     }
 }

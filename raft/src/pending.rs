@@ -462,6 +462,7 @@ mod tests {
         pending.take_held(3, route).unwrap()
     }
 
+    #[allow(clippy::disallowed_methods, reason = "these tests have no runtime")]
     fn expire_until(pending: &Pending, failures: &Failures, count: usize) {
         while failures.lock().len() < count {
             std::thread::sleep(REFUSAL_PAUSE);

@@ -18,6 +18,7 @@ use daymark_storage::LogId;
 use crate::config;
 use crate::disk_block::DiskBlock;
 use crate::election::disk_watch::DiskWatch;
+use crate::leader_transfer;
 use crate::leadership::{CHECKS_PER_ELECTION, ClusterView};
 use crate::membership::{is_alone, is_sole_voter, replica_ids, stored_id};
 use crate::runtime;
@@ -88,6 +89,11 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
         }
         if view.is_leader && !view.is_sole_voter {
             disk.check(raft, shared);
+            if block.take_hand_over(shared) {
+                tracing::warn!("no entry is applied; the disk of the data may hang: handing leadership over");
+                let transfer = leader_transfer::transfer(raft.clone(), shared.clone(), None);
+                runtime::spawn(async move { _ = transfer.await });
+            }
         }
         // Poll as well, because openraft sends no notification when a quorum stops answering or heartbeats stop
         // arriving.

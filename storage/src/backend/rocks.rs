@@ -259,7 +259,7 @@ impl RocksBackend {
             self.wait_for_admission()?;
             let dir = self.dir.display();
             let what = format!(
-                "{dir}: merging files has failed: the disk is full, or the file LOG there names another reason"
+                "{dir}: merging files has failed: the disk is full, or the log of the process names another reason"
             );
             return Err(StorageError::Backend { what });
         }

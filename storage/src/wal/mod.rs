@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -421,6 +421,16 @@ impl Wal {
             finished_ops,
         }
     }
+
+    /// For how long the log has had operations to write, and has finished none. A stall counts from the first call
+    /// that has met it, so that writes need no clock.
+    pub fn stalled_for(&self, now: Instant) -> Duration {
+        let stats = self.stats();
+        let mut stall = self.shared.counters.stall.lock();
+        let known = stall.filter(|(finished, _)| *finished == stats.finished_ops);
+        *stall = (stats.unfinished_ops > 0).then_some(known.unwrap_or((stats.finished_ops, now)));
+        stall.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))
+    }
 }
 
 /// Stops the worker when the last handle is dropped.
@@ -514,6 +524,8 @@ struct Counters {
     sync_buckets: [AtomicU64; DURATION_BUCKETS + 1],
     live_bytes: AtomicU64,
     finished_ops: AtomicU64,
+    /// How many operations were finished when further ones were first seen to wait, and when that was.
+    stall: Mutex<Option<(u64, Instant)>>,
     /// The position after the last frame.
     end: AtomicU64,
 }

@@ -35,6 +35,8 @@ const BATCH_BYTES_MAX: u64 = 8 << 20;
 const SYNC_SLOW: Duration = Duration::from_secs(1);
 /// The time from a sync to the durable mark that records it. It also bounds the marks to ten a second.
 const MARK_DELAY: Duration = Duration::from_millis(100);
+/// The unit in which the kernel caches a file, and reads it before a partial write.
+const PAGE_BYTES: u64 = 4096;
 
 /// What one call of [`WalWorker::step`] has done.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -316,6 +318,8 @@ impl WalWorker {
         if self.buffer.is_empty() {
             return Ok(());
         }
+        let frames_bytes = self.buffer.len() as u64;
+        self.fill_last_page();
         let counters = &self.shared.counters;
         let started = self.disk.now();
         let (file, offset) = (&self.segment.file, self.end - self.segment.header.base);
@@ -330,15 +334,26 @@ impl WalWorker {
                 tracing::warn!(?took, "expected-duration" = ?SYNC_SLOW, "slow fdatasync");
             }
         }
-        let written = self.buffer.len() as u64;
-        self.shared.counters.bytes_written.fetch_add(written, Ordering::Relaxed);
-        self.end += written;
+        self.shared.counters.bytes_written.fetch_add(frames_bytes, Ordering::Relaxed);
+        self.end += frames_bytes;
         self.durable = self.end;
         self.buffer.clear();
         if self.buffer.capacity() > 2 * BATCH_BYTES_MAX as usize {
             self.buffer = Vec::new();
         }
         Ok(())
+    }
+
+    /// Adds zeros to a buffer that enters a new page, up to the end of that page. The old content of a segment has often
+    /// left the cache, and the kernel would read the rest of the page first, behind whatever else the disk has to do.
+    fn fill_last_page(&mut self) {
+        let header = &self.segment.header;
+        let start = self.end - header.base;
+        let end = start + self.buffer.len() as u64;
+        if end > start.next_multiple_of(PAGE_BYTES) {
+            let filled = end.next_multiple_of(PAGE_BYTES).min(header.segment_bytes);
+            self.buffer.resize((filled - start) as usize, 0);
+        }
     }
 
     /// Begins a new segment. Everything before it must be durable already.

@@ -2,7 +2,7 @@
 
 use daymark_storage::StorageError;
 use daymark_storage::sim_disk::SimDisk;
-use daymark_storage::wal::{StepOutcome, Wal};
+use daymark_storage::wal::{StepOutcome, Wal, WalOptions};
 
 use super::support::*;
 
@@ -34,6 +34,24 @@ fn entries_are_readable_at_once_and_durable_after_one_sync() {
     assert_eq!(told.successes(), (0..9).collect::<Vec<_>>());
     assert_eq!(worker.step().unwrap(), StepOutcome::Idle);
     assert_eq!(wal.stats().sync_count, 1);
+}
+
+/// The kernel reads a page that is not cached before it changes a part of it.
+#[test]
+fn a_page_is_written_whole_when_it_is_first_used() {
+    let disk = SimDisk::new(1);
+    let options = WalOptions { segment_bytes: 64 << 10, ..options() };
+    let (wal, mut worker, _) = Wal::open(std::sync::Arc::new(disk.clone()), options).unwrap();
+    // The header and the first frame end at 4,072, the second frame at 4,224, and the third at 4,376.
+    let entries = [entry(1, 0, 3512), entry(1, 1, 104), entry(1, 2, 104)];
+    let written = entries.clone().map(|one| {
+        wal.append(vec![one], ignore()).unwrap();
+        let before = disk.written_bytes();
+        worker.step().unwrap();
+        disk.written_bytes() - before
+    });
+    assert_eq!(written, [3560, 8192 - 4072, 152]);
+    assert_eq!(content(&wal).unwrap().entries, entries);
 }
 
 /// Candidates wait for the disks of voters.

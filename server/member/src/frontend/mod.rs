@@ -565,12 +565,13 @@ impl Frontend {
         Ok(Space::Fits { added_bytes })
     }
 
-    /// Fails if the client's API version is invalid, or if the call requires a leader and there is none.
+    /// Fails if the client's API version is invalid, or if the call requires a leader and there is none. While a majority
+    /// is changing its leader, the call waits for the new one like any other.
     pub fn check_context(&self, context: &Context) -> Result<(), Error> {
         if matches!(context.client_api_version, Some(Err(_))) {
             return Err(Error::InvalidClientApiVersion);
         }
-        if context.requires_leader && !self.reader.has_leader() {
+        if context.requires_leader && !self.shared.raft.is_changing_leader() && !self.reader.has_leader() {
             return Err(Error::NoLeader);
         }
         Ok(())

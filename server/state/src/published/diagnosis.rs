@@ -23,8 +23,6 @@ pub struct Diagnosis {
     /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
     log: OnceLock<Wal>,
-    /// How many operations the log had finished when further ones were first seen to wait, and when that was.
-    waiting: Mutex<Option<(u64, Instant)>>,
 }
 
 /// Whether the member's log takes entries.
@@ -49,16 +47,12 @@ impl Diagnosis {
         self.log.get().map(Wal::stats).map(|stats| (stats.sync_count, stats.sync_total)).unwrap_or_default()
     }
 
-    /// Looks at the log. A stall counts from the first look that has met it, so it takes two looks to find one.
+    /// Looks at the log.
     pub fn log_health(&self, now: Instant) -> LogHealth {
         let Some(log) = self.log.get() else { return LogHealth::default() };
         let (end, stats) = (log.last().map_or(0, |last| last.index + 1), log.stats());
         let unsynced_entries = end.saturating_sub(log.durable_end()).max(stats.unfinished_ops.min(1));
-        let mut waiting = self.waiting.lock();
-        let known = waiting.filter(|(finished, _)| *finished == stats.finished_ops);
-        *waiting = (unsynced_entries > 0).then_some(known.unwrap_or((stats.finished_ops, now)));
-        let stalled_for = waiting.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since));
-        LogHealth { is_full: log.check_space().is_err(), unsynced_entries, stalled_for }
+        LogHealth { is_full: log.check_space().is_err(), unsynced_entries, stalled_for: log.stalled_for(now) }
     }
 
     /// Records that the member serves clients from now on.

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, LogLevel,
-    Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, Env, InfoLogger,
+    LogLevel, Options, WriteBufferManager,
 };
 
 use super::filters::{Filters, Garbage};
@@ -193,13 +193,21 @@ pub(super) fn database_options(
     o.set_max_manifest_file_size(16 << 20);
     // The start reads no tables, so that it does not take longer with more files.
     o.set_skip_stats_update_on_db_open(true);
-    // RocksDB's own log files are small and hold only warnings.
-    o.set_log_level(LogLevel::Warn);
-    o.set_max_log_file_size(1 << 20);
-    o.set_keep_log_file_num(2);
+    o.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log));
     o.set_stats_dump_period_sec(0);
     o.set_stats_persist_period_sec(0);
     Ok(o)
+}
+
+/// Passes RocksDB's messages to the member's log, which never blocks. RocksDB logs a write stall with its mutex held. If
+/// it wrote that to its own file on a hung disk, every thread that asks for a size or tries a write would hang, too.
+fn log(level: LogLevel, text: &str) {
+    match level {
+        LogLevel::Error | LogLevel::Fatal => tracing::warn!(text, "RocksDB reports an error"),
+        LogLevel::Warn => tracing::info!(text, "RocksDB reports"),
+        // The header lists all options.
+        LogLevel::Debug | LogLevel::Info | LogLevel::Header => {}
+    }
 }
 
 impl super::RocksBackend {
@@ -326,6 +334,15 @@ mod tests {
         let section = text.split_once(&format!("[{section}]")).unwrap().1.split_once("\n[").unwrap().0;
         let line = section.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
         line.unwrap().parse().unwrap()
+    }
+
+    /// RocksDB would write to it with its mutex held.
+    #[test]
+    fn rocksdb_has_no_log_file_on_a_disk_that_may_hang() {
+        let dir = tempfile::tempdir().unwrap();
+        let _backend = RocksBackend::open(RocksOptions::new(dir.path())).unwrap();
+        assert!(dir.path().join("CURRENT").exists());
+        assert!(!dir.path().join("LOG").exists());
     }
 
     /// RocksDB spreads the open tables over parts of its cache by hash, and bounds each part. Small parts would evict

@@ -14,10 +14,11 @@ use daymark_state::published::Published;
 use daymark_storage::StorageError;
 use daymark_storage::snapshot::Received;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 use super::process::StopProcess;
 use super::serving::state_of;
+use super::start::Pace;
 use super::truth::Truth;
 use super::{machine, proposals};
 
@@ -88,6 +89,7 @@ pub struct Applying {
     pub tenant: Option<&'static str>,
     /// The pause before each step.
     pub slowness: Duration,
+    pub pace: Rc<Pace>,
     /// When the state was last loaded from files.
     pub loaded_at: Rc<Cell<Duration>>,
     pub truth: Arc<Mutex<Truth>>,
@@ -106,12 +108,15 @@ impl Applying {
     }
 
     async fn run(self, queue: Arc<Queue>) {
-        let Self { mut applier, published, tenant, slowness, loaded_at, truth, on_fatal } = self;
+        let Self { mut applier, published, tenant, slowness, pace, loaded_at, truth, on_fatal } = self;
         let registry = applier.registry();
         let mut seen = state_of(tenant, &published, &registry).map_or(1, |checked| checked.keyspace.current_revision());
         loop {
             if !slowness.is_zero() {
                 sleep(slowness).await;
+            }
+            if let Some(end) = pace.state_hangs_until.take() {
+                sleep_until(end).await;
             }
             let next = queue.take();
             let worked = match next {

@@ -186,6 +186,12 @@ impl Node {
         self.pace.hangs_until.set(Some(Instant::now() + time));
     }
 
+    /// The state's disk, and so the thread "apply", does nothing for so long.
+    pub fn hang_state(&self, time: Duration) {
+        journal::tell(format_args!("the state of {} hangs for {time:?}", self.id));
+        self.pace.state_hangs_until.set(Some(Instant::now() + time));
+    }
+
     /// From now on so much is free on its disks, which is little: what is kept in reserve would be needed for the next
     /// write.
     pub fn fill_disk(&self, free_bytes: u64) {

@@ -60,13 +60,15 @@ const LOG_KEPT_BYTES: u64 = 64 << 10;
 /// Of the disks, for what is kept in reserve.
 const VOLUME_BYTES: u64 = 1 << 30;
 
-/// How long the disk of the log takes.
+/// How long the disks take. That of the state can only hang.
 #[derive(Default)]
 pub struct Pace {
-    /// Each write takes that much longer.
+    /// Each write of the log takes that much longer.
     pub slowness: Cell<Duration>,
-    /// It does nothing until then.
+    /// The log does nothing until then.
     pub hangs_until: Cell<Option<Instant>>,
+    /// No entry is applied until then.
+    pub state_hangs_until: Cell<Option<Instant>>,
 }
 
 /// What a process begins with.
@@ -107,7 +109,7 @@ impl Start {
         };
         let (log, worker, recovered) = Wal::open(disk.clone(), options)?;
         *process.log.borrow_mut() = Some(log.clone());
-        spawn_local(write_log(worker, log.clone(), process.clone(), pace, random.random(), on_fatal.clone()));
+        spawn_local(write_log(worker, log.clone(), process.clone(), pace.clone(), random.random(), on_fatal.clone()));
 
         let place = snapshot::recover(&*disk, Path::new(DIR))?;
         // Members differ: one has no key index, one soon gives it up, and one has all in memory.
@@ -131,6 +133,7 @@ impl Start {
             published: published.clone(),
             tenant,
             slowness,
+            pace,
             loaded_at: loaded_at.clone(),
             truth,
             on_fatal: on_fatal.clone(),

@@ -114,3 +114,24 @@ fn a_member_out_of_memory_for_its_disk_refuses_and_recovers() {
         trio.expect_kept(roles).await;
     });
 }
+
+/// The log has a disk of its own, which works.
+#[test]
+fn a_member_whose_state_hangs_refuses_and_recovers() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [follower, other], .. } = trio.settle().await;
+        for hangs in [follower, leader] {
+            trio.node(hangs).hang_state(HANG);
+            assert_eq!(trio.put(other, 1).await, Ok(()));
+            assert_eq!(trio.put(hangs, 1).await, Err(Error::TimedOut));
+            sleep(ELECTION).await;
+            let asked = Instant::now();
+            assert_eq!([trio.get(hangs).await, trio.put(hangs, 1).await], [Err(Error::NoLeader), Err(Error::NoLeader)]);
+            assert!(asked.elapsed() < LATE);
+            assert_eq!(trio.put(other, 1).await, Ok(()));
+            eventually("it recovers", || !trio.raft(hangs).is_blocked_by_disk()).await;
+            assert_eq!([trio.get(hangs).await, trio.put(hangs, 1).await], [Ok(()), Ok(())]);
+        }
+        trio.expect_same().await;
+    });
+}
