@@ -28,6 +28,8 @@ const PENDING_BYTES_MAX: usize = 128 << 20;
 /// same leader refuses it, up to [`REFUSAL_PAUSE_MAX`].
 const REFUSAL_PAUSE: Duration = Duration::from_millis(10);
 const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// How often a leader with a full disk is asked again, which takes a second. By then it has handed over, if it can.
+const FULL_DISK_REPEATS: u32 = 7;
 
 /// The table of pending batches. A proposal is a batch that has no id yet. A batch is "held" while it waits here to be
 /// sent to a leader.
@@ -349,13 +351,19 @@ impl Pending {
 }
 
 impl RefusalHandler for Pending {
-    /// Holds the batch for another attempt after a pause, if the member that was asked does not lead or is overloaded.
-    /// After any other refusal the waiter fails.
+    /// Holds the batch for another attempt after a pause, if the member that was asked does not lead or is overloaded,
+    /// and for a while if its disk is full. After any other refusal the waiter fails.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError) {
         if why == ProposeError::NoLeader {
             self.table.lock().note_not_leading(sequence);
         }
-        let may_pass = matches!(why, ProposeError::NoLeader | ProposeError::TooManyRequests);
+        let may_pass = match why {
+            ProposeError::NoLeader | ProposeError::TooManyRequests => true,
+            ProposeError::DiskFull => {
+                self.table.lock().get(sequence).is_some_and(|pending| pending.refused.1 < FULL_DISK_REPEATS)
+            }
+            _ => false,
+        };
         let pause = may_pass.then(|| self.table.lock().pause_after_refusal(sequence)).flatten();
         let Some(pause) = pause else { return self.fail(sequence, why) };
         runtime::spawn(async move {

@@ -96,6 +96,8 @@ impl Campaign {
     }
 
     fn note_vote_took(&self, took: Duration) {
+        // A disk may hang for hours, but no candidate waits longer than this.
+        let took = took.min(VOTE_TIMEOUT);
         if took >= self.slowest_vote() {
             *self.slowest_vote.lock() = Some((took, runtime::now()));
         }
@@ -195,6 +197,13 @@ mod tests {
         assert!(campaign.is_open(1, &vote(5, 1, false)), "the refusal was late");
         next.note_answer(false);
         assert!(!campaign.is_open(1, &vote(5, 1, false)));
+    }
+
+    #[test]
+    fn a_vote_on_a_hung_disk_counts_as_one_that_timed_out() {
+        let campaign = Campaign::default();
+        campaign.note_voted(Duration::from_secs(3600), Duration::from_secs(1));
+        assert_eq!(campaign.slowest_vote(), VOTE_TIMEOUT);
     }
 
     #[test]

@@ -530,6 +530,10 @@ fn a_batch_on_a_lost_connection_is_soon_handed_back() {
     }
     std::thread::sleep(HEARTBEAT);
     cluster.net.break_between(follower, leader);
+    // The leader has to find the connection broken, or it would read the batch once the network has healed.
+    for _ in 0..2 {
+        cluster.runtime.block_on(cluster.members[&leader].handle.call(leader, Bytes::new(), WAIT_TIMEOUT)).unwrap();
+    }
     let is_connected = |peer: &PeerTraffic| peer.member_id == leader && peer.open > 0;
     eventually("it notices", || !cluster.members[&follower].handle.peer_traffic().iter().any(is_connected));
     cluster.net.heal();

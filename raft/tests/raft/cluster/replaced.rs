@@ -207,6 +207,23 @@ fn a_full_disk_of_a_member_that_leads_no_more_refuses_nothing() {
     cluster.stop();
 }
 
+/// The server of such a leader hands over within a moment.
+#[test]
+fn a_batch_that_a_full_leader_refuses_goes_to_its_successor() {
+    let mut cluster = Cluster::start(44);
+    let old = cluster.leader_of(&[1, 2, 3]);
+    let [new, other] = cluster.others(old);
+    let before = cluster.write(other).0;
+    cluster.members[&old].calls.is_full.store(true, Ordering::Relaxed);
+    let forwarded = cluster.propose(other);
+    assert!(cluster.members[&other].told.recv_timeout(Duration::from_millis(50)).is_err(), "it waits");
+    let handed_over = cluster.runtime.block_on(cluster.members[&old].handle.transfer_leader(Some(new)));
+    assert_eq!(handed_over, Ok(new));
+    assert!(cluster.next_told(other).1.is_ok());
+    cluster.expect_same(&[before, forwarded]);
+    cluster.stop();
+}
+
 /// Stops the leader `old`. Votes and heartbeats pass, but the first entry of the next leader does not. Returns the read
 /// indexes that the others get meanwhile, if any.
 fn read_indexes_of_a_stuck_successor(cluster: &mut Cluster, old: u64) -> Vec<u64> {

@@ -32,6 +32,7 @@ use daymark_core::command::{self, Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::memory;
+use daymark_core::presence::Presence;
 use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
 use daymark_state::published::mailbox::{Answer, BatchOutcome, BatchReplies, CommandResult, Mailbox, ReplyTo};
@@ -172,6 +173,8 @@ pub struct Terms {
     pub reserved: Option<Box<dyn Any>>,
     /// From [`Batcher::admit`]. If the command reaches the head of a backlog too late for it, it is refused after all.
     pub deadline: Option<std::time::Instant>,
+    /// Set if the call goes on after its client has closed the connection.
+    pub presence: Option<Presence>,
 }
 
 impl Caller {
@@ -371,7 +374,7 @@ impl Batcher {
         message: &impl Message,
         reserved: Option<Box<dyn Any>>,
     ) -> Result<Submitted, Error> {
-        self.submit_in(0, kind, weight, identity, message, Terms { reserved, deadline: None })
+        self.submit_in(0, kind, weight, identity, message, Terms { reserved, ..Terms::default() })
     }
 
     /// As [`Self::submit`], for the tenant with the id `tenant`. All tenants share the batches.
@@ -540,7 +543,11 @@ impl Batches {
             indexes.next().is_some_and(|it| own.contains(&it))
         });
         let now = Instant::now().into_std();
-        let is_wanted = |caller: &Caller| caller.is_waiting() && caller.terms.deadline.is_none_or(|end| now < end);
+        let is_wanted = |caller: &Caller| {
+            let Terms { deadline, presence, .. } = &caller.terms;
+            let may_have_gone = presence.as_ref().is_some_and(Presence::may_have_gone);
+            caller.is_waiting() && !may_have_gone && deadline.is_none_or(|end| now < end)
+        };
         fail_all(batch.retain(is_wanted), &Error::DeadlineExceeded);
         if !batch.callers.is_empty() {
             self.waiting_bytes += batch.bytes.len();

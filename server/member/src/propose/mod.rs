@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
+use daymark_core::presence::Presence;
 use daymark_raft::Handle;
 use daymark_state::check;
 use daymark_state::published::Published;
@@ -113,7 +114,8 @@ impl Proposer {
             Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant => self.batcher.admit()?,
             _ => None,
         };
-        self.batcher.submit_in(self.tenant, kind, weight, identity.as_ref(), message, Terms { reserved, deadline })
+        let terms = Terms { reserved, deadline, presence: Presence::current() };
+        self.batcher.submit_in(self.tenant, kind, weight, identity.as_ref(), message, terms)
     }
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The

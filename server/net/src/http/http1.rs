@@ -16,6 +16,7 @@ use ::http::header::CONNECTION;
 use ::http::{HeaderValue, Request};
 use bytes::Bytes;
 use daymark_core::limits;
+use daymark_core::presence::Presence;
 use daymark_core::response::ResponseMemory;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
@@ -97,13 +98,17 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
         // A client may close its side after its request, as `nc -N` does, and wait for the response.
         .half_close(true)
         .serve_connection(TokioIo::new(socket.clone()), service);
+    let presence = Presence::default();
     // Returns `None` if the client has closed its side. The library does not close the socket, which may become a
     // WebSocket.
     let drive = |connection: &mut Connection<_, _>, cx: &mut Context<'_>| {
-        let ended = connection.poll_without_shutdown(cx);
-        // Some responses may take days. As in etcd, such a request ends when its client closes its side.
-        if ended.is_pending() && exchange.waits.get() && socket.poll_closed(cx) {
-            return Poll::Ready(None);
+        let ended = presence.during(|| connection.poll_without_shutdown(cx));
+        if ended.is_pending() && socket.poll_closed(cx) {
+            presence.note_closed();
+            // Some responses may take days. As in etcd, such a request ends when its client closes its side.
+            if exchange.waits.get() {
+                return Poll::Ready(None);
+            }
         }
         ended.map(Some)
     };

@@ -76,6 +76,13 @@ impl Handler for FakeHandler {
                     crate::handler::note_throttled();
                     std::future::pending().await
                 }
+                b"until closed" => {
+                    let presence = daymark_core::presence::Presence::current().ok_or(Error::NotCapable)?;
+                    while !presence.may_have_gone() {
+                        tokio::time::sleep(Duration::from_millis(1)).await;
+                    }
+                    Ok(Reply::Put(pb::PutResponse::default()))
+                }
                 b"never" => std::future::pending().await,
                 // The thread pool has work that ignores the end.
                 b"deaf" => {

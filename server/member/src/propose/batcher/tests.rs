@@ -106,7 +106,7 @@ fn a_command_that_reaches_the_head_of_a_backlog_too_late_is_not_proposed() {
         batcher.set_weight_max(2);
         let within = |millis| {
             let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
-            let terms = Terms { reserved: None, deadline };
+            let terms = Terms { deadline, ..Terms::default() };
             batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted")
         };
         let _ahead: Vec<_> = (0..10).map(|_| submit(&batcher, 1)).collect();
@@ -281,11 +281,15 @@ fn a_lost_batch_is_proposed_again_for_those_who_wait() {
     let (batcher, mailbox, sent) = batcher();
     let put = pb::PutRequest { key: "k".into(), value: vec![0; 3].into(), ..Default::default() };
     let (mut stays, gone) = (submit(&batcher, 1), submit(&batcher, 2));
-    let terms = Terms { reserved: None, deadline: Some(Instant::now().into_std()) };
+    let terms = Terms { deadline: Some(Instant::now().into_std()), ..Terms::default() };
     let mut late = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
+    let presence = Presence::default();
+    let terms = Terms { presence: Some(presence.clone()), ..Terms::default() };
+    let _closed = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
     batcher.seal(true);
     let _younger = submit(&batcher, 4);
     drop(gone);
+    presence.note_closed();
     let CommandBatch { payload, waiter } = sent.borrow_mut().pop().expect("proposed");
     waiter.hand_back(Bytes::from(payload).slice(BATCH_HEADER_BYTES..));
     batcher.handle_replies(mailbox.pop_replies().expect("told"));

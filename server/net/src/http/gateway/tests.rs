@@ -145,6 +145,8 @@ fn who_closes_its_sending_side_still_gets_the_answer() {
         ("/livez", ""),
         ("/metrics", ""),
         ("/v3/kv/put", r#"{"key":"bGF0ZXI="}"#),
+        // The service answers only once it knows of the close.
+        ("/v3/kv/put", r#"{"key":"dW50aWwgY2xvc2Vk"}"#),
         ("/v3/kv/range", r#"{"key":"YQ==","limit":1000000}"#),
         ("/v3/lease/keepalive", r#"{"ID":7}"#),
     ] {
