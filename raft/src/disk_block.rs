@@ -6,7 +6,8 @@
 //! to read a key or to flush the memtables, or if its leader is older than 0.7.0.
 //!
 //! The state may have a disk of its own. When that hangs, the only sign is that apply stands still, as it also does for a
-//! large entry or a slow flush. So this counts only after the time at which requests fail anyway.
+//! large entry or a slow flush. So a member refuses only after the time at which requests fail anyway. A leader hands
+//! over after half of it, because the other members' lease renewals wait for it, and a transfer fails no request.
 
 use std::time::Duration;
 
@@ -26,20 +27,24 @@ struct Standstill {
     next_index: u64,
     checked_at: Instant,
     lasted: Duration,
-    has_handed_over: bool,
+    /// What `lasted` was at the last attempt to hand over, or zero.
+    handed_over_after: Duration,
 }
 
 impl DiskBlock {
     /// Whether the member is blocked now. It stays so until it has caught up, which takes a moment after the disk is
-    /// back. A leader is never blocked: it hands over if another member can do better.
+    /// back. A leader does not become blocked: it hands over if another member can do better.
     pub(crate) fn check(&mut self, shared: &Shared, is_elected: bool) -> bool {
         let now = runtime::now();
         self.time_apply(shared, now);
         let log_hangs = shared.log.as_ref().is_some_and(|log| log.stalled_for(now.into_std()) >= shared.election);
         let behind_for = shared.lag.behind_for(shared.applied.next_index(), now);
         let is_behind = behind_for >= shared.election || log_hangs && shared.is_log_behind();
-        let cannot_keep_up = is_behind && (log_hangs || self.is_blocked) || self.long_standstill(shared).is_some();
-        let is_blocked = !is_elected && cannot_keep_up;
+        let stands_still = self.standstill.as_ref().is_some_and(|it| it.lasted >= propose_timeout(shared.election));
+        let is_blocked = match is_elected {
+            true => self.is_blocked && stands_still,
+            false => is_behind && (log_hangs || self.is_blocked) || stands_still,
+        };
         let remedy = "repair the disk; the member resumes by itself";
         match (std::mem::replace(&mut self.is_blocked, is_blocked), is_blocked) {
             (false, true) if log_hangs => tracing::error!(
@@ -55,14 +60,15 @@ impl DiskBlock {
         is_blocked
     }
 
-    /// Whether this member, which leads, should hand over because it applies nothing. True only once in a standstill,
-    /// since the others may be held up by the same entry.
+    /// Whether this member, which leads, should hand over now because it applies nothing. This recurs while the standstill
+    /// lasts, since a transfer may fail, and another one may make this member the leader again.
     pub(crate) fn take_hand_over(&mut self, shared: &Shared) -> bool {
-        self.long_standstill(shared).is_some_and(|standstill| !std::mem::replace(&mut standstill.has_handed_over, true))
-    }
-
-    fn long_standstill(&mut self, shared: &Shared) -> Option<&mut Standstill> {
-        self.standstill.as_mut().filter(|standstill| standstill.lasted >= propose_timeout(shared.election))
+        let Some(standstill) = &mut self.standstill else { return false };
+        let is_due = standstill.lasted >= standstill.handed_over_after + propose_timeout(shared.election) / 2;
+        if is_due {
+            standstill.handed_over_after = standstill.lasted;
+        }
+        is_due
     }
 
     fn time_apply(&mut self, shared: &Shared, now: Instant) {
@@ -75,8 +81,12 @@ impl DiskBlock {
                 standstill.checked_at = now;
             }
             other => {
-                *other =
-                    Some(Standstill { next_index, checked_at: now, lasted: Duration::ZERO, has_handed_over: false })
+                *other = Some(Standstill {
+                    next_index,
+                    checked_at: now,
+                    lasted: Duration::ZERO,
+                    handed_over_after: Duration::ZERO,
+                })
             }
         }
     }

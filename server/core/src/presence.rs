@@ -1,6 +1,6 @@
 //! Tells a service whether the client of a call may have gone. A gRPC call is dropped when its client goes. But an HTTP/1
 //! client that has closed its connection looks like one that has closed only its sending side and still waits. So its
-//! call goes on, and only its lost writes are not proposed again.
+//! call goes on, but its writes are dropped if they are lost, or still queued at a change of leader.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! When rejected clients, elections and a member that cannot be connected to become findings.
+//! When rejected clients, elections, hung disks and a member that cannot be connected to become findings.
 
 #![allow(clippy::disallowed_methods, reason = "any instant serves")]
 
@@ -12,7 +12,7 @@ use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
-use daymark_diagnostics::health::{admission, calls, peers};
+use daymark_diagnostics::health::{admission, calls, peers, space};
 
 /// Members with the ids 1, 2, ... and these metrics.
 fn survey(pages: &[&str]) -> Survey {
@@ -99,4 +99,11 @@ fn a_firewall_is_not_blamed_while_dns_may_be_stale() {
     assert_eq!(blamed("http://b.example.org:2380", 20), [true, false]);
     assert_eq!(blamed("http://b.example.org:2380", 600), [true, true]);
     assert_eq!(blamed("http://[::1]:2380", 20), [false, true]);
+}
+
+#[test]
+fn the_disk_that_blocks_a_member_is_named() {
+    let pages = ["", "daymark_blocked_by_disk 1\n", "daymark_blocked_by_disk 1\ndaymark_log_stalled_seconds 9\n"];
+    let kinds: Vec<_> = space::findings(&survey(&pages)).into_iter().map(|finding| finding.kind).collect();
+    assert_eq!(kinds, ["data-hangs", "log-hangs"]);
 }

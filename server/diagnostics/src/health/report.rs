@@ -192,6 +192,11 @@ impl Report {
         self.log_stalled_secs() >= LOG_STALL_SECS_MAX
     }
 
+    /// Whether the member refuses requests because a disk hangs, or has not caught up since.
+    pub fn is_blocked_by_disk(&self) -> bool {
+        self.metrics.value("daymark_blocked_by_disk") == Some(1.0)
+    }
+
     /// Whether the caller's calls are answered, outside the tenants or in its own.
     pub fn takes_calls(&self) -> bool {
         self.status.is_some() || self.in_tenant.is_some()

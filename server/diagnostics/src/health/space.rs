@@ -85,6 +85,11 @@ fn disk(survey: &Survey, name: &str, report: &Report) -> Option<Finding> {
         let cause = format!("Its log has made no entry durable for {time}, so it does not count towards the quorum.");
         return Some(Problem.of("log-hangs", format!("The disk of {name} hangs."), cause, remedies::log_hangs(name)));
     }
+    if report.is_blocked_by_disk() {
+        let summary = format!("{name} refuses requests because of its disk.");
+        let cause = "Its log works, but the disk of its data hangs, or it is still catching up after a hang.";
+        return Some(Problem.of("data-hangs", summary, cause, remedies::log_hangs(name)));
+    }
     let (summary, cause) =
         (format!("The disk of {name} is nearly full."), format!("{free}It will soon refuse writes."));
     let is_low = report.free_bytes()? / FREE_RESERVES_MIN < report.reserve_bytes().unwrap_or(RESERVE_BYTES_ASSUMED);

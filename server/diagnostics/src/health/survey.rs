@@ -128,7 +128,7 @@ impl Survey {
             _ if !report.has_leader() => "no leader",
             _ if report.replica_lag_secs() > Some(REPLICA_LAG_SECS_MAX) => "behind",
             _ if report.is_disk_full() => "disk full",
-            _ if report.does_log_hang() => "disk hangs",
+            _ if report.does_log_hang() || report.is_blocked_by_disk() => "disk hangs",
             _ if report.has_alarm("") => "alarm",
             _ if report.trial.as_ref().is_some_and(|it| it.commit.is_err() || it.read.is_err()) => "calls fail",
             _ => "ok",

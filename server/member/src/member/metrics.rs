@@ -164,6 +164,8 @@ pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, ou
     out.gauge("daymark_log_unsynced_entries", "entries and votes that are not durable yet", log.unsynced_entries);
     let stalled = log.stalled_for.as_secs_f64();
     out.gauge("daymark_log_stalled_seconds", "how long these have waited while none became durable", stalled);
+    let is_blocked = u8::from(shared.raft.is_blocked_by_disk());
+    out.gauge("daymark_blocked_by_disk", "1: this member refuses requests because a disk hangs", is_blocked);
     let sync_secs = shared.work.samples.recent_sync_secs().unwrap_or(0.0);
     out.gauge(
         "daymark_log_recent_sync_seconds",

@@ -182,6 +182,11 @@ impl Caller {
         !self.answer.is_closed()
     }
 
+    /// Whether it waits, and its client has not closed the connection either.
+    fn is_present(&self) -> bool {
+        self.is_waiting() && !self.terms.presence.as_ref().is_some_and(Presence::may_have_gone)
+    }
+
     fn answer(self, answer: Answer) {
         // This fails if the caller has stopped waiting.
         let _ = self.answer.send(answer);
@@ -543,11 +548,7 @@ impl Batches {
             indexes.next().is_some_and(|it| own.contains(&it))
         });
         let now = Instant::now().into_std();
-        let is_wanted = |caller: &Caller| {
-            let Terms { deadline, presence, .. } = &caller.terms;
-            let may_have_gone = presence.as_ref().is_some_and(Presence::may_have_gone);
-            caller.is_waiting() && !may_have_gone && deadline.is_none_or(|end| now < end)
-        };
+        let is_wanted = |caller: &Caller| caller.is_present() && caller.terms.deadline.is_none_or(|end| now < end);
         fail_all(batch.retain(is_wanted), &Error::DeadlineExceeded);
         if !batch.callers.is_empty() {
             self.waiting_bytes += batch.bytes.len();
@@ -638,7 +639,9 @@ impl Batches {
     }
 
     fn remove_abandoned(&mut self) {
-        self.full.iter_mut().chain([&mut self.open]).for_each(|batch| drop(batch.retain(Caller::is_waiting)));
+        for batch in self.full.iter_mut().chain([&mut self.open]) {
+            fail_all(batch.retain(Caller::is_present), &Error::DeadlineExceeded);
+        }
         self.full.retain(|batch| !batch.callers.is_empty());
         self.waiting_bytes = self.full.iter().chain([&self.open]).map(|batch| batch.bytes.len()).sum();
     }

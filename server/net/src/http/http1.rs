@@ -103,7 +103,7 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
     // WebSocket.
     let drive = |connection: &mut Connection<_, _>, cx: &mut Context<'_>| {
         let ended = presence.during(|| connection.poll_without_shutdown(cx));
-        if ended.is_pending() && socket.poll_closed(cx) {
+        if ended.is_pending() && (presence.may_have_gone() || socket.poll_closed(cx)) {
             presence.note_closed();
             // Some responses may take days. As in etcd, such a request ends when its client closes its side.
             if exchange.waits.get() {

@@ -301,6 +301,21 @@ fn a_lost_batch_is_proposed_again_for_those_who_wait() {
 }
 
 #[test]
+fn a_write_whose_client_has_closed_does_not_reach_the_next_leader() {
+    let (batcher, _mailbox, sent) = batcher();
+    batcher.set_raft_state(RaftState::Leaderless);
+    let presence = Presence::default();
+    let terms = Terms { presence: Some(presence.clone()), ..Terms::default() };
+    let closed = batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted");
+    let _stays = submit(&batcher, 4);
+    presence.note_closed();
+    batcher.set_raft_state(RaftState::Ready);
+    assert!(matches!(closed.now_or_never(), Some(Err(Error::DeadlineExceeded))));
+    batcher.seal(true);
+    assert_eq!(take_sizes(&sent), [[4]]);
+}
+
+#[test]
 fn each_thread_gets_its_own_part_of_a_lost_entry() {
     let threads = [batcher(), batcher()];
     let (mut entry, mut parts, mut callers) = (Vec::new(), Vec::new(), Vec::new());

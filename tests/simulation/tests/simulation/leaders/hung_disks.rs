@@ -135,3 +135,19 @@ fn a_member_whose_state_hangs_refuses_and_recovers() {
         trio.expect_same().await;
     });
 }
+
+/// It could renew no lease, for the clients of any member.
+#[test]
+fn a_member_whose_state_hangs_does_not_stay_the_leader() {
+    on_every_seed(async |trio| {
+        let Roles { leader: hangs, followers, .. } = trio.settle().await;
+        trio.node(hangs).hang_state(3 * HANG);
+        assert_eq!(trio.put(followers[0], 1).await, Ok(()));
+        for _ in 0..3 {
+            let begun = Instant::now();
+            let next = trio.leader_of(&followers).await;
+            assert!(begun.elapsed() < 4 * ELECTION, "after {:?}", begun.elapsed());
+            _ = trio.raft(next).transfer_leader(Some(hangs)).await;
+        }
+    });
+}
