@@ -351,6 +351,8 @@ impl Trouble {
             leader.start();
         }
         nodes.iter().for_each(|node| node.mend_disk());
+        // A slow write that is under way still takes its time.
+        sleep(slowness).await;
     }
 }
 
