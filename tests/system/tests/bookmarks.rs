@@ -355,6 +355,10 @@ async fn a_linearizable_read_brings_progress_unasked() {
     let client = Client::new(config).expect("an endpoint");
     let options = WatchOptions { progress_notify: true, ..Default::default() };
     let mut watcher = client.watch().start(KeyRange::prefix("/registry/pods/"), options).await.expect("a watch");
+    // Only a stream that has once asked for progress gets it unasked.
+    watcher.request_progress().await;
+    let asked = timeout(WAIT_MAX, watcher.next()).await.expect("in time").expect("no error");
+    assert!(matches!(asked, Some(Update::Progress(_))), "{asked:?}");
     let revision = put(&client, "/registry/nodes/1", "").await;
     client.kv().get("/registry/pods").await.expect("read");
     assert_eq!(
