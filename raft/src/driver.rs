@@ -15,7 +15,6 @@ use futures_util::FutureExt;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use tokio::sync::mpsc as channel;
 use tokio::task::JoinSet;
 
 use daymark_storage::StorageError;
@@ -29,6 +28,7 @@ use crate::election::reachability;
 use crate::force_new_cluster;
 use crate::handle::{Handle, Queues};
 use crate::host::Host;
+use crate::inbox::Inbox;
 use crate::log_retention::{Laggards, Positions};
 use crate::log_store::{LogStore, durably};
 use crate::membership_change;
@@ -142,9 +142,9 @@ struct Member {
 
 /// The receiving ends of the queues through which other threads send requests to the thread "raft".
 struct Requests {
-    tasks: channel::UnboundedReceiver<BoxFuture<()>>,
-    proposals: channel::UnboundedReceiver<Proposal>,
-    reads: channel::UnboundedReceiver<ReadRequest>,
+    tasks: Inbox<BoxFuture<()>>,
+    proposals: Inbox<Proposal>,
+    reads: Inbox<ReadRequest>,
 }
 
 impl Member {
@@ -163,7 +163,7 @@ impl Member {
         let shared = Arc::new(shared);
         let peers = Peers::new(identity, peers, shared.clone());
         let (tasks, new_tasks) = Spawner::channel();
-        let (proposals, new_proposals) = channel::unbounded_channel();
+        let (proposals, new_proposals) = Inbox::channel();
         let (reads, new_reads) = ReadQueue::new(config::propose_timeout(election));
         let (opened, receiver) = mpsc::sync_channel(1);
         let member = Self {

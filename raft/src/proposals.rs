@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
-use tokio::sync::mpsc;
 
 use crate::attempt::{ConnectionId, Route};
 use crate::batch::{Proposal, ProposeError, RefusalHandler, SealedBatch};
+use crate::inbox::Inbox;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
@@ -40,11 +40,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// reason.
 ///
 /// The channel needs no bound, because the server limits its batches in flight.
-pub(crate) async fn propose(
-    raft: DaymarkRaft,
-    shared: Arc<Shared>,
-    mut proposals: mpsc::UnboundedReceiver<Proposal>,
-) -> String {
+pub(crate) async fn propose(raft: DaymarkRaft, shared: Arc<Shared>, mut proposals: Inbox<Proposal>) -> String {
     while let Some(proposal) = proposals.recv().await {
         let bytes = proposal.payload_bytes();
         let has_space = || !shared.is_log_behind() && shared.pending.has_space_for(bytes);

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::batch::ProposeError;
 use crate::election::quorum_read;
+use crate::inbox::Inbox;
 use crate::runtime::{self, Instant};
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
@@ -41,8 +42,8 @@ pub(crate) struct ReadQueue {
 
 impl ReadQueue {
     /// Returns the queue and its receiving end. `timeout` limits how long a caller waits.
-    pub(crate) fn new(timeout: Duration) -> (Self, mpsc::UnboundedReceiver<ReadRequest>) {
-        let (requests, receiver) = mpsc::unbounded_channel();
+    pub(crate) fn new(timeout: Duration) -> (Self, Inbox<ReadRequest>) {
+        let (requests, receiver) = Inbox::channel();
         (Self { timeout, requests }, receiver)
     }
 
@@ -62,7 +63,7 @@ impl ReadQueue {
 /// Returns only when the queue is closed, with a text that gives this reason.
 pub(crate) async fn answer_reads(
     shared: Arc<Shared>,
-    mut requests: mpsc::UnboundedReceiver<ReadRequest>,
+    mut requests: Inbox<ReadRequest>,
     ask: impl AsyncFn() -> Result<u64, ProposeError>,
 ) -> String {
     let mut waiting = VecDeque::new();

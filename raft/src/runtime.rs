@@ -21,6 +21,8 @@ use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
+use crate::inbox::Inbox;
+
 /// How long a candidate waits for a vote. The voter syncs its vote, and its disk may first have to finish another sync.
 /// The timeout allows five seconds for each of the two syncs.
 pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,8 +123,8 @@ pub(crate) struct Spawner(mpsc::UnboundedSender<BoxFuture<()>>);
 
 impl Spawner {
     /// Creates a spawner, and the receiver that must be passed to [`spawn_all`].
-    pub(crate) fn channel() -> (Self, mpsc::UnboundedReceiver<BoxFuture<()>>) {
-        let (tasks, taken) = mpsc::unbounded_channel();
+    pub(crate) fn channel() -> (Self, Inbox<BoxFuture<()>>) {
+        let (tasks, taken) = Inbox::channel();
         (Self(tasks), taken)
     }
 
@@ -142,7 +144,7 @@ impl Spawner {
 }
 
 /// Starts each task that a [`Spawner`] sends. Returns when all spawners are dropped, with a message that says so.
-pub(crate) async fn spawn_all(mut tasks: mpsc::UnboundedReceiver<BoxFuture<()>>) -> String {
+pub(crate) async fn spawn_all(mut tasks: Inbox<BoxFuture<()>>) -> String {
     while let Some(task) = tasks.recv().await {
         spawn(task);
     }

@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 
 use daymark_core::failure::Failure;
-use daymark_raft::{Applied, Apply, Committed, Installed};
+use daymark_raft::{Applied, Apply, Committed, Inbox, Installed};
 use daymark_storage::snapshot::Received;
 use daymark_storage::{Result, StorageError};
 use parking_lot::Mutex;
-use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::UnboundedSender;
 
 use super::Applier;
 
@@ -83,7 +83,7 @@ pub fn start(
     on_fatal: Box<dyn FnOnce(Failure) + Send>,
 ) -> std::io::Result<(ApplyQueue, JoinHandle<()>)> {
     let applied = applier.applied();
-    let (queue, mut tasks) = mpsc::unbounded_channel();
+    let (queue, mut tasks) = Inbox::channel();
     let shared = Arc::new(Shared { applier: Mutex::new(applier), unfinished: AtomicUsize::new(0) });
     let own = shared.clone();
     // The queue stays open until the failure is reported. Otherwise Raft could end first, without knowing the cause.
@@ -93,7 +93,7 @@ pub fn start(
 }
 
 /// Runs tasks until raft drops its end of the queue.
-fn run(shared: &Shared, queue: &mut UnboundedReceiver<Task>) -> std::result::Result<(), Failure> {
+fn run(shared: &Shared, queue: &mut Inbox<Task>) -> std::result::Result<(), Failure> {
     while let Some(first) = queue.blocking_recv() {
         // The loop takes only what is queued now. Entries that arrive later go to the next write batch, so that they do
         // not delay the replies of this one.
