@@ -20,6 +20,8 @@ pub struct Usage {
     pub resident_bytes: u64,
     /// Largest resident memory since the process began.
     pub resident_bytes_peak: u64,
+    /// The resident memory without mapped files, which the kernel can evict.
+    pub anonymous_bytes: u64,
     /// Bytes that the process wrote to disk; 0 if there is no permission to read this.
     pub written_bytes: u64,
     /// Bytes that it read from disk, and not from the page cache.
@@ -59,6 +61,7 @@ impl Usage {
             system_seconds,
             resident_bytes: number(&status, "VmRSS").context("no VmRSS")? * 1024,
             resident_bytes_peak: number(&status, "VmHWM").context("no VmHWM")? * 1024,
+            anonymous_bytes: number(&status, "RssAnon").unwrap_or(0) * 1024,
             voluntary_switches,
         })
     }
@@ -149,6 +152,7 @@ mod tests {
             sum = sum.wrapping_mul(31).wrapping_add(std::hint::black_box(1));
         }
         assert!(before.resident_bytes > 0 && before.resident_bytes <= before.resident_bytes_peak);
+        assert!(before.anonymous_bytes > 0 && before.anonymous_bytes < before.resident_bytes);
         assert!(Usage::of(u32::MAX).is_err());
     }
 }

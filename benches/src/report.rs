@@ -58,13 +58,15 @@ pub struct ProcessCost {
     pub resident_bytes_after: u64,
     /// The largest resident memory since the process began, which may have been before the run.
     pub resident_bytes_peak: u64,
+    /// The largest resident memory without mapped files among the samples of the run. The kernel keeps no such peak.
+    pub anonymous_bytes_peak: u64,
 }
 
 /// The resource usage at the start of a run, from which [`Meter::finish`] computes the [`Cost`].
 pub struct Meter {
     pids: Vec<u32>,
     servers_before: Vec<Usage>,
-    /// The last reading. It stays if a server ends.
+    /// The last reading, but with the largest anonymous memory. It stays if a server ends.
     servers: Vec<Usage>,
     harness_before: Usage,
     busy_seconds_before: HashMap<u32, f64>,
@@ -98,7 +100,9 @@ impl Meter {
         let mut ended = None;
         for (&pid, last) in self.pids.iter().zip(&mut self.servers) {
             match Usage::of(pid) {
-                Ok(usage) => *last = usage,
+                Ok(usage) => {
+                    *last = Usage { anonymous_bytes: usage.anonymous_bytes.max(last.anonymous_bytes), ..usage }
+                }
                 Err(_) => ended = Some(pid),
             }
         }
@@ -133,6 +137,7 @@ impl ProcessCost {
             resident_bytes_before: before.resident_bytes,
             resident_bytes_after: after.resident_bytes,
             resident_bytes_peak: after.resident_bytes_peak,
+            anonymous_bytes_peak: after.anonymous_bytes,
         }
     }
 }
@@ -414,7 +419,7 @@ impl ProcessCost {
     fn text(&self) -> String {
         format!(
             "pid {}: {:.1} us CPU per operation ({:.2} s user, {:.2} s system), {:.3} voluntary switches per operation, \
-             resident {} -> {}, peak {}, {} written, {} read",
+             resident {} -> {}, peak {}, {} written, {} read, anonymous peak {}",
             self.pid,
             self.cpu_micros_per_op,
             self.user_seconds,
@@ -425,6 +430,7 @@ impl ProcessCost {
             mebibytes(self.resident_bytes_peak),
             mebibytes(self.written_bytes),
             mebibytes(self.read_bytes),
+            mebibytes(self.anonymous_bytes_peak),
         )
     }
 }

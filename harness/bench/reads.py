@@ -1,11 +1,14 @@
 """Compares the server's CPU time for reads with etcd's, in microseconds per object. Each figure is the median of several
 rounds, and comes with the megabytes that the server has read from the disk meanwhile. A warm read has none.
 
-  pods      values of 5 KB, a quarter of them updated: lists, a watch that catches up, and the resident memory.
+  pods      values of 5 KB, a quarter of them updated: lists, and a watch that catches up.
             Then a start with an empty page cache, in which etcd reads its whole database, and the first list
-  leases    an eighth as many of 0.5 KB, renewed 30 times: their keys, their count, 100 of them in the past, and watches
+  leases    an eighth as many of 0.5 KB, renewed 30 times: watches, their keys, their count, and 100 of them in the past
   keys      1.25 times as many of 1.5 KB: a list, a list of their keys, and gets
   past      2.5 times as many of 0.5 KB, changed three times: lists of their first and their last state
+
+The first read of each load is measured once, as an API server makes it, and the memory right after it. All other figures are of
+repeated reads, and so is the memory at the end.
 """
 import argparse
 import contextlib
@@ -15,6 +18,7 @@ import time
 from collections.abc import Callable
 
 from harness.bench.steady import COUNT_ONLY, KEYS_ONLY, LEASE_BYTES, POD_BYTES, REVISION, Store, wait_for_rest
+from harness.fixtures import groups
 from harness.fixtures.grpc_client import field
 from harness.fixtures.members import Results, clean_up_at_sigterm, comparison_parser
 
@@ -58,15 +62,15 @@ def leases(store: Store, count: int) -> Reads:
     for _ in range(RENEWALS):
         revisions.append(store.revision())
         store.update(count)
-    return {"keys": only_keys(store), "count": (lambda: store.read(field(COUNT_ONLY, 1)), count),
-            "past_namespace": (lambda: namespace(store, field(REVISION, revisions[0])), PODS_IN_NAMESPACE),
-            # Beyond 1,000 revisions, etcd would read the same history several times.
-            "catch_up": catch_up(store, revisions[-6], 6 * count), "catch_up_previous": catch_up(store, revisions[-6], 6 * count, True)}
+    # Beyond 1,000 revisions, etcd would read the same history several times.
+    return {"catch_up": catch_up(store, revisions[-6], 6 * count), "catch_up_previous": catch_up(store, revisions[-6], 6 * count, True),
+            "keys": only_keys(store), "count": (lambda: store.read(field(COUNT_ONLY, 1)), count),
+            "past_namespace": (lambda: namespace(store, field(REVISION, revisions[0])), PODS_IN_NAMESPACE)}
 
 
 def keys(store: Store, count: int) -> Reads:
     store.fill(count := count * 5 // 4, 1536)
-    return {"keys": only_keys(store), "list": (store.pages, count),
+    return {"list": (store.pages, count), "keys": only_keys(store),
             "get": (lambda: store.connection.call("KV/Range", field(1, store.random.choice(store.keys)), store.value_bytes), 1)}
 
 
@@ -81,20 +85,32 @@ def past(store: Store, count: int) -> Reads:
 LOADS = {"pods": pods, "leases": leases, "keys": keys, "past": past}
 
 
-def timed(store: Store, name: str, read: Callable[[], object], objects: int) -> dict[str, float]:
-    seconds, from_disk, end, times = store.server.cpu_seconds(), store.server.disk_read_bytes(), time.monotonic() + ROUND_SECONDS_MIN, 0
-    while time.monotonic() < end:
+def timed(store: Store, name: str, read: Callable[[], object], objects: int, seconds_min: float) -> dict[str, float]:
+    seconds, from_disk, end, times = store.server.cpu_seconds(), store.server.disk_read_bytes(), time.monotonic() + seconds_min, 0
+    while times == 0 or time.monotonic() < end:
         read()
         times += 1
     return {name: (store.server.cpu_seconds() - seconds) * 1e6 / times / objects, f"{name}_disk_mb": (store.server.disk_read_bytes() - from_disk) / 1e6}
 
 
+def advise(store: Store, is_needed: bool) -> None:
+    """Puts the store's files into the page cache, or drops them from it."""
+    for path in filter(pathlib.Path.is_file, pathlib.Path(store.server.dir).rglob("*")):
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            while is_needed and file.read(1 << 20):
+                pass
+            if not is_needed:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def cold_list(store: Store) -> dict[str, float]:
     store.connection.close()
     store.server.stop()
-    for path in filter(pathlib.Path.is_file, pathlib.Path(store.server.dir).rglob("*")):
-        with path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    advise(store, is_needed=False)
+    if store.options.disk_reads:
+        store.server.launcher = groups.with_disk_reads(store.cleanup, store.root, store.options.disk_reads)
+        # The group can be removed only once it is empty.
+        store.cleanup.callback(store.server.kill)
     start_seconds = store.server.start()
     start = store.server.cpu_seconds() * 1e6 / len(store.keys)
     store.connection, begun = store.connect(), time.monotonic()
@@ -103,22 +119,30 @@ def cold_list(store: Store) -> dict[str, float]:
             "cold_list_seconds": time.monotonic() - begun, "cold_disk_mb": store.server.disk_read_bytes() / 1e6}
 
 
-def memory(store: Store) -> dict[str, float]:
+def memory(store: Store, prefix: str = "") -> dict[str, float]:
     """The resident memory includes mapped files, such as etcd's database, but not the page cache that Daymark reads through."""
-    return {"resident_mb": store.server.resident_bytes() / 1e6, "anonymous_mb": store.server.status_number("RssAnon") * 1024 / 1e6}
+    return {f"{prefix}resident_mb": store.server.resident_bytes() / 1e6,
+            f"{prefix}anonymous_mb": store.server.status_number("RssAnon") * 1024 / 1e6}
 
 
 def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], results: Results) -> None:
     reads = {side: LOADS[load](store, options.pods) for side, store in stores.items()}
     for store in stores.values():
         wait_for_rest(store.server)
+    for side, store in stores.items():
+        # Some machines drop idle pages from the page cache within minutes.
+        advise(store, is_needed=True)
+        name, first = next(iter(reads[side].items()))
+        results.add(side, load, {**timed(store, f"first_{name}", *first, 0), **memory(store)})
     for name in reads["daymark"]:
-        # The first round only warms. Some machines drop idle pages from the page cache within minutes.
-        for number in range(1 + options.rounds):
+        # Two rounds only warm, because Daymark caches what is read twice.
+        for number in range(-2, options.rounds):
             for side, store in stores.items():
-                figures = timed(store, name, *reads[side][name])
-                if number > 0:
-                    results.add(side, load, {**figures, **(memory(store) if name == "list" else {})})
+                figures = timed(store, name, *reads[side][name], ROUND_SECONDS_MIN if number >= -1 else 0)
+                if number >= 0:
+                    results.add(side, load, figures)
+    for side, store in stores.items():
+        results.add(side, load, memory(store, "repeated_"))
     if load == "pods":
         for side, store in stores.items():
             results.add(side, load, cold_list(store))
@@ -127,7 +151,9 @@ def measure(options: argparse.Namespace, load: str, stores: dict[str, Store], re
 def main() -> None:
     parser = comparison_parser(__doc__)
     parser.add_argument("--pods", type=int, default=120_000, help="the size of the store; the other loads grow with it")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3, help="of each repeated read")
+    parser.add_argument("--stores", type=int, default=1, help="how often each load begins anew, for medians of memory and first reads")
+    parser.add_argument("--disk-reads", type=int, default=0, help="limit the disk to so many requests a second at the cold start; needs root")
     parser.add_argument("--tenant", action="store_true", help="also measure Daymark with its objects in a tenant")
     parser.add_argument("--budget-mib", type=int, default=0, help="Daymark's memory budget, for a store that exceeds it")
     parser.add_argument("--earlier", metavar="FILE", help="compare with this Daymark instead of etcd")
@@ -137,13 +163,13 @@ def main() -> None:
     results, control = Results(), "earlier" if options.earlier else "etcd"
     kinds = {control: control, "daymark": "daymark", **({"tenant": "daymark"} if options.tenant else {})}
     budget = [f"--daymark-memory-budget-bytes={options.budget_mib << 20}"]
-    for load in options.load or LOADS:
+    for load in list(options.load or LOADS) * options.stores:
         with contextlib.ExitStack() as cleanup:
             stores = {side: Store(argparse.Namespace(**{**vars(options), "tenant": side == "tenant"}), kind, cleanup, *([] if kind == "etcd" else budget))
                       for side, kind in kinds.items()}
             measure(options, load, stores, results)
     if options.json:
-        results.write(options.json, {"pods": options.pods, "budget_mib": options.budget_mib})
+        results.write(options.json, {"pods": options.pods, "budget_mib": options.budget_mib, "disk_reads": options.disk_reads})
     print("\n\n".join(results.table(control, side) for side in kinds if side != control))
 
 

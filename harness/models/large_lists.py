@@ -7,13 +7,12 @@ import contextlib
 import http
 import json
 import random
-import re
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from harness.bench.steady import BATCH, POD_BYTES, pod_text
+from harness.fixtures import groups
 from harness.fixtures.apiserver import KUBE_APISERVER, ApiServer, change_of, receive, request
 from harness.fixtures.grpc_client import Connection, field
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark
@@ -32,19 +31,9 @@ class LimitedMember(Server):
 
     def __init__(self, binary: str, root: str, limit_bytes: int, cleanup: contextlib.ExitStack) -> None:
         super().__init__("daymark", binary, root)
-        if own := re.search(r":memory:(.*)", Path("/proc/self/cgroup").read_text()):
-            group = Path(tempfile.mkdtemp(prefix="large-lists-", dir=f"/sys/fs/cgroup/memory{own[1]}"))
-            cleanup.callback(group.rmdir)
-            (group / "memory.limit_in_bytes").write_text(str(limit_bytes))
-            (group / "memory.swappiness").write_text("0")
-            self.launcher = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', str(group)]
-        else:
-            self.launcher = ["systemd-run", "--scope", "-p", f"MemoryMax={limit_bytes}", "-p", "MemorySwapMax=0"]
+        self.launcher = groups.with_memory(cleanup, limit_bytes)
         self.threads = concurrent.futures.ThreadPoolExecutor(1000)
         cleanup.callback(self.kill)
-
-    def command(self) -> list[str]:
-        return [*self.launcher, *super().command()]
 
     def measure(self, what: str, work: Callable[[], None], at_once: int = 1) -> None:
         begun, peak_kib = time.monotonic(), 0

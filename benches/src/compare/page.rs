@@ -12,8 +12,13 @@ use super::{
     stats,
 };
 
-const RESOURCES: [Metric; 4] =
-    [Metric::CpuMicros, Metric::PeakMegabytes, Metric::WrittenMegabytes, Metric::ReadMegabytes];
+const RESOURCES: [Metric; 5] = [
+    Metric::CpuMicros,
+    Metric::PeakMegabytes,
+    Metric::AnonymousMegabytes,
+    Metric::WrittenMegabytes,
+    Metric::ReadMegabytes,
+];
 
 pub fn html(results: &Results) -> Result<String> {
     let (conclusion, body) = match &results.incidents {

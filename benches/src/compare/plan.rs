@@ -55,6 +55,7 @@ pub enum Metric {
     Nodes,
     CpuMicros,
     PeakMegabytes,
+    AnonymousMegabytes,
     WrittenMegabytes,
     ReadMegabytes,
 }
@@ -70,6 +71,7 @@ impl Metric {
             Self::Nodes => "nodes",
             Self::CpuMicros => "CPU/operation, µs",
             Self::PeakMegabytes => "peak memory, MB",
+            Self::AnonymousMegabytes => "anonymous memory, MB",
             Self::WrittenMegabytes => "disk writes, MB",
             Self::ReadMegabytes => "disk reads, MB",
         }
@@ -81,7 +83,14 @@ impl Metric {
 
     /// Whether it is read from the processes of the servers. All others are timed by the load generator.
     pub fn is_of_processes(self) -> bool {
-        matches!(self, Self::CpuMicros | Self::PeakMegabytes | Self::WrittenMegabytes | Self::ReadMegabytes)
+        matches!(
+            self,
+            Self::CpuMicros
+                | Self::PeakMegabytes
+                | Self::AnonymousMegabytes
+                | Self::WrittenMegabytes
+                | Self::ReadMegabytes
+        )
     }
 
     /// Its value in `report`. That of the processes is their sum.
@@ -97,6 +106,7 @@ impl Metric {
             Self::Nodes => report.settings["nodes"].as_f64(),
             Self::CpuMicros => sum(|server| server.cpu_micros_per_op),
             Self::PeakMegabytes => sum(|server| server.resident_bytes_peak as f64 / 1e6),
+            Self::AnonymousMegabytes => sum(|server| server.anonymous_bytes_peak as f64 / 1e6),
             Self::WrittenMegabytes => sum(|server| server.written_bytes as f64 / 1e6),
             Self::ReadMegabytes => sum(|server| server.read_bytes as f64 / 1e6),
         }
@@ -126,7 +136,7 @@ pub struct Pair<T = Report> {
 impl Settings {
     /// The peak memory of an existing cluster is that of its own data and past, not of a load.
     pub fn measures(&self, metric: Metric) -> bool {
-        metric != Metric::PeakMegabytes || self.members.is_some()
+        !matches!(metric, Metric::PeakMegabytes | Metric::AnonymousMegabytes) || self.members.is_some()
     }
 
     /// The loads, whose keys begin with `prefix`. The incidents have a plan of their own.
@@ -212,14 +222,14 @@ impl Settings {
                         "kubernetes --nodes {nodes} --stored-nodes {stored_nodes} --duration {seconds}{}",
                         if is_existing { " --compact-every 0" } else { "" }
                     ),
-                    &[P99Millis, CpuMicros, PeakMegabytes],
+                    &[P99Millis, CpuMicros, PeakMegabytes, AnonymousMegabytes],
                 ),
             ],
             Preset::Million => vec![case(
                 "million",
                 "1,000 clients put a million random keys with values of 256 bytes.",
                 format!("put {} --total 1000000", crowd(100, 1000)),
-                &[PerSecond, P99Millis, CpuMicros, PeakMegabytes, WrittenMegabytes, ReadMegabytes],
+                &[PerSecond, P99Millis, CpuMicros, PeakMegabytes, AnonymousMegabytes, WrittenMegabytes, ReadMegabytes],
             )],
             Preset::Steady => vec![Case {
                 prepare: Some(ageing(0, nodes)),
@@ -237,6 +247,7 @@ impl Settings {
                         CacheFillSeconds,
                         CpuMicros,
                         PeakMegabytes,
+                        AnonymousMegabytes,
                         WrittenMegabytes,
                         ReadMegabytes,
                     ],
