@@ -210,7 +210,7 @@ impl Offload {
             return Ok(work());
         }
         let work = move || {
-            daymark_storage::priority::lower_to(BACKGROUND_NICE);
+            daymark_storage::priority::lower_by(BACKGROUND_NICE);
             work()
         };
         let (tell, told) = oneshot::channel();
@@ -238,6 +238,6 @@ mod tests {
         let nice = || rustix::process::getpriority_process(None).unwrap();
         let own = nice();
         let of_work = Offload::Threads.run_in_background(nice).await.unwrap();
-        assert_eq!([of_work, nice()], [own.max(BACKGROUND_NICE), own]);
+        assert_eq!([of_work, nice()], [(own + BACKGROUND_NICE).min(19), own]);
     }
 }

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::process::{Pid, getpriority_process, setpriority_process};
+use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
+
+const NICE_MAX: i32 = 19;
 
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
 
@@ -11,13 +13,13 @@ pub fn disable() {
     IS_DISABLED.store(true, Ordering::Relaxed);
 }
 
-/// Raises the niceness of the calling thread to at least `nice`. The thread cannot undo this, and the threads that it starts
-/// inherit it. On Linux, the other threads of the process are not affected.
-pub fn lower_to(nice: i32) {
+/// Makes the calling thread nicer than the process by `nice`, because the kernel weighs only differences. The thread cannot
+/// undo this, and the threads that it starts inherit it. On Linux, the other threads of the process are not affected.
+pub fn lower_by(nice: i32) {
     lower(None, nice);
 }
 
-/// As [`lower_to`], for the threads with this `name` that a library has started.
+/// As [`lower_by`], for the threads with this `name` that a library has started.
 #[allow(clippy::disallowed_methods, reason = "these files are the kernel's list of threads")]
 pub fn lower_named(name: &str, nice: i32) {
     for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
@@ -33,7 +35,10 @@ fn lower(thread: Option<Pid>, nice: i32) {
     if IS_DISABLED.load(Ordering::Relaxed) {
         return;
     }
-    let lowered = getpriority_process(thread).and_then(|current| setpriority_process(thread, current.max(nice)));
+    // The main thread keeps the niceness that the process was started with.
+    let lowered = getpriority_process(Some(getpid())).and_then(|of_process| {
+        setpriority_process(thread, getpriority_process(thread)?.max((of_process + nice).min(NICE_MAX)))
+    });
     if let Err(error) = lowered {
         tracing::debug!(%error, ?thread, "a thread keeps its normal priority");
     }

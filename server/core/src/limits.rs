@@ -200,7 +200,9 @@ pub const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct MemorySplit {
     /// RocksDB's block cache and memtables.
     pub backend_bytes: u64,
-    /// The key indexes and the value cache of all stores.
+    /// For further threads of RocksDB's compactions.
+    pub merge_bytes: u64,
+    /// The key indexes of all stores, then the filters of a large database, and then the value cache.
     pub read_cache_bytes: u64,
     /// The newest log entries.
     pub wal_tail_bytes: u64,
@@ -229,16 +231,17 @@ pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     wanted.max(MEMORY_BUDGET_BYTES_MIN.min(machine_bytes / 2))
 }
 
-/// Splits a budget. Buffers fill with any load, whereas caches take only as much as the data has. So the buffers stop
-/// growing at [`MEMORY_BUDGET_BYTES_DEFAULT`], and a small store uses no more of a larger budget.
+/// Splits a budget. Buffers and RocksDB's cache fill with any load, whereas the read caches take only what is of use. So
+/// only those grow beyond [`MEMORY_BUDGET_BYTES_DEFAULT`], and a small store uses no more of a larger budget.
 pub fn split_memory(budget_bytes: u64) -> MemorySplit {
     let beyond = budget_bytes.saturating_sub(MEMORY_BUDGET_BYTES_DEFAULT);
     let cached = (budget_bytes - beyond) / 5 * CACHED_FIFTHS;
-    let (read_cache_bytes, ring_bytes) = (cached / 4, cached / 8);
+    let (read_cache_bytes, ring_bytes) = (cached / 5 * 2, cached / 8);
     let wal_tail_bytes = (cached / 8).min(WAL_TAIL_BYTES_MAX);
     MemorySplit {
-        backend_bytes: cached - read_cache_bytes - ring_bytes - wal_tail_bytes + beyond / 16 * 3,
-        read_cache_bytes: read_cache_bytes + beyond / 3 * 2,
+        backend_bytes: cached - read_cache_bytes - ring_bytes - wal_tail_bytes,
+        merge_bytes: beyond / 6,
+        read_cache_bytes: read_cache_bytes + beyond / 6 * 5,
         wal_tail_bytes,
         ring_bytes,
     }

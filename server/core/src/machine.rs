@@ -2,8 +2,9 @@
 //! server derives its memory limits from the usable memory, see `limits.rs`.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The time on the machine's clock, in seconds since 1970.
@@ -13,18 +14,35 @@ pub fn unix_secs() -> u64 {
 
 /// The bytes of memory that this process may use: the machine's RAM, or the lowest cgroup limit if that is smaller.
 pub fn memory_bytes() -> u64 {
+    read_memory_bytes().unwrap_or_else(|_| ram_bytes())
+}
+
+/// As [`memory_bytes`], but a limit that cannot be read just now, as for lack of open files, is not taken for none.
+pub(crate) fn read_memory_bytes() -> io::Result<u64> {
+    Ok(least_limit(Path::new("/"))?.unwrap_or(u64::MAX).min(ram_bytes()))
+}
+
+fn ram_bytes() -> u64 {
     let machine = rustix::system::sysinfo();
-    let all = machine.totalram as u64 * u64::from(machine.mem_unit);
-    least_limit(Path::new("/")).map_or(all, |limit| limit.min(all))
+    machine.totalram as u64 * u64::from(machine.mem_unit)
+}
+
+/// The machine's memory that is free, or that the kernel can take back. This includes the page cache.
+pub(crate) fn available_bytes() -> Option<u64> {
+    Some(number_after("MemAvailable:", &fs::read_to_string("/proc/meminfo").ok()?)? << 10)
+}
+
+/// The number in the first line of `text` that has one after `label`.
+fn number_after(label: &str, text: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(label)?.split_whitespace().next()?.parse().ok())
 }
 
 /// Returns a function that measures the memory of this process that the kernel cannot take back.
-pub(crate) fn anonymous_memory() -> std::io::Result<impl Fn() -> usize + Send + Sync> {
+pub(crate) fn anonymous_memory() -> io::Result<impl Fn() -> usize + Send + Sync> {
     // It stays open, because the process may run out of files.
     let file = fs::File::open("/proc/self/statm")?;
     let mapping = fs::read_to_string("/proc/self/smaps")?;
-    let page = mapping.lines().find_map(|line| line.strip_prefix("KernelPageSize:")?.split_whitespace().next());
-    let page_bytes = page.and_then(|kibibytes| kibibytes.parse().ok()).unwrap_or(4_usize) << 10;
+    let page_bytes = (number_after("KernelPageSize:", &mapping).unwrap_or(4) << 10) as usize;
     Ok(move || {
         let mut line = [0; 160];
         let length = file.read_at(&mut line, 0).unwrap_or(0);
@@ -39,29 +57,33 @@ pub(crate) fn anonymous_memory() -> std::io::Result<impl Fn() -> usize + Send + 
 ///
 /// In a container, the topmost visible group is the container's own. `/proc/self/cgroup` may give the path of that
 /// group on the host, which does not exist inside the container.
-fn least_limit(root: &Path) -> Option<u64> {
-    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let limits = groups.lines().filter_map(|line| {
+fn least_limit(root: &Path) -> io::Result<Option<u64>> {
+    let read = |path: &Path| match fs::read_to_string(root.join(path)) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(String::new()),
+        text => text,
+    };
+    let mut limits = Vec::new();
+    for line in read(Path::new("proc/self/cgroup"))?.lines() {
         // `number:controllers:/path`. Version 2 has no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
-        let (tree, files): (_, &[&str]) = match controllers {
+        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
+        let (tree, files) = match controllers {
             // Above `memory.high`, the kernel does not kill a process, but throttles it severely.
-            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "" => ("sys/fs/cgroup", [("memory.max", ""), ("memory.high", "")]),
+            // The statistics also know the limits of groups that a container cannot see.
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+                ("sys/fs/cgroup/memory", [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")])
             }
-            _ => return None,
+            _ => continue,
         };
-        let limit = |file: PathBuf| {
-            let text = fs::read_to_string(root.join(tree).join(file)).ok()?;
-            // Without a limit it is `max`, or in version 1 a huge number.
-            text.trim().parse::<u64>().ok()
-        };
-        let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
-        ancestors.flat_map(|group| files.iter().map(|file| group.join(file))).filter_map(limit).min()
-    });
-    limits.min()
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            for (file, label) in files {
+                // Without a limit it is `max`, or in version 1 a huge number.
+                limits.extend(number_after(label, &read(&Path::new(tree).join(group).join(file))?));
+            }
+        }
+    }
+    Ok(limits.into_iter().min())
 }
 
 #[cfg(test)]
@@ -76,7 +98,7 @@ mod tests {
             fs::create_dir_all(path.parent().expect("a folder")).expect("made");
             fs::write(path, text).expect("written");
         }
-        least_limit(root.path())
+        least_limit(root.path()).expect("readable")
     }
 
     #[test]
@@ -112,5 +134,14 @@ mod tests {
         let own = "sys/fs/cgroup/memory/docker/x/memory.limit_in_bytes";
         assert_eq!(limit(&[groups, (top, "9223372036854771712\n"), (own, "5000\n")]), Some(5000));
         assert_eq!(limit(&[groups, (top, "6000\n")]), Some(6000), "a container");
+        let stat = ("sys/fs/cgroup/memory/memory.stat", "rss 12\nhierarchical_memory_limit 3000\n");
+        assert_eq!(limit(&[groups, (top, "9223372036854771712\n"), stat]), Some(3000), "a hidden parent");
+    }
+
+    #[test]
+    fn a_limit_that_cannot_be_read_is_not_taken_for_none() {
+        let root = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(root.path().join("proc/self/cgroup")).expect("made");
+        assert!(least_limit(root.path()).is_err());
     }
 }

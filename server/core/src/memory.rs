@@ -4,20 +4,26 @@
 //! the allocator's overhead. So the memory in use is also measured, as an emergency brake: while it [`is_short`], each
 //! use keeps to the [`guaranteed`] part of its ceiling. The brake is local to a member, and must never influence the
 //! replicated state.
+//!
+//! The limit may change while the member runs, see [`follow_limit`]. Ceilings keep the sizes that they had at the start, but
+//! the brake and the guaranteed parts follow it.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use tokio::sync::Notify;
 
 use crate::machine;
 
+/// The limit at the start.
 static MACHINE_BYTES: LazyLock<u64> = LazyLock::new(machine::memory_bytes);
 static GAUGE: OnceLock<Gauge> = OnceLock::new();
+/// How often the limit has been halved since the start, rounded up.
+static HALVINGS: AtomicU32 = AtomicU32::new(0);
 
 /// Measures the memory in use, about once for each 64th of the budget that is drawn.
 struct Gauge {
-    budget_bytes: usize,
+    budget_bytes: AtomicUsize,
     measure: Box<dyn Fn() -> usize + Send + Sync>,
     reclaim: Box<dyn Fn() + Send + Sync>,
     /// The bytes that may be drawn before the next measurement. It is 0 while memory is short.
@@ -33,7 +39,19 @@ impl Gauge {
         reclaim: impl Fn() + Send + Sync + 'static,
     ) -> Self {
         let [credit, reclaimed_to] = [0; 2].map(AtomicUsize::new);
-        Self { budget_bytes, measure: Box::new(measure), reclaim: Box::new(reclaim), credit, reclaimed_to }
+        Self {
+            budget_bytes: budget_bytes.into(),
+            measure: Box::new(measure),
+            reclaim: Box::new(reclaim),
+            credit,
+            reclaimed_to,
+        }
+    }
+
+    fn set_budget(&self, bytes: usize) {
+        if bytes < self.budget_bytes.swap(bytes, Ordering::Relaxed) {
+            self.credit.store(0, Ordering::Relaxed);
+        }
     }
 
     #[inline]
@@ -44,11 +62,12 @@ impl Gauge {
 
     #[cold]
     fn measures_short(&self, bytes: usize) -> bool {
-        let (step, used_max) = (self.budget_bytes / 64, (self.budget_bytes / 8 * 7).saturating_sub(bytes));
+        let budget_bytes = self.budget_bytes.load(Ordering::Relaxed);
+        let (step, used_max) = (budget_bytes / 64, (budget_bytes / 8 * 7).saturating_sub(bytes));
         let mut used = (self.measure)();
         let has_grown = used > self.reclaimed_to.fetch_min(used, Ordering::Relaxed) + step;
         // The allocator returns its free memory well before the brake would act on it.
-        if used > used_max || (has_grown && used > self.budget_bytes / 4 * 3) {
+        if used > used_max || (has_grown && used > budget_bytes / 4 * 3) {
             (self.reclaim)();
             used = (self.measure)();
             self.reclaimed_to.store(used, Ordering::Relaxed);
@@ -72,9 +91,22 @@ pub fn is_short(bytes: usize) -> bool {
     GAUGE.get().is_some_and(|gauge| gauge.is_short(bytes))
 }
 
-/// The memory that this process may use.
+/// Reads the limit again, if it is enforced. Kubernetes, systemd and Docker can change it without a restart.
+pub fn follow_limit() {
+    let Some((gauge, Ok(bytes))) = GAUGE.get().map(|gauge| (gauge, machine::read_memory_bytes())) else { return };
+    HALVINGS.store(MACHINE_BYTES.div_ceil(bytes.max(1)).next_power_of_two().ilog2(), Ordering::Relaxed);
+    gauge.set_budget(bytes as usize);
+}
+
+/// The memory that this process may use now.
 pub fn limit_bytes() -> u64 {
-    *MACHINE_BYTES
+    GAUGE.get().map_or_else(|| *MACHINE_BYTES, |gauge| gauge.budget_bytes.load(Ordering::Relaxed) as u64)
+}
+
+/// How much of this process's files the kernel can cache. A quarter is left for the log, and for what others cache.
+pub fn page_cache_bytes() -> u64 {
+    let of_limit = limit_bytes().saturating_sub(used_bytes().unwrap_or(0) as u64);
+    machine::available_bytes().unwrap_or(0).min(of_limit) / 4 * 3
 }
 
 /// The anonymous resident memory of this process, if the limit is enforced.
@@ -126,8 +158,9 @@ impl Drop for WaitingCall {
 }
 
 /// The part of a ceiling that is available even while memory is short.
-pub const fn guaranteed(ceiling: usize) -> usize {
-    ceiling / 16
+#[inline]
+pub fn guaranteed(ceiling: usize) -> usize {
+    (ceiling / 16) >> HALVINGS.load(Ordering::Relaxed)
 }
 
 /// Whether something that has `used` of its `ceiling` has no room for `bytes` more.
@@ -245,6 +278,14 @@ mod tests {
         }
         assert_eq!(used.swap(1000, Ordering::Relaxed), 5600);
         assert_eq!([0, 4000, 5000].map(|bytes| gauge.is_short(bytes)), [false, false, true]);
+    }
+
+    #[test]
+    fn a_lowered_limit_takes_back_the_credit() {
+        let gauge = Gauge::new(64_000, || 3000, || {});
+        assert!(!gauge.is_short(10));
+        gauge.set_budget(3200);
+        assert!(gauge.is_short(10));
     }
 
     #[test]

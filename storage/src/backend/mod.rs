@@ -167,6 +167,17 @@ impl BackendSize {
     }
 }
 
+/// The memory that a backend may use now.
+#[derive(Copy, Clone, Debug)]
+pub struct BackendMemory {
+    /// For its cache and its unflushed rows. It uses no more than it was opened with.
+    pub budget_bytes: usize,
+    /// What it may add for the filters and indexes of its files.
+    pub spare_bytes: usize,
+    /// How much of its files the kernel has room for.
+    pub page_cache_bytes: u64,
+}
+
 /// The callback of [`Backend::get_many`].
 pub type VisitValue<'a> = dyn FnMut(usize, Option<&[u8]>) + 'a;
 
@@ -254,6 +265,10 @@ pub trait Backend: Send + Sync + 'static {
     /// Like [`Backend::merge`], for all files that may hold dropped or overwritten rows, to free their space. Slow;
     /// reads and writes continue.
     fn reclaim(&self) -> Result<()>;
+    /// Adapts the backend's own cache to `memory`. Returns how much of [`BackendMemory::spare_bytes`] it takes.
+    fn fit_to(&self, _memory: BackendMemory) -> Result<usize> {
+        Ok(0)
+    }
     /// The current sizes.
     fn size(&self) -> Result<BackendSize>;
     /// Writes a checkpoint, a consistent copy of everything written so far, into the new directory `dir`.

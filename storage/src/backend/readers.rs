@@ -17,7 +17,7 @@ use crate::priority;
 pub const SIDE_BY_SIDE: usize = 32;
 const THREADS_MAX: usize = 2 * SIDE_BY_SIDE;
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// At this niceness, the readers of one caller together weigh as much as one ordinary thread. At full weight they would
+/// So much nicer, the readers of one caller together weigh as much as one ordinary thread. At full weight they would
 /// crowd out Raft and apply whenever the cores are busy.
 const BULK_NICE: i32 = 16;
 
@@ -33,7 +33,7 @@ struct Queue {
 /// Threads of one priority, and their tasks.
 struct Readers {
     name: &'static str,
-    /// The threads raise their niceness to at least this.
+    /// The threads are so much nicer than the process.
     nice: Option<i32>,
     queue: Mutex<Queue>,
     has_task: Condvar,
@@ -58,7 +58,7 @@ pub fn in_bulk<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Whether the calling thread is in [`in_bulk`].
+/// Whether the calling thread is in [`in_bulk`], or reads for one that is.
 pub(crate) fn is_in_bulk() -> bool {
     std::ptr::eq(OF_THREAD.get(), &BULK)
 }
@@ -84,8 +84,9 @@ impl Readers {
         }
         queue.threads += 1;
         drop(queue);
-        let work = || {
-            self.nice.into_iter().for_each(priority::lower_to);
+        let work = move || {
+            self.nice.into_iter().for_each(priority::lower_by);
+            OF_THREAD.set(self);
             self.work(IDLE_MAX);
         };
         if thread::Builder::new().name(self.name.into()).spawn(work).is_err() {
@@ -200,7 +201,7 @@ mod tests {
             told.recv().unwrap()
         };
         let own = nice();
-        assert_eq!([in_bulk(of_reader), of_reader(), nice()], [own.max(BULK_NICE), own, own]);
+        assert_eq!([in_bulk(of_reader), of_reader(), nice()], [(own + BULK_NICE).min(19), own, own]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod copy;
 mod errors;
 mod families;
 mod filters;
+mod fit;
 mod hidden_rows;
 mod options;
 mod reads;
@@ -33,8 +34,8 @@ use rocksdb::{
 
 use super::scope::Scopes;
 use super::{
-    Backend, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family, Span, View,
-    VisitValue, Waste, WastedScans, WriteBatch, waiting,
+    Backend, BackendMemory, BackendSize, CopyMode, Cursor, DataFile, DeadValues, Direction, FLUSH_SPARE_BYTES, Family,
+    Span, View, VisitValue, Waste, WastedScans, WriteBatch, waiting,
 };
 use crate::disk::{Disk, RealDisk};
 use crate::error::{Result, StorageError};
@@ -504,6 +505,10 @@ impl Backend for RocksBackend {
             self.rewrite(family, Span { start: b"", end })?;
         }
         Ok(())
+    }
+
+    fn fit_to(&self, memory: BackendMemory) -> Result<usize> {
+        self.fit(memory)
     }
 
     fn size(&self) -> Result<BackendSize> {

@@ -16,6 +16,9 @@ use crate::backend::{Direction, Version};
 const DELETED_KEYS_MAX: usize = 2048;
 /// Versions that count as one step of a [`Source`].
 const VERSIONS_PER_STEP: usize = 4;
+/// A cursor reads current values faster than lookups do, and it reads ahead of a slow disk. So a walk looks up at most one
+/// of so many, such as a new key in a list that is cached, and otherwise leaves the rest to the backend.
+const KEYS_PER_LOOKUP: usize = 8;
 
 /// The callback of a scan, for each key that exists.
 pub(super) type VisitLive<'a> = dyn FnMut(&[u8], &Meta, Value<'_>) -> ReadResult<ControlFlow<()>> + 'a;
@@ -61,8 +64,8 @@ struct Walk<'a, 'v> {
 impl Walk<'_, '_> {
     /// Returns the key from which the backend has to go on.
     fn keys<'i>(&mut self, keys: impl Iterator<Item = (&'i [u8], Version<'i>)>) -> ReadResult<Option<&'i [u8]>> {
-        let (source, mut versions) = (self.source, 0);
-        for (key, newest) in keys {
+        let (source, mut versions, mut lookups) = (self.source, 0, 0);
+        for (passed, (key, newest)) in keys.enumerate() {
             versions += 1;
             let successor = newest.first_after(self.revision, &mut versions);
             source.step(versions / VERSIONS_PER_STEP)?;
@@ -82,15 +85,24 @@ impl Walk<'_, '_> {
                 source.pass(&cached)?;
                 (self.visit)(key, &meta, Value::Inline(&cached))?
             } else {
-                // A cursor reads current values faster than lookups do, and it reads ahead of a slow disk.
                 let replaced = successor.and_then(|successor| index::record_of(successor).modified());
                 // The index learns of a change before the backend has its undo record.
                 let replaced =
                     replaced.filter(|at| at.main <= source.shared.committed_revision.load(Ordering::Acquire));
-                let Some(at) = replaced.filter(|_| !source.shared.backend.are_reads_slow()) else {
+                lookups += usize::from(replaced.is_none());
+                if source.shared.backend.are_reads_slow() || lookups > passed.div_ceil(KEYS_PER_LOOKUP) {
                     return Ok(Some(key));
+                }
+                let record = match replaced {
+                    Some(at) => source.rewind(key, at, self.revision, &mut self.scratch)?,
+                    None if source.newest(key, &mut self.scratch)? => {
+                        source.pass(&self.scratch)?;
+                        source.shared.decode_record(key, &self.scratch)?
+                    }
+                    None => Record::None,
                 };
-                let Record::Live(meta, value) = source.rewind(key, at, self.revision, &mut self.scratch)? else {
+                // The key may have changed since the index was asked.
+                let Some((meta, value)) = record.live().filter(|(found, _)| found.modified == meta.modified) else {
                     return Ok(Some(key));
                 };
                 source.remember_inline(&meta, value);

@@ -1,20 +1,19 @@
-//! [`Indexer`], the background work of the [`Caches`]. It builds key indexes, one at a time and in short steps, and removes
-//! the values that nobody can read any more.
+//! [`Indexer`], the background work of the [`Caches`]. It builds key indexes, one at a time and in short steps, and drops
+//! the values whose memory they take.
 //!
 //! A build collects what a store was up to one revision: from the backend, or from the index in use if that has garbage.
 //! The writer meanwhile puts its changes into a backlog, which the build appends at its end.
 
-use std::collections::BTreeSet;
 use std::mem;
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 use bytes::Bytes;
 
+use super::caches::Caches;
 use super::caches::index::{self, KeyIndex};
 use super::caches::store::BuildStart;
-use super::caches::{Caches, values};
 use super::layout::Record;
 use super::pin::Pin;
 use super::range::KeyRange;
@@ -32,15 +31,11 @@ const BYTES_PER_RECORD: usize = 1 << 10;
 const RECORDS_PER_STORE: usize = 4;
 /// The backlog is taken so often before the writer has to wait for the rest. Each time it is a fraction of the last.
 const CATCH_UP_ROUNDS: usize = 4;
-const SHARDS_PER_STEP: usize = 32;
 
 /// Maintains the caches of all stores of a member. There must be only one.
 pub struct Indexer {
     caches: Arc<Caches>,
     build: Option<Build>,
-    /// Closed stores, and the shards that may still have values of them.
-    closed: BTreeSet<u64>,
-    unswept: Range<usize>,
 }
 
 struct Build {
@@ -66,7 +61,7 @@ enum Origin {
 
 impl Indexer {
     pub fn new(caches: Arc<Caches>) -> Self {
-        Self { caches, build: None, closed: BTreeSet::new(), unswept: 0..0 }
+        Self { caches, build: None }
     }
 
     /// Handles about so many `records`, and returns whether work is left. This may wait for the disk.
@@ -84,14 +79,7 @@ impl Indexer {
             records = records.saturating_sub(RECORDS_PER_STORE);
         }
         self.caches.values.trim(self.caches.value_bytes_max());
-        for shard in self.unswept.by_ref().take(SHARDS_PER_STEP) {
-            self.caches.values.sweep(shard, |store| self.closed.contains(&store));
-        }
-        if self.unswept.is_empty() {
-            self.closed = mem::take(&mut self.caches.closed.lock());
-            self.unswept = 0..if self.closed.is_empty() { 0 } else { values::SHARDS };
-        }
-        self.build.is_some() || !self.unswept.is_empty() || !self.caches.due.lock().is_empty()
+        self.build.is_some() || !self.caches.due.lock().is_empty()
     }
 }
 
@@ -192,19 +180,16 @@ impl Build {
             if *records == 0 {
                 return Some(Bytes::copy_from_slice(key));
             }
-            let mut is_replaced = false;
             kept.clear();
             for version in index::chain(newest).skip_while(|version| version.revision() > self.revision) {
                 *records = records.saturating_sub(1);
                 let is_old = version.revision() <= self.history_floor;
-                match index::record_of(version).live() {
-                    Some((meta, _)) if is_replaced => {
-                        self.shared.caches.all.values.remove((self.shared.id, meta.modified))
-                    }
-                    None if is_old => {}
-                    _ => kept.push(version),
+                if !is_old || index::record_of(version).live().is_some() {
+                    kept.push(version);
                 }
-                is_replaced = is_old;
+                if is_old {
+                    break;
+                }
             }
             self.index.copy(key, &kept);
         }

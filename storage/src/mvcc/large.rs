@@ -29,7 +29,6 @@ pub(super) fn note_replaced(batch: &mut WriteBatch, at: Revision, written: Revis
 }
 
 /// Lets merges drop the values that were replaced from the revision `from` up to `floor`, the new history floor.
-/// They also leave the cache.
 pub(super) fn release(shared: &KeyspaceState, from: i64, floor: i64) -> Result<()> {
     let [start, end] =
         [from, floor + 1].map(|main| layout::revision_row(layout::REPLACED_PREFIX, Revision::first_of(main)));
@@ -41,7 +40,6 @@ pub(super) fn release(shared: &KeyspaceState, from: i64, floor: i64) -> Result<(
         // A value that the floor's own revision has put is still an event in history.
         if layout::is_below_floor(written, floor) {
             shared.backend.dead_values().insert(*written, DeadValue { replaced: *replaced, bytes: u32_at(row, 12) });
-            shared.caches.all.values.remove((shared.id, shared.decode_revision(written)?));
         }
         cursor.advance()?;
     }

@@ -13,6 +13,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use hashbrown::HashMap;
 
+use super::caches::store::KeyChange;
 use super::key_counts::changes::KeyChanges;
 use super::large;
 use super::layout::{self, Op, Record, UndoRecord, Value};
@@ -57,6 +58,8 @@ struct Change {
     undo: ValueRef,
     /// The new value, if it is separate.
     separate: Option<ValueRef>,
+    /// The put of the previous value.
+    replaced: Option<Revision>,
 }
 
 /// A savepoint: the size of the overlay when a transaction began.
@@ -136,7 +139,8 @@ impl Overlay {
         }
         // The batch has a newer record now, and this one may be large.
         self.ahead.remove(key);
-        self.changes.push(Change { revision, record, undo: undo_at, separate });
+        let replaced = previous.live().map(|(meta, _)| meta.modified);
+        self.changes.push(Change { revision, record, undo: undo_at, separate, replaced });
         self.batch.value(record)
     }
 
@@ -201,12 +205,17 @@ impl Overlay {
         inside.map(|((_, key), at)| (&key[..], at.map(|at| self.batch.value(at)))).collect()
     }
 
-    /// Each change in order: its key, its new record, and the value of that if it is separate.
-    pub fn changes(&self) -> impl Iterator<Item = (&[u8], Record<'_>, Option<&[u8]>)> {
+    /// Each change in order.
+    pub fn changes(&self) -> impl Iterator<Item = KeyChange<'_>> {
         self.changes.iter().map(|change| {
             let record = layout::decode_record(self.batch.value(change.record)).expect("it was encoded for this batch");
             let key = layout::key_of_undo(self.batch.value(change.undo)).expect("it was encoded for this batch");
-            (key, record, change.separate.map(|value| self.batch.value(value)))
+            KeyChange {
+                key,
+                record,
+                separate: change.separate.map(|value| self.batch.value(value)),
+                replaced: change.replaced,
+            }
         })
     }
 
@@ -286,7 +295,7 @@ mod tests {
         put(&mut overlay, "m", Revision::first_of(3), "three");
         put(&mut overlay, "k", Revision { main: 3, sub: 1 }, "five");
         assert_eq!(newest(&overlay), [r#"b"k" five"#, r#"b"m" three"#]);
-        assert!(overlay.changes().map(|(key, ..)| key).eq([b"k", b"m", b"k"]));
+        assert!(overlay.changes().map(|change| change.key).eq([b"k", b"m", b"k"]));
         overlay.finish();
         assert!(newest(&overlay).is_empty());
     }

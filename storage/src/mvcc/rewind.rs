@@ -6,7 +6,7 @@
 //! with what the change replaced. To *rewind* a key is to follow its undo records back to an older revision. The undo
 //! records that a read needs never change, so rewinding needs neither a lock nor a snapshot of the backend.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -71,8 +71,6 @@ pub(super) struct Source<'a> {
     pub fills_cache: bool,
     /// Whether the key index and the value cache may answer. Whatever checks or copies the stored data does without them.
     pub uses_caches: bool,
-    /// Whether this read may evict others' values and blocks. It is decided at the first miss.
-    is_chosen: OnceCell<bool>,
     /// Whether the writer reads, so that the backend has no revision above the committed one.
     pub is_writer: bool,
     /// Whether the tombstones that a scan passes count as steps.
@@ -99,7 +97,6 @@ impl<'a> Source<'a> {
             overlay,
             fills_cache: true,
             uses_caches: true,
-            is_chosen: OnceCell::new(),
             is_writer: overlay.is_some(),
             counts_tombstones: true,
             uses_notes: false,
@@ -139,7 +136,7 @@ impl<'a> Source<'a> {
         self.uses_caches.then(|| self.shared.caches.value(put, self.is_writer))?
     }
 
-    /// Offers the cache a value that came from the backend with its record.
+    /// Tells the cache of a value that came from the backend with its record.
     pub fn remember_inline(&self, meta: &Meta, value: Value<'_>) {
         if let Value::Inline(value) = value {
             self.remember(meta.modified, value, false);
@@ -148,17 +145,9 @@ impl<'a> Source<'a> {
 
     fn remember(&self, put: Revision, value: &[u8], is_separate: bool) {
         // The writer may have read a put that it goes on to abort.
-        if self.uses_caches
-            && self.fills_cache
-            && !self.is_writer
-            && (self.shared.caches.has_room() || self.is_chosen())
-        {
-            self.shared.caches.add_value(put, value, is_separate);
+        if self.uses_caches && self.fills_cache && !self.is_writer {
+            self.shared.caches.note_read(put, value, is_separate);
         }
-    }
-
-    fn is_chosen(&self) -> bool {
-        *self.is_chosen.get_or_init(|| self.shared.caches.is_read_chosen())
     }
 
     /// Charges `steps`. Fails with `TooLong` if the read may take no more.
@@ -359,11 +348,7 @@ impl<'a> Source<'a> {
                 None => failure = Some(self.missing_value(put, revision)),
             }
         };
-        // The block cache need not have the values a second time, but it needs the indexes of their files.
-        match self.is_chosen() {
-            true => self.shared.backend.get_many(Family::Large, &keys, &mut visit)?,
-            false => self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?,
-        }
+        self.shared.backend.get_many_once(Family::Large, &keys, &mut visit)?;
         failure.map_or(Ok(()), Err)
     }
 

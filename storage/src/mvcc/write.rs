@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use hashbrown::hash_map::Entry;
 
+use super::caches::store::KeyChange;
 use super::event::{Event, EventKind, KeyValue};
 use super::layout::{self, Meta, Op, Position, Record, Value};
 use super::live_cursor::LiveCursor;
@@ -471,8 +472,12 @@ impl Writer {
         // These records have published revisions, so the index gets them only now that their values are written.
         if !self.separated.is_empty() {
             let separated = mem::take(&mut self.separated);
-            let changes =
-                separated.iter().map(|(key, meta, it)| (&key[..], Record::Live(*meta, Value::Separate(it)), None));
+            let changes = separated.iter().map(|(key, meta, it)| KeyChange {
+                key,
+                record: Record::Live(*meta, Value::Separate(it)),
+                separate: None,
+                replaced: None,
+            });
             self.shared.caches.add_changes(changes, &self.latest, self.meter.usage.bytes(), &mut self.scratch);
             self.shared.garbage.note_new();
         }

@@ -33,38 +33,60 @@ fn list(store: &mut Store, revision: i64, keys: usize, value: &[u8]) -> u64 {
     })
 }
 
+/// Lets all values age out.
+fn wait(caches: &Caches) {
+    (0..240 / Caches::TICK.as_secs()).for_each(|_| caches.age());
+}
+
 #[test]
-fn a_store_that_fits_is_read_and_written_without_lookups() {
-    for len in [100, 5000] {
+fn what_is_written_or_listed_once_takes_no_memory() {
+    for value in [vec![1; 100], vec![1; 5000]] {
         let caches = Caches::new(64 << 20, true);
         let mut store = new(&caches);
-        let then = store.put((0..300).map(key), &vec![1; len]);
+        let [then, _] = [(); 2].map(|()| store.put((0..300).map(key), &value));
         settle(&caches);
-        let written = store.cost(|store| {
-            store.writer.read_ahead((200..350).map(key)).unwrap();
-            store.put((0..400).map(key), &vec![2; len]);
-        });
-        assert_eq!(
-            [written, list(&mut store, then, 300, &vec![1; len]), list(&mut store, 0, 400, &vec![2; len])],
-            [0; 3]
-        );
-        let before = store.backend.looked_up();
-        let history = store.keyspace.history(then, then + 1, None, true, usize::MAX).unwrap();
-        assert_eq!((history.events_by_revision.len(), store.backend.looked_up()), (2, before));
+        assert!([0, then].map(|revision| list(&mut store, revision, 300, &value)).iter().all(|cost| *cost >= 300));
+        assert_eq!(caches.usage().value_bytes, 0);
+        for revision in [0, then] {
+            assert_eq!([(); 2].map(|()| list(&mut store, revision, 300, &value) > 0), [true, false]);
+        }
+        wait(&caches);
+        assert_eq!(caches.usage().value_bytes, 0);
     }
 }
 
 #[test]
-fn after_a_restart_only_reads_fill_the_caches() {
+fn busy_keys_are_written_and_listed_without_lookups() {
+    for len in [100, 5000] {
+        let caches = Caches::new(64 << 20, true);
+        let mut store = new(&caches);
+        (0..3).for_each(|_| _ = store.put((0..300).map(key), &vec![1; len]));
+        settle(&caches);
+        let bytes = caches.usage().value_bytes;
+        let written = store.cost(|store| {
+            store.writer.read_ahead((200..350).map(key)).unwrap();
+            store.put((0..300).map(key), &vec![2; len]);
+        });
+        assert_eq!([written, list(&mut store, 0, 300, &vec![2; len])], [0; 2]);
+        assert_eq!(caches.usage().value_bytes, bytes, "replaced values have left");
+        let (before, now) = (store.backend.looked_up(), store.keyspace.current_revision());
+        let history = store.keyspace.history(now, now, None, false, usize::MAX).unwrap();
+        assert_eq!((history.events_by_revision.len(), store.backend.looked_up()), (1, before));
+        store.write(|txn| drop(txn.delete_range(&KeyRange::all()).unwrap()));
+        assert_eq!(caches.usage().value_bytes, 0);
+    }
+}
+
+#[test]
+fn a_repeated_list_stays_cached_beside_writes() {
     for value in [vec![1; 100], vec![1; 5000]] {
-        let (mut earlier, caches) = (new(&Caches::new(0, false)), Caches::new(64 << 20, true));
-        let [then, ..] = [(); 5].map(|()| earlier.put((0..300).map(key), &value));
-        let mut store = Store::open(earlier.backend, &caches);
+        let caches = Caches::new(64 << 20, true);
+        let mut store = new(&caches);
+        store.put((0..300).map(|number| key(2 * number)), &value);
         settle(&caches);
-        assert_eq!(caches.usage().index_bytes + caches.usage().value_bytes, 0);
-        assert!(list(&mut store, 0, 300, &value) >= 300);
-        settle(&caches);
-        assert_eq!([0, then, then].map(|revision| list(&mut store, revision, 300, &value)), [0, 300, 0]);
+        (0..2).for_each(|_| _ = list(&mut store, 0, 300, &value));
+        store.put((0..100).map(|number| key(6 * number)).chain([51, 301, 401].map(key)), &value);
+        assert_eq!([(); 3].map(|()| list(&mut store, 0, 303, &value)), [3, 3, 0], "only the new keys are looked up");
     }
 }
 
@@ -74,15 +96,54 @@ fn compactions_and_closed_stores_free_their_memory() {
     let mut store = new(&caches);
     store.put((0..1000).map(key), b"value");
     settle(&caches);
-    let first = caches.usage();
+    let first = caches.usage().index_bytes;
     (0..5).for_each(|_| _ = store.put((0..2000).map(key), b"value"));
     store.write(|txn| drop(txn.delete_range(&between(1000, 2000)).unwrap()));
-    assert!(caches.usage().index_bytes > 4 * first.index_bytes);
+    assert!(caches.usage().index_bytes > 4 * first);
     compact(&mut store);
-    assert_eq!(caches.usage(), first);
+    assert_eq!(caches.usage().index_bytes, first);
     drop(store);
-    settle(&caches);
+    wait(&caches);
     assert_eq!(caches.usage().index_bytes + caches.usage().value_bytes, 0);
+}
+
+#[test]
+fn an_index_may_take_most_of_the_memory() {
+    const BYTES: usize = 1 << 20;
+    let caches = Caches::new(BYTES, true);
+    let mut store = new(&caches);
+    for _ in 0..3 {
+        while caches.usage().index_bytes < BYTES / 4 * 3 {
+            store.put((0..500).map(key), &[7; 1000]);
+            settle(&caches);
+            assert_eq!(caches.usage().stores_too_large, 0);
+        }
+        store.writer.compact(store.keyspace.current_revision() - 10).unwrap();
+        store.write(|_| {});
+        store.keyspace.drop_history().unwrap();
+        let mut indexer = Indexer::new(caches.clone());
+        while indexer.step(100) {
+            assert!(caches.usage().index_bytes + caches.usage().value_bytes <= BYTES, "no copy beside the old one");
+        }
+        assert_eq!(store.cost(|store| drop(store.keys(&KeyRange::all(), false, 0))), 0);
+    }
+}
+
+#[test]
+fn values_give_way_first_when_the_memory_shrinks() {
+    let caches = Caches::new(64 << 20, true);
+    let mut store = new(&caches);
+    (0..3).for_each(|_| _ = store.put((0..1000).map(key), &[7; 1000]));
+    settle(&caches);
+    let index_bytes = caches.usage().index_bytes;
+    for (bytes, lent_bytes, has_index) in
+        [(2 * index_bytes, 0, true), (2 * index_bytes, 2 * index_bytes, true), (9, 0, false)]
+    {
+        caches.resize(bytes, lent_bytes);
+        store.put([key(0)], b"");
+        assert_eq!(caches.usage().index_bytes > 0, has_index);
+        assert!(caches.usage().value_bytes <= bytes.saturating_sub(index_bytes + lent_bytes));
+    }
 }
 
 /// As tenants do, also one that has replaced another.
@@ -95,7 +156,7 @@ fn stores_with_equal_revisions_keep_their_own_values() {
         *store = new(&caches);
         store.put((0..100).map(key), &value);
         Indexer::new(caches.clone()).step(usize::MAX);
-        assert_eq!(list(store, 0, 100, &value), 0);
+        assert_eq!([(); 3].map(|()| list(store, 0, 100, &value) > 0), [true, true, false]);
     }
 }
 
@@ -116,7 +177,7 @@ fn an_index_that_does_not_last_stays_away() {
         assert_eq!(caches.usage().stores_too_large, usize::from(!has_index));
         has_index
     };
-    assert_eq!([5, 25, 25, 25, 5, 5].map(&mut cycle), [true, false, false, false, true, true]);
+    assert_eq!([5, 50, 50, 50, 5, 5].map(&mut cycle), [true, false, false, false, true, true]);
     assert_eq!(small.cost(|store| drop(store.keys(&KeyRange::all(), false, 0))), 0);
 }
 
@@ -126,7 +187,7 @@ fn an_index_returns_when_a_few_large_values_have_replaced_many_small_ones() {
     let mut store = new(&caches);
     store.put((0..100).map(key), b"");
     settle(&caches);
-    store.put((0..10_000).map(key), b"");
+    store.put((0..20_000).map(key), b"");
     assert_eq!(caches.usage().stores_too_large, 1);
     store.write(|txn| drop(txn.delete_range(&KeyRange::all()).unwrap()));
     for _ in 0..4 {
@@ -134,18 +195,6 @@ fn an_index_returns_when_a_few_large_values_have_replaced_many_small_ones() {
         compact(&mut store);
     }
     assert_eq!(caches.usage().stores_too_large, 0);
-}
-
-#[test]
-fn compacted_values_leave_the_cache_without_an_index() {
-    let caches = Caches::new(64 << 20, false);
-    let mut store = new(&caches);
-    for _ in 0..10 {
-        store.put((0..10).map(key), &[7; 10_000]);
-    }
-    assert!(caches.usage().value_bytes > 1_000_000);
-    compact(&mut store);
-    assert!(caches.usage().value_bytes < 200_000);
 }
 
 #[test]
@@ -166,9 +215,10 @@ fn a_long_run_of_deleted_keys_is_still_skipped() {
     store.put((0..20_000).map(key), b"job");
     store.write(|txn| drop(txn.delete_range(&between(1, 19_999)).unwrap()));
     settle(&caches);
-    for descending in [false, true] {
-        assert_eq!(store.keys(&KeyRange::all(), descending, 0).len(), 2);
-        let (read, options) = (store.keyspace.read(0).unwrap(), RangeOptions { descending, ..RangeOptions::default() });
+    for (keys_only, descending) in [(true, false), (true, true), (false, false), (false, true)] {
+        let (read, options) =
+            (store.keyspace.read(0).unwrap(), RangeOptions { keys_only, descending, ..Default::default() });
+        assert_eq!(read.range(&KeyRange::all(), &options).unwrap().count, 2);
         assert_eq!(read.within(2000).range(&KeyRange::all(), &options).unwrap().count, 2);
     }
 }
@@ -179,6 +229,7 @@ fn the_caches_hide_no_damage_from_a_check() {
     let (mut store, mut batch) = (new(&caches), WriteBatch::default());
     let put = layout::revision_key(Revision::first_of(store.put((0..100).map(key), &[1; 3000])));
     settle(&caches);
+    (0..2).for_each(|_| _ = list(&mut store, 0, 100, &[1; 3000]));
     batch.put(Family::Large, &put, &[2; 3000]);
     store.backend.write(&mut batch).unwrap();
     assert_eq!(list(&mut store, 0, 100, &[1; 3000]), 0);

@@ -311,6 +311,8 @@ fn a_chunk_of_cached_history_looks_no_further_ahead_while_the_disk_is_slow() {
         let chunk = store.keyspace.history(revisions[0], revisions[29], None, false, 1 << 20).unwrap();
         assert!(chunk.next_revision <= revisions[3]);
     };
+    // What is read twice is cached.
+    (0..2).for_each(|_| drop(store.keyspace.history(revisions[0], revisions[29], None, false, usize::MAX).unwrap()));
     let fast = store.cost(read_chunk);
     store.backend.set_slow(true);
     let slow = store.cost(read_chunk);

@@ -336,8 +336,16 @@ impl Run {
         &self.open.as_ref().unwrap().0
     }
 
+    /// Sometimes values also age, or the memory changes.
     fn index_some(&mut self) {
         let (caches, records) = (self.keyspace().caches(), 1 << self.random.below(10));
+        match self.random.below(40) {
+            0 => (0..1 << self.random.below(4)).for_each(|_| caches.age()),
+            1 => {
+                caches.resize([0, 12 << 10, 24 << 10, 60 << 10, 64 << 20][self.random.below(5) as usize], records << 4)
+            }
+            _ => {}
+        }
         self.indexer.get_or_insert_with(|| Indexer::new(caches)).step(records);
     }
 

@@ -33,6 +33,7 @@ mod long_use;
 mod lost_disks;
 mod maintenance;
 mod measuring;
+mod memory;
 mod networks;
 mod objects;
 mod operations;

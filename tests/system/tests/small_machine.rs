@@ -29,11 +29,22 @@ fn status_bytes(pid: u32, label: &str) -> u64 {
 
 /// A member in such a container, and the files that describe it.
 fn start(test: &str) -> Option<(Server, TempDir)> {
+    start_with_limit(test, LIMIT_BYTES)
+}
+
+/// Changes the limit in the files of [`start_with_limit`].
+pub fn set_limit(groups: &TempDir, limit_bytes: u64) {
+    for name in ["memory.max", "memory/memory.limit_in_bytes"] {
+        // The member must not find an empty file.
+        fs::write(groups.path().join("next"), limit_bytes.to_string()).expect("written");
+        fs::rename(groups.path().join("next"), groups.path().join(name)).expect("renamed");
+    }
+}
+
+pub fn start_with_limit(test: &str, limit_bytes: u64) -> Option<(Server, TempDir)> {
     let groups = tempfile::tempdir().expect("a directory");
     fs::create_dir(groups.path().join("memory")).expect("made");
-    for name in ["memory.max", "memory/memory.limit_in_bytes"] {
-        fs::write(groups.path().join(name), LIMIT_BYTES.to_string()).expect("written");
-    }
+    set_limit(&groups, limit_bytes);
     let program = Program::daymark().with_mount_or_skip(test, groups.path(), "/sys/fs/cgroup")?;
     // The request timeout follows from this one.
     Some((Server::start(&program, &["--election-timeout=30000"]), groups))

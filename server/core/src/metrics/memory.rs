@@ -42,7 +42,7 @@ pub async fn time_waits() {
 
 /// Writes the metrics. The use is omitted if this process does not measure it.
 pub fn expose(out: &mut Exposition) {
-    out.gauge(LIMIT_BYTES, "memory of the container, service or machine at the start", memory::limit_bytes());
+    out.gauge(LIMIT_BYTES, "memory of the container, service or machine", memory::limit_bytes());
     if let Some(bytes) = memory::used_bytes() {
         out.gauge(USED_BYTES, "anonymous resident memory", bytes);
     }

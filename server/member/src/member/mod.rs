@@ -65,6 +65,7 @@ use crate::config::Config;
 use crate::config::discovery::Discovery;
 use crate::config::gates::Gate;
 use crate::config::tls::CertificateSource;
+use crate::jobs::memory::MemoryUpkeep;
 use crate::jobs::upkeep::StoreUpkeep;
 use crate::peers;
 use crate::peers::accept::{HttpHandover, PeerAcceptor};
@@ -266,8 +267,12 @@ impl Member {
         published.size.measure(&storage.keyspace)?;
         let mut upkeep = Upkeep::new(published.clone(), raft.clone(), members_on_disk);
         let upkeep = repeat("upkeep", limits::UPKEEP_INTERVAL, Box::new(move || upkeep.step()))?;
+        let mut of_memory = MemoryUpkeep::new(published.keyspace.clone(), config.memory_budget_bytes);
+        // The first list must know whether the files fit into memory.
+        of_memory.step()?;
         let mut of_stores = StoreUpkeep::new(published.clone(), registry.clone());
-        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(move || of_stores.step()))?;
+        let step = move || of_memory.step().and_then(|()| of_stores.step());
+        let key_counts = repeat("key-counts", KEY_COUNTS_INTERVAL, Box::new(step))?;
         let mut scrub = repair::Scrub::new(config, published.clone(), raft.clone());
         let scrub = (medium != Medium::Memory)
             .then(|| repeat("scrub", repair::SCRUB_STEP_INTERVAL, Box::new(move || scrub.step())))

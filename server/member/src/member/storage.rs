@@ -66,6 +66,7 @@ impl Medium {
                 let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
                 let backend = RocksBackend::open(RocksOptions {
                     memory_budget_bytes: memory.backend_bytes as usize,
+                    merge_bytes: memory.merge_bytes as usize,
                     files_open_max: limits::backend_files_max(files_max) as i32,
                     ..RocksOptions::new(dir)
                 })?;

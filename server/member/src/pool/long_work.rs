@@ -56,7 +56,7 @@ impl LongWork {
 
 /// Runs `work` at once and at a low priority, on a new thread named "reclaim". Returns its result.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
-    on_new_thread(|| priority::lower_to(JOB_NICE), || readers::in_bulk(work)).await
+    on_new_thread(|| priority::lower_by(JOB_NICE), || readers::in_bulk(work)).await
 }
 
 async fn on_new_thread<T: Send + 'static>(
@@ -86,7 +86,7 @@ mod tests {
     async fn work_for_a_write_keeps_the_normal_priority() {
         let nice = || rustix::process::getpriority_process(None).expect("its own");
         let (long, own) = (LongWork::default(), nice());
-        assert_eq!(long.run(move || Ok(nice())).await.ok(), Some(own.max(JOB_NICE)));
+        assert_eq!(long.run(move || Ok(nice())).await.ok(), Some((own + JOB_NICE).min(19)));
         assert_eq!(long.run_for_write(move || Ok(nice())).await.ok(), Some(own));
     }
 

@@ -150,7 +150,7 @@ impl Deletes {
         let capacity = match (ranges, keys) {
             // The client could not write this in smaller parts.
             (0, 1) => Size::UNLIMITED,
-            (0, ..=COMMAND_BATCH_COUNT_MAX) => Size { memory: self.member_memory_bytes, ..Size::UNLIMITED },
+            (0, ..=COMMAND_BATCH_COUNT_MAX) => Size { memory: self.capacity().memory, ..Size::UNLIMITED },
             _ => self.capacity(),
         };
         let again = rewritten.clone();
@@ -258,7 +258,9 @@ impl Deletes {
         // The host has to repeat in a tenant whatever its original has taken.
         let is_host = self.published.tenant.is_some() && Payer::current().is_host;
         let deleted = if is_host { self.member_memory_bytes } else { self.settings.delete_memory_bytes_max };
-        Size { disk: self.published.spare_bytes(), memory: self.member_memory_bytes, deleted }
+        // The limit may have been lowered since the start.
+        let memory = self.member_memory_bytes.min(limits::large_work_memory(memory::limit_bytes()));
+        Size { disk: self.published.spare_bytes(), memory, deleted: deleted.min(memory) }
     }
 }
 

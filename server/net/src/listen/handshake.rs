@@ -111,7 +111,7 @@ impl HandshakeThread {
         let (running, mut ended) = mpsc::channel(1);
         std::thread::Builder::new().name(name.into()).spawn(move || {
             if nice > 0 {
-                daymark_core::threads::priority::lower_to(nice);
+                daymark_core::threads::priority::lower_by(nice);
             }
             runtime.block_on(ended.recv())
         })?;

@@ -186,7 +186,7 @@ async fn in_time<T>(place: impl Future<Output = T>) -> Result<T, Error> {
 }
 
 fn lower_priority() {
-    threads::priority::lower_to(THREAD_NICE);
+    threads::priority::lower_by(THREAD_NICE);
 }
 
 /// Returns `cost` if bcrypt accepts it, and otherwise etcd's default of 10.

@@ -85,6 +85,8 @@ pub struct RocksOptions {
     /// Size of the block cache and the memtables together. Index and filter blocks are in the cache, and memtables are
     /// charged to it. Beyond this budget, RocksDB needs memory only for open files, iterators and compaction buffers.
     pub memory_budget_bytes: usize,
+    /// Memory beyond that budget, which allows more threads for a compaction.
+    pub merge_bytes: usize,
     /// Maximum number of open files. Each one takes a few kilobytes in addition to the budget.
     pub files_open_max: i32,
     /// The cores of the machine. They decide the threads and the rate of flushes and compactions.
@@ -117,6 +119,7 @@ impl RocksOptions {
         Self {
             dir: dir.into(),
             memory_budget_bytes: Self::MEMORY_BUDGET_BYTES,
+            merge_bytes: 0,
             files_open_max: 512,
             cores: crate::cores::count(),
             waits_for_space: true,
@@ -131,14 +134,14 @@ impl RocksOptions {
         Sizes { memtable_bytes: self.memtable_bytes(volume_bytes), level_bytes: level_bytes.max(4 << 20) }
     }
 
-    /// Returns the total size of the memtables on a file system of `volume_bytes`: half of the memory budget, between
+    /// Returns the total size of the memtables on a file system of `volume_bytes`: two thirds of the budget, between
     /// `MEMTABLE_BYTES_MIN` and `MEMTABLE_BYTES_MAX`. Large memtables mean fewer flushes and thus fewer compactions.
     /// Each compaction may rewrite the whole first level below the flushed files. But a small file system gets smaller
     /// memtables, because it lacks the space for larger compactions.
-    fn memtable_bytes(&self, volume_bytes: u64) -> usize {
+    pub(super) fn memtable_bytes(&self, volume_bytes: u64) -> usize {
         let of_volume = usize::try_from(volume_bytes / Self::MEMTABLE_VOLUME_DIVISOR).unwrap_or(usize::MAX);
         let bytes_max = Self::MEMTABLE_BYTES_MAX.min(of_volume).max(Self::MEMTABLE_BYTES_MIN);
-        (self.memory_budget_bytes / 2).clamp(Self::MEMTABLE_BYTES_MIN, bytes_max)
+        (self.memory_budget_bytes / 3 * 2).clamp(Self::MEMTABLE_BYTES_MIN, bytes_max)
     }
 }
 
@@ -174,7 +177,8 @@ pub(super) fn database_options(
     env.set_high_priority_background_threads(flushes);
     env.set_low_priority_background_threads(1);
     // One compaction runs at a time, because a member keeps free space for one. Its parts run side by side.
-    let threads = (options.cores / CORES_PER_SHARE).min(options.memory_budget_bytes / BUDGET_BYTES_PER_THREAD);
+    let threads = (options.cores / CORES_PER_SHARE)
+        .min((options.memory_budget_bytes + options.merge_bytes) / BUDGET_BYTES_PER_THREAD);
     o.set_max_subcompactions((threads as u32).max(shares as u32));
     // Our memtable allows only one writer.
     o.set_allow_concurrent_memtable_write(false);
@@ -291,8 +295,8 @@ pub(super) fn family_options(
             table.set_block_size(8 << 10);
         }
         // History is written in key order, so its files do not overlap and are moved down without being read. Watchers
-        // read it in order, but a read at an old revision needs single records.
-        Family::Undo => table.set_block_size(8 << 10),
+        // read it in order, but a read at an old revision needs single records, and decompresses a block for each.
+        Family::Undo => table.set_block_size(4 << 10),
         Family::Next => {
             table.set_bloom_filter(10.0, false);
             table.set_block_size(16 << 10);
@@ -420,6 +424,6 @@ mod tests {
         let threads: Vec<_> = tasks.filter(is_compaction).collect();
         assert!(!threads.is_empty(), "RocksDB names its threads");
         let own = nice(Path::new("/proc/self"));
-        assert!(threads.iter().all(|task| nice(task) == own.max(5)));
+        assert!(threads.iter().all(|task| nice(task) == (own + 5).min(19)));
     }
 }

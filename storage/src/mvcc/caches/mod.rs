@@ -7,7 +7,7 @@
 //! ```text
 //! 5 put a=x    6 put b=y    7 put a=z    8 delete b
 //!
-//! key index     a -> put 7 -> put 5          value cache   5: x   7: z        (6 was evicted)
+//! key index     a -> put 7 -> put 5          value cache   5: x   7: z        (6 was read only once)
 //!               b -> delete 8 -> put 6
 //! ```
 //!
@@ -16,18 +16,20 @@
 //! record. A list of keys needs no values, and a put of `c` learns without the backend that its key is new.
 //!
 //! The writer only appends to an index, and does so before it publishes a revision. After a compaction at 8, the `Indexer`
-//! copies `a -> put 7` into a new index in the background, and removes the value 5. Readers finish in the old one.
+//! copies `a -> put 7` into a new index in the background. Readers finish in the old one, and the value 5 ages out.
 //!
 //! Reading order: `values`, `index`, `store`, and then the modules `cached_scan` and `indexer` beside this one.
 
 pub(super) mod index;
+mod recent;
 pub(super) mod store;
 pub(super) mod values;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -36,7 +38,9 @@ use values::ValueCache;
 
 /// The memory that the stores of a member share for their key indexes and values. Values get what the indexes leave.
 pub struct Caches {
-    bytes_max: usize,
+    bytes_max: AtomicUsize,
+    /// What the backend uses of that. Only values give way to it.
+    lent_bytes: AtomicUsize,
     has_indexes: bool,
     pub(super) values: ValueCache,
     /// The indexes in use, and the one that is being built.
@@ -45,8 +49,6 @@ pub struct Caches {
     stores_too_large: AtomicUsize,
     /// The stores that the `Indexer` should look at, each at most once.
     pub(super) due: Mutex<VecDeque<Weak<KeyspaceState>>>,
-    /// The ids of closed stores that have left values.
-    pub(super) closed: Mutex<BTreeSet<u64>>,
 }
 
 /// How [`Caches`] are used.
@@ -59,10 +61,36 @@ pub struct CacheUsage {
 }
 
 impl Caches {
+    /// How often [`Caches::age`] has to be called.
+    pub const TICK: Duration = values::TICK;
+
     /// Takes memory only as it is filled. Without `has_indexes`, every store works as one whose index does not fit.
     pub fn new(bytes_max: usize, has_indexes: bool) -> Arc<Self> {
-        let (values, index_bytes, building_bytes, stores_too_large, due, closed) = Default::default();
-        Arc::new(Self { bytes_max, has_indexes, values, index_bytes, building_bytes, stores_too_large, due, closed })
+        let (lent_bytes, index_bytes, building_bytes, stores_too_large, due) = Default::default();
+        let (bytes_max, values) = (bytes_max.into(), ValueCache::new(bytes_max));
+        Arc::new(Self {
+            bytes_max,
+            lent_bytes,
+            has_indexes,
+            values,
+            index_bytes,
+            building_bytes,
+            stores_too_large,
+            due,
+        })
+    }
+
+    /// Changes the memory to `bytes_max`, of which values must leave `lent_bytes` to the backend. Values are dropped at
+    /// once, and an index that no longer fits at the next write to its store. For background work, which may wait.
+    pub fn resize(&self, bytes_max: usize, lent_bytes: usize) {
+        self.bytes_max.store(bytes_max, Relaxed);
+        self.lent_bytes.store(lent_bytes, Relaxed);
+        self.values.trim(self.value_bytes_max());
+    }
+
+    /// Drops the values that have not been needed for some minutes. For background work, which may wait.
+    pub fn age(&self) {
+        self.values.age();
     }
 
     pub fn usage(&self) -> CacheUsage {
@@ -73,13 +101,19 @@ impl Caches {
         }
     }
 
-    pub(super) fn value_bytes_max(&self) -> usize {
-        self.bytes_max.saturating_sub(self.usage().index_bytes)
+    /// What the indexes leave.
+    fn spare_bytes(&self) -> usize {
+        let index_bytes = self.index_bytes.load(Relaxed) + self.building_bytes.load(Relaxed);
+        self.bytes_max.load(Relaxed).saturating_sub(index_bytes)
     }
 
-    /// How large an index may be that has `own_bytes` now. All indexes together get three fifths of the memory, and each
-    /// two thirds of what the others leave. So the largest gives way first, and there is room to copy any one of them.
+    pub(super) fn value_bytes_max(&self) -> usize {
+        self.spare_bytes().saturating_sub(self.lent_bytes.load(Relaxed))
+    }
+
+    /// How large an index may be that has `own_bytes` now. Each gets seven eighths of what the others leave, so the
+    /// largest gives way first.
     fn index_bytes_max(&self, own_bytes: usize) -> usize {
-        (self.bytes_max / 5 * 3 + own_bytes).saturating_sub(self.index_bytes.load(Relaxed)) / 3 * 2
+        (self.bytes_max.load(Relaxed) + own_bytes).saturating_sub(self.index_bytes.load(Relaxed)) / 8 * 7
     }
 }

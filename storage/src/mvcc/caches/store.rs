@@ -1,13 +1,13 @@
 //! [`StoreCaches`], one store's part of the [`Caches`]: what its readers and its writer use, and when it has an index.
 //!
 //! ```text
-//! unused --used--> being built --> in use --compacted--> in use, and being copied --> in use ...
+//! unused --used--> being built --> in use --compacted--> in use and being copied, or being built --> in use ...
 //!                       ^  \          |
 //!        fits with a margin \--> given up, because it has outgrown its memory
 //! ```
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use arc_swap::{ArcSwapOption, Guard};
@@ -15,24 +15,31 @@ use parking_lot::Mutex;
 
 use super::Caches;
 use super::index::KeyIndex;
-use super::values::COPIED_BYTES_MAX;
+use super::values::{COPIED_BYTES_MAX, Offer};
 use crate::mvcc::KeyspaceState;
 use crate::mvcc::layout::{self, Position, Record, Value};
 use crate::mvcc::revision::Revision;
 
 /// A store gets an index once so many of its records were read or written. So idle tenants take no memory.
 const USES_MIN: usize = 64;
-/// An index is copied once compactions have freed data of this part of its size. That bounds its garbage, the compacted
-/// values in the cache, and the cost of copying for each write.
+/// An index is copied once compactions have freed data of this part of its size. That bounds its garbage, and the
+/// cost of copying for each write.
 const GARBAGE_SHARE: u64 = 5;
 /// With keys of usual lengths, an index takes at most so many times its least size, and so much more for each change.
 const RECORD_BYTES_FACTOR: usize = 4;
 const CHANGE_BYTES_MAX: usize = 320;
 /// A larger value is cached only when it is read. Its copy would delay other writes, and saves little of a read.
 const WRITTEN_BYTES_MAX: usize = 64 << 10;
-/// One read in so many adds its values to a full cache. With all of them, a list that is larger than the cache would evict
-/// what writes need, and its own beginning before it is read again. A list that fits gets there by repetition.
-const READS_PER_ADMITTED: u32 = 32;
+
+/// A change of a key, as the writer tells it to the caches.
+pub(in crate::mvcc) struct KeyChange<'a> {
+    pub key: &'a [u8],
+    pub record: Record<'a>,
+    /// The value of `record`, if that only refers to it.
+    pub separate: Option<&'a [u8]>,
+    /// The put whose value the key has had before.
+    pub replaced: Option<Revision>,
+}
 
 pub(in crate::mvcc) struct StoreCaches {
     pub all: Arc<Caches>,
@@ -44,11 +51,9 @@ pub(in crate::mvcc) struct StoreCaches {
     feed: Mutex<IndexFeed>,
     /// Counts up to [`USES_MIN`].
     uses: AtomicUsize,
-    reads: AtomicU32,
     /// Whether the store is in [`Caches::due`].
     is_due: AtomicBool,
     is_given_up: AtomicBool,
-    has_values: AtomicBool,
 }
 
 /// What the writer tells the `Indexer`. Sizes of *data* are those that count against the quota.
@@ -83,8 +88,8 @@ pub(in crate::mvcc) struct BuildStart {
 
 impl StoreCaches {
     pub fn new(all: Arc<Caches>, id: u64, state: Weak<KeyspaceState>) -> Self {
-        let (index, feed, uses, reads, is_due, is_given_up, has_values) = Default::default();
-        Self { all, id, state, index, feed, uses, reads, is_due, is_given_up, has_values }
+        let (index, feed, uses, is_due, is_given_up) = Default::default();
+        Self { all, id, state, index, feed, uses, is_due, is_given_up }
     }
 
     /// An index that is no longer in use gets no changes. So choose the revision first, and keep this for one read.
@@ -98,24 +103,18 @@ impl StoreCaches {
         self.all.values.get((self.id, put), is_replaced)
     }
 
-    /// Whether values get into the cache without evicting others.
-    pub fn has_room(&self) -> bool {
-        self.all.values.bytes() < self.all.value_bytes_max() / 32 * 31
-    }
-
-    /// Chooses the reads that may evict, so that other parts of a repeated list do each time.
-    pub fn is_read_chosen(&self) -> bool {
-        // Multiples of the golden ratio spread evenly.
-        self.reads.fetch_add(0x9E37_79B9, Relaxed) < u32::MAX / READS_PER_ADMITTED
-    }
-
-    /// `put` must belong to a finished batch: the revision of an aborted transaction is used again.
-    pub fn add_value(&self, put: Revision, value: &[u8], is_separate: bool) {
-        // Without an index, an inline value is read together with its key.
-        if is_separate || (self.all.has_indexes && !self.is_given_up.load(Relaxed)) {
-            self.has_values.store(true, Relaxed);
-            self.all.values.insert((self.id, put), value, is_separate, self.all.value_bytes_max());
+    /// Notes that a client has read the value of `put` from the backend. The put must belong to a finished batch, because
+    /// the revision of an aborted transaction is used again.
+    pub fn note_read(&self, put: Revision, value: &[u8], is_separate: bool) {
+        if let Some(offer) = self.offer(put, value, is_separate) {
+            self.all.values.note_read(offer, self.all.value_bytes_max());
         }
+    }
+
+    fn offer<'a>(&self, put: Revision, value: &'a [u8], is_separate: bool) -> Option<Offer<'a>> {
+        // Without an index, an inline value is read together with its key.
+        let is_of_use = is_separate || (self.all.has_indexes && !self.is_given_up.load(Relaxed));
+        is_of_use.then_some(Offer { key: (self.id, put), value, is_separate })
     }
 
     /// Counts records that an index might have served.
@@ -150,27 +149,30 @@ impl StoreCaches {
         }))
     }
 
-    /// Adds `changes`, after which the store is at `position`. Each has a key, its new record, and a separate value.
+    /// Adds `changes`, after which the store is at `position`.
     pub fn add_changes<'a>(
         &self,
-        changes: impl Iterator<Item = (&'a [u8], Record<'a>, Option<&'a [u8]>)>,
+        changes: impl Iterator<Item = KeyChange<'a>>,
         position: &Position,
         data_bytes: u64,
         scratch: &mut Vec<u8>,
     ) {
         let feed = &mut *self.feed.lock();
         let index = self.index();
-        for (key, record, separate) in changes {
+        for KeyChange { key, record, separate, replaced } in changes {
             for index in [index.as_deref(), feed.backlog.as_deref()].into_iter().flatten() {
                 index.append(key, record, scratch);
             }
-            match (record, separate) {
-                (Record::Live(meta, Value::Inline(value)), _) | (Record::Live(meta, _), Some(value))
-                    if value.len() <= WRITTEN_BYTES_MAX =>
-                {
-                    self.add_value(meta.modified, value, separate.is_some());
-                }
-                _ => {}
+            if let Some(old) = replaced {
+                let new = match (record, separate) {
+                    (Record::Live(meta, Value::Inline(value)), _) | (Record::Live(meta, _), Some(value))
+                        if value.len() <= WRITTEN_BYTES_MAX =>
+                    {
+                        self.offer(meta.modified, value, separate.is_some())
+                    }
+                    _ => None,
+                };
+                self.all.values.note_replaced(key, (self.id, old), new, self.all.value_bytes_max());
             }
             self.note_use(1);
             feed.changes[0] += 1;
@@ -178,7 +180,7 @@ impl StoreCaches {
         (feed.revision, feed.compact_revision) = (position.current_revision, position.compact_revision);
         (feed.data_bytes, feed.peak_bytes[0]) = (data_bytes, data_bytes.max(feed.peak_bytes[0]));
         let bytes = index.as_deref().or(feed.backlog.as_deref()).map_or(0, |index| index.tree.bytes());
-        if bytes > feed.index_bytes && self.fits(feed, bytes) && index.is_some() {
+        if bytes > 0 && self.fits(feed, bytes) && index.is_some() && bytes > feed.index_bytes {
             self.count_index(feed, bytes);
         }
     }
@@ -196,7 +198,7 @@ impl StoreCaches {
     pub fn begin_build(&self, history_floor: i64, bytes_min: usize) -> Option<BuildStart> {
         self.is_due.store(false, Relaxed);
         let feed = &mut *self.feed.lock();
-        let old = self.index.load_full();
+        let mut old = self.index.load_full();
         match &old {
             Some(old) if history_floor <= old.floor => return None,
             Some(_) if feed.garbage_bytes < feed.index_bytes as u64 / GARBAGE_SHARE => return None,
@@ -216,6 +218,11 @@ impl StoreCaches {
                     return None;
                 }
             }
+        }
+        // Without room for a copy beside it, the index is built from the backend again. Reads go there meanwhile.
+        if old.take_if(|_| self.all.spare_bytes() < feed.index_bytes).is_some() {
+            self.index.store(None);
+            self.count_index(feed, 0);
         }
         feed.backlog = Some(Box::default());
         Some(BuildStart { revision: feed.revision, compact_revision: feed.compact_revision, old })
@@ -280,8 +287,5 @@ impl Drop for StoreCaches {
     fn drop(&mut self) {
         self.count_index(&mut self.feed.lock(), 0);
         self.all.stores_too_large.fetch_sub(self.is_given_up.load(Relaxed).into(), Relaxed);
-        if self.has_values.load(Relaxed) {
-            self.all.closed.lock().insert(self.id);
-        }
     }
 }

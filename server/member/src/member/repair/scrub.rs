@@ -65,7 +65,7 @@ impl Scrub {
         if self.interval.is_zero() || self.pause.0.elapsed() < self.pause.1 {
             return Ok(());
         }
-        daymark_storage::priority::lower_to(NICE);
+        daymark_storage::priority::lower_by(NICE);
         // A second instance has an empty cache, and also reads CURRENT and MANIFEST.
         let backend = self.published.keyspace.backend();
         let opened = backend.open_copy(backend.path(), CopyMode::ReadOnly);
