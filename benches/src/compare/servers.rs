@@ -179,7 +179,8 @@ impl Servers {
     pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
         let Ok(volume) = statvfs(&self.directory) else { return error };
         let [free_bytes, bytes] = [volume.f_bavail, volume.f_blocks].map(|blocks| blocks * volume.f_frsize);
-        if free_bytes < FREE_BYTES_MIN.min(bytes / 3) { error.context(DiskFull { free_bytes }) } else { error }
+        // A member that refuses writes also frees space, so some is back by now.
+        if free_bytes < 2 * FREE_BYTES_MIN.min(bytes / 3) { error.context(DiskFull { free_bytes }) } else { error }
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {

@@ -67,19 +67,26 @@ fn least_limit(root: &Path) -> io::Result<Option<u64>> {
         // `number:controllers:/path`. Version 2 has no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (tree, files) = match controllers {
+        let (tree, files): (_, &[&str]) = match controllers {
             // Above `memory.high`, the kernel does not kill a process, but throttles it severely.
-            "" => ("sys/fs/cgroup", [("memory.max", ""), ("memory.high", "")]),
-            // The statistics also know the limits of groups that a container cannot see.
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
             _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")])
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
             }
             _ => continue,
         };
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
-            for (file, label) in files {
+        let mut needs_statistics = !controllers.is_empty();
+        for group in Path::new(path.trim_start_matches('/')).ancestors().map(|group| Path::new(tree).join(group)) {
+            for file in files {
                 // Without a limit it is `max`, or in version 1 a huge number.
-                limits.extend(number_after(label, &read(&Path::new(tree).join(group).join(file))?));
+                limits.extend(number_after("", &read(&group.join(file))?));
+            }
+            // In version 1 they include the limits of groups that a container cannot see. Those of the innermost group
+            // are enough, and cost the kernel least.
+            if needs_statistics {
+                let inherited = number_after("hierarchical_memory_limit ", &read(&group.join("memory.stat"))?);
+                needs_statistics = inherited.is_none();
+                limits.extend(inherited);
             }
         }
     }

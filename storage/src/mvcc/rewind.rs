@@ -9,9 +9,11 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::caches::index;
 use super::event::KeyValue;
 use super::layout::{self, Meta, Record, UndoRecord, Value};
 use super::live_cursor::LiveCursor;
@@ -464,6 +466,12 @@ impl<'a> Source<'a> {
         scratch: &'b mut Vec<u8>,
     ) -> ReadResult<Record<'b>> {
         let is_it = |record: &Record<'_>| matches!(record, Record::Live(meta, _) if meta.modified == at);
+        // One lookup instead of three. The index may name a later change than the one that has replaced the put.
+        if let Some(by) = self.change_after(key, at.main)?
+            && is_it(&self.undo(by, revision, scratch)?.previous)
+        {
+            return Ok(layout::decode_undo(by, scratch).expect("it was decoded just now").previous);
+        }
         if self.look_up(Family::Current, key, scratch)? && is_it(&self.shared.decode_record(key, scratch)?) {
             return Ok(layout::decode_record(scratch).expect("it was decoded just now"));
         }
@@ -479,6 +487,16 @@ impl<'a> Source<'a> {
             return Err(self.broken(format!("change {by} does not hold what the change {at} had written")));
         }
         Ok(previous)
+    }
+
+    /// The first change of `key` after `revision` that the key index knows, if the backend has its undo record.
+    fn change_after(&self, key: &[u8], revision: i64) -> ReadResult<Option<Revision>> {
+        let (index, mut versions) = (self.shared.caches.index(), 0);
+        let newest = index.as_ref().filter(|_| self.uses_index()).and_then(|index| index.tree.newest(key));
+        let change =
+            newest.and_then(|newest| index::record_of(newest.first_after(revision, &mut versions)?).modified());
+        self.pass_changes(versions)?;
+        Ok(change.filter(|at| at.main <= self.shared.committed_revision.load(Ordering::Acquire)))
     }
 
     /// Reads the undo record of the change `at` into `scratch` and decodes it. `revision` is the revision that the
