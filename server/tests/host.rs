@@ -32,7 +32,9 @@ fn huge_pages_and_many_cores_cost_no_memory() {
 #[test]
 fn the_given_cores_decide_the_number_of_threads() {
     let of_memory = (daymark_core::machine::memory_bytes() >> 29).clamp(4, 16);
-    for (cores, net_threads, compaction_threads) in [(1, 1, 1), (6, 4, 1), (64, of_memory, 16)] {
+    // The budget is at most half of the memory, and each further thread takes 384 MiB of it.
+    let of_budget = (daymark_core::machine::memory_bytes() / 2 - (400 << 20) + 6 * (98 << 20)) / (384 << 20);
+    for (cores, net_threads, compaction_threads) in [(1, 1, 1), (6, 4, 1), (64, of_memory, of_budget.clamp(4, 16))] {
         let server = Server::start(
             &Program::daymark(),
             &[&format!("--daymark-cores={cores}"), "--daymark-memory-budget-bytes=8000000000"],

@@ -223,12 +223,13 @@ pub const WAL_TAIL_BYTES_MAX: u64 = 16 << 20;
 
 /// The effective memory budget: `given_bytes` or, if that is 0, a quarter of the machine's memory up to
 /// [`MEMORY_BUDGET_BYTES_DEFAULT`], and an eighth of a large machine. See also [`MEMORY_BUDGET_BYTES_MIN`].
+/// It never exceeds half of the memory, which may have been lowered since the budget was chosen.
 pub fn memory_budget(given_bytes: u64, machine_bytes: u64) -> u64 {
     let wanted = match given_bytes {
         0 => (machine_bytes / 8).max(MEMORY_BUDGET_BYTES_DEFAULT).min(machine_bytes / 4),
         given => given,
     };
-    wanted.max(MEMORY_BUDGET_BYTES_MIN.min(machine_bytes / 2))
+    wanted.max(MEMORY_BUDGET_BYTES_MIN).min(machine_bytes / 2)
 }
 
 /// Splits a budget. Buffers and RocksDB's cache fill with any load, whereas the read caches take only what is of use. So
@@ -290,6 +291,6 @@ mod tests {
         assert_eq!([2, 8, 32].map(|gib| memory_budget(0, gib << 30)), [MEMORY_BUDGET_BYTES_DEFAULT, 1 << 30, 4 << 30]);
         assert_eq!(memory_budget(0, 1 << 30), 256 << 20);
         assert_eq!(memory_budget(0, 192 << 20), MEMORY_BUDGET_BYTES_MIN);
-        assert_eq!(memory_budget(1 << 30, 1 << 20), 1 << 30);
+        assert_eq!([2048, 600].map(|mib| memory_budget(1 << 30, mib << 20)), [1 << 30, 300 << 20]);
     }
 }
