@@ -21,7 +21,7 @@ use super::overlay::Overlay;
 use super::range::{KeyRange, Unread};
 use super::revision::Revision;
 use super::{KeyspaceState, ReadError, ReadResult};
-use crate::backend::{Cursor, Direction, Family, Span};
+use crate::backend::{Cursor, Direction, Family, Span, Version};
 use crate::error::{Result, StorageError};
 
 /// A cancellation check that a long read calls regularly. It returns false if nobody waits for the result any more.
@@ -466,11 +466,22 @@ impl<'a> Source<'a> {
         scratch: &'b mut Vec<u8>,
     ) -> ReadResult<Record<'b>> {
         let is_it = |record: &Record<'_>| matches!(record, Record::Live(meta, _) if meta.modified == at);
-        // One lookup instead of three. The index may name a later change than the one that has replaced the put.
-        if let Some(by) = self.change_after(key, at.main)?
-            && is_it(&self.undo(by, revision, scratch)?.previous)
-        {
-            return Ok(layout::decode_undo(by, scratch).expect("it was decoded just now").previous);
+        // The key index saves two of three lookups, or all. It may lack the put, or name a later change than its successor.
+        let (index, mut versions) = (self.shared.caches.index(), 0);
+        if let Some(newest) = index.as_ref().filter(|_| self.uses_index()).and_then(|index| index.tree.newest(key)) {
+            let successor = newest.first_after(at.main, &mut versions);
+            self.pass_changes(versions)?;
+            let own = successor.map_or(Some(newest), Version::older);
+            if let Some(own) = own.filter(|own| own.value_len() == 0 && is_it(&index::record_of(*own))) {
+                own.record().clone_into(scratch);
+                return Ok(layout::decode_record(scratch).expect("the index has encoded it"));
+            }
+            if let Some(by) = successor.and_then(|successor| index::record_of(successor).modified())
+                && by.main <= self.shared.committed_revision.load(Ordering::Acquire)
+                && is_it(&self.undo(by, revision, scratch)?.previous)
+            {
+                return Ok(layout::decode_undo(by, scratch).expect("it was decoded just now").previous);
+            }
         }
         if self.look_up(Family::Current, key, scratch)? && is_it(&self.shared.decode_record(key, scratch)?) {
             return Ok(layout::decode_record(scratch).expect("it was decoded just now"));
@@ -487,16 +498,6 @@ impl<'a> Source<'a> {
             return Err(self.broken(format!("change {by} does not hold what the change {at} had written")));
         }
         Ok(previous)
-    }
-
-    /// The first change of `key` after `revision` that the key index knows, if the backend has its undo record.
-    fn change_after(&self, key: &[u8], revision: i64) -> ReadResult<Option<Revision>> {
-        let (index, mut versions) = (self.shared.caches.index(), 0);
-        let newest = index.as_ref().filter(|_| self.uses_index()).and_then(|index| index.tree.newest(key));
-        let change =
-            newest.and_then(|newest| index::record_of(newest.first_after(revision, &mut versions)?).modified());
-        self.pass_changes(versions)?;
-        Ok(change.filter(|at| at.main <= self.shared.committed_revision.load(Ordering::Acquire)))
     }
 
     /// Reads the undo record of the change `at` into `scratch` and decodes it. `revision` is the revision that the

@@ -79,14 +79,16 @@ fn busy_keys_are_written_and_listed_without_lookups() {
 
 #[test]
 fn an_uncached_event_takes_one_lookup() {
-    let caches = Caches::new(64 << 20, true);
-    let mut store = new(&caches);
-    let [first, second] = [b"1", b"2"].map(|value| store.put((0..300).map(key), value));
-    settle(&caches);
-    let before = store.backend.looked_up();
-    let history = store.keyspace.history(first, second, None, false, usize::MAX).unwrap().events_by_revision;
-    assert!(history.iter().zip(["1", "2"]).all(|((_, events), value)| events.iter().all(|it| it.kv.value == value)));
-    assert_eq!(store.backend.looked_up() - before, 600);
+    for values in [100, 5000].map(|len| [vec![1; len], vec![2; len]]) {
+        let caches = Caches::new(64 << 20, true);
+        let mut store = new(&caches);
+        let [first, second] = values.each_ref().map(|value| store.put((0..300).map(key), value));
+        settle(&caches);
+        let before = store.backend.looked_up();
+        let history = store.keyspace.history(first, second, None, false, usize::MAX).unwrap().events_by_revision;
+        assert!(history.iter().zip(values).all(|((_, events), value)| events.iter().all(|it| it.kv.value == value)));
+        assert_eq!(store.backend.looked_up() - before, 600);
+    }
 }
 
 #[test]
