@@ -33,9 +33,9 @@ constexpr int64_t kSampleNanosMax = 400'000;
 constexpr int64_t kSamples = 16;
 constexpr int64_t kValidNanos = 10'000'000'000;
 
-// A file is read through after a miss for each so many of its bytes, which a cloud disk counts as one request. So reading
-// it costs about as much as the misses already have, and a short list reads only what it needs.
-constexpr uint64_t kBytesPerMiss = 256 << 10;
+// A file is read through after a miss for each so many of its bytes, which take a cloud disk about as long as one request.
+// So reading it costs about as much as the misses already have, and a short list reads only what it needs.
+constexpr uint64_t kBytesPerMiss = 64 << 10;
 constexpr uint64_t kMissesMin = 16;
 // One request of this size is under way at a time, so a sync of the log waits for at most one.
 constexpr size_t kThroughBytes = 1 << 20;
