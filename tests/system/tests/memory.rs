@@ -82,8 +82,10 @@ async fn values_are_cached_for_repeated_lists_within_todays_limit() {
 }
 
 #[tokio::test]
-async fn a_delete_must_fit_into_a_lowered_limit() {
-    let Some((server, groups)) = start_with_limit("a_delete_must_fit_into_a_lowered_limit", 4 << 30) else { return };
+async fn a_delete_must_fit_into_the_limit_of_the_moment() {
+    let Some((server, groups)) = start_with_limit("a_delete_must_fit_into_the_limit_of_the_moment", 256 << 20) else {
+        return;
+    };
     let endpoints = ["--endpoints", &server.endpoint(), "--command-timeout=60s"];
     let fill = ["bench", "txn-put", "--txn-ops=100", "--total=400", "--val-size=1500", "--key-space-size=40000"];
     daymark(&[&fill[..], &["--disposable"], &endpoints[..2]].concat()).run().expect(0, &[]);
@@ -102,9 +104,10 @@ fn only_a_long_list_reads_files_through_and_only_if_they_fit() {
     let name = "only_a_long_list_reads_files_through_and_only_if_they_fit";
     let Some((mut server, groups)) = start_with_limit(name, 4 << 30) else { return };
     runtime().block_on(put_pods(&server, 300));
-    // A hundredth of the store, and a tenth.
-    for (limit_bytes, prefix, is_read_through) in
-        [(4 << 30, "pods/00/", false), (192 << 20, "pods/0", false), (4 << 30, "pods/0", true)]
+    // Three hundredths of the store, and a fifth.
+    let (short, long) = (&["pods/00/", "pods/01/", "pods/02/"][..], &["pods/0", "pods/1"][..]);
+    for (limit_bytes, prefixes, is_read_through) in
+        [(4 << 30, short, false), (192 << 20, long, false), (4 << 30, long, true)]
     {
         server.terminate();
         set_limit(&groups, limit_bytes);
@@ -115,9 +118,9 @@ fn only_a_long_list_reads_files_through_and_only_if_they_fit() {
         };
         let Some(_slow) = Injection::slow_reads(name, server.pid(), Duration::from_millis(1)) else { return };
         let before = read_bytes();
-        assert!(runtime().block_on(list(&server, prefix)) >= 300);
+        assert!(prefixes.iter().all(|prefix| runtime().block_on(list(&server, prefix)) >= 300));
         let expected = if is_read_through { STORE_BYTES / 2..STORE_BYTES * 3 / 2 } else { 0..STORE_BYTES / 3 };
-        assert!(expected.contains(&(read_bytes() - before)), "{prefix}, {limit_bytes}: {}", read_bytes() - before);
+        assert!(expected.contains(&(read_bytes() - before)), "{prefixes:?}, {limit_bytes}: {}", read_bytes() - before);
     }
 }
 

@@ -16,7 +16,7 @@ pub struct Settings {
     /// The maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
     /// A delete needs memory for the key-value pairs that it removes. This limit on that memory applies to a single
-    /// delete, and also to the sum of all deletes in progress.
+    /// delete, and also to the sum of all deletes in progress. The memory limit of the process may allow less.
     pub delete_memory_bytes_max: u64,
     /// The election timeout.
     pub election: Duration,

@@ -15,7 +15,6 @@ use daymark_core::command::{FounderName, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::limits;
-use daymark_core::machine;
 use daymark_core::memory::Use;
 use daymark_core::metrics::Metrics;
 use daymark_net::traces::Tracer;
@@ -99,7 +98,8 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         max_request_bytes: config.max_request_bytes,
         response_bytes_max: limits::RESPONSE_BYTES_MAX,
         max_txn_ops: config.max_txn_ops,
-        delete_memory_bytes_max: limits::large_work_memory(machine::memory_bytes()),
+        // Only the memory limit of the moment applies.
+        delete_memory_bytes_max: u64::MAX,
         election: config.election,
         quota_bytes: config.quota_backend_bytes.map_or(-1, |bytes| bytes as i64),
         bcrypt_cost: config.bcrypt_cost,

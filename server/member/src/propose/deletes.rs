@@ -258,10 +258,14 @@ impl Deletes {
         // The host has to repeat in a tenant whatever its original has taken.
         let is_host = self.published.tenant.is_some() && Payer::current().is_host;
         let deleted = if is_host { self.member_memory_bytes } else { self.settings.delete_memory_bytes_max };
-        // The limit may have been lowered since the start.
-        let memory = self.member_memory_bytes.min(limits::large_work_memory(memory::limit_bytes()));
+        let memory = within_limit(self.member_memory_bytes);
         Size { disk: self.published.spare_bytes(), memory, deleted: deleted.min(memory) }
     }
+}
+
+/// As much of `bytes` as deletes may have under the present memory limit, which can change while the member runs.
+pub(super) fn within_limit(bytes: u64) -> u64 {
+    bytes.min(limits::large_work_memory(memory::limit_bytes()))
 }
 
 /// Whether the member's other work leaves less than `bytes`. Deletes always get a part of their capacity.

@@ -57,7 +57,8 @@ impl Proposer {
     ) -> Self {
         let (mailbox, to_raft, shared) = (published.threads[thread].clone(), raft.clone(), published.clone());
         // Reservations may need memory at the same time.
-        let weight_max = (settings.delete_memory_bytes_max / 2).min(COMMAND_BATCH_WEIGHT_MAX) as usize;
+        let weight_max =
+            (deletes::within_limit(settings.delete_memory_bytes_max) / 2).min(COMMAND_BATCH_WEIGHT_MAX) as usize;
         let combiner = (published.threads.len() > 1).then(|| {
             let raft = raft.clone();
             combiner.get_or_init(|| Combiner::new(weight_max, move |entry| raft.propose(entry))).clone()
