@@ -113,8 +113,18 @@ pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &S
     }
     let reader = Reader { source, compact: options.compact, with_prev: options.with_prev };
     let (mut current, mut bytes, mut revision_bytes, mut read) = (None, 0, 0, 0);
+    // Separate values are read only once their revision is known to fit. The caller reads a larger one again, in pieces.
+    let mut outlines = Vec::new();
+    let mut end_revision = |outlines: &mut Vec<EventOutline>| {
+        if let Some(main) = outlines.first().map(|outline| outline.event.kv.mod_revision) {
+            let events = outlines.drain(..).map(|outline| reader.complete(outline)).collect::<ReadResult<_>>()?;
+            chunk.events_by_revision.push((main, events));
+        }
+        ReadResult::Ok(())
+    };
     reader.walk(Revision::first_of(from), to, (options.wants, options.with_prev), &mut |at, record| {
         if current.replace(at.main).is_some_and(|before| before != at.main) {
+            end_revision(&mut outlines)?;
             revision_bytes = 0;
             if bytes >= options.bytes_max || read >= options.bytes_max.saturating_mul(READ_PER_RETURNED) {
                 chunk.next_revision = at.main;
@@ -128,17 +138,14 @@ pub(super) fn scan(source: &Source<'_>, from_revision: i64, to: i64, options: &S
         bytes += size;
         revision_bytes += EVENT_OVERHEAD_BYTES + size;
         if revision_bytes > options.revision_bytes_max {
-            chunk.events_by_revision.pop_if(|(main, _)| *main == at.main);
+            outlines.clear();
             chunk.next_revision = at.main;
             return Ok(ControlFlow::Break(()));
         }
-        let event = reader.complete(outline)?;
-        match chunk.events_by_revision.last_mut() {
-            Some((main, events)) if *main == at.main => events.push(event),
-            _ => chunk.events_by_revision.push((at.main, vec![event])),
-        }
+        outlines.push(outline);
         Ok(ControlFlow::Continue(()))
     })?;
+    end_revision(&mut outlines)?;
     Ok(chunk)
 }
 
@@ -273,7 +280,8 @@ impl Reader<'_> {
 
     fn complete(&self, EventOutline { mut event, unread: [own, previous] }: EventOutline) -> ReadResult<Event> {
         let read = |value: Unread, revision| {
-            let bytes = self.source.separate_value(value.put, revision)?;
+            // A watcher gets each value a second time, as the previous one. That is no sign that another will read it.
+            let bytes = self.source.separate_value(value.put, revision, value.place == 0)?;
             if bytes.len() == value.len { Ok(bytes) } else { Err(self.source.other_length(value.put)) }
         };
         if let Some(value) = own {

@@ -360,12 +360,13 @@ impl<'a> Source<'a> {
             return Ok(Bytes::copy_from_slice(value));
         }
         self.pass_value(value.byte_len())?;
-        let read = self.separate_value(meta.modified, revision)?;
+        let read = self.separate_value(meta.modified, revision, true)?;
         if read.len() == value.byte_len() { Ok(read) } else { Err(self.other_length(meta.modified)) }
     }
 
-    /// The separate value of `put`. `revision` is used as in [`Source::undo`].
-    pub fn separate_value(&self, put: Revision, revision: i64) -> ReadResult<Bytes> {
+    /// The separate value of `put`. `revision` is used as in [`Source::undo`]. Only a read that `is_use` can bring the
+    /// value into the cache.
+    pub fn separate_value(&self, put: Revision, revision: i64, is_use: bool) -> ReadResult<Bytes> {
         if let Some(value) = self.overlay.and_then(|overlay| overlay.values_ahead.get(&put)) {
             return Ok(value.clone());
         }
@@ -374,7 +375,9 @@ impl<'a> Source<'a> {
         }
         let mut read = Vec::new();
         self.read_separate(put, revision, &mut read)?;
-        self.remember(put, &read, true);
+        if is_use {
+            self.remember(put, &read, true);
+        }
         Ok(read.into())
     }
 

@@ -375,7 +375,7 @@ impl Writer {
     /// Fills in the value that the previous pair of `event` lacks. Call this before the next transaction or compaction.
     pub fn read_previous(&self, event: &mut Event, unread: UnreadValue) -> Result<()> {
         let previous = event.prev.as_mut().expect("the event has a previous pair");
-        previous.value = self.source().separate_value(unread.written, self.latest.current_revision)?;
+        previous.value = self.source().separate_value(unread.written, self.latest.current_revision, false)?;
         Ok(())
     }
 

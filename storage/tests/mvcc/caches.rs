@@ -92,6 +92,20 @@ fn an_uncached_event_takes_one_lookup() {
 }
 
 #[test]
+fn one_watcher_that_catches_up_caches_nothing() {
+    let caches = Caches::new(64 << 20, true);
+    let mut store = new(&caches);
+    let [first, second] = [1, 2].map(|byte| store.put((0..100).map(key), &[byte; 5000]));
+    let read = |revision_bytes_max| {
+        let (pin, all) = (store.keyspace.pin(), |_: &[u8]| true);
+        pin.history_where(&store.keyspace, first..=second, &all, true, usize::MAX, revision_bytes_max).unwrap()
+    };
+    // It first finds the revision too large for one response.
+    assert_eq!([400_000, usize::MAX].map(|bytes| read(bytes).events_by_revision.len()), [0, 2]);
+    assert_eq!(caches.usage().value_bytes, 0);
+}
+
+#[test]
 fn a_repeated_list_stays_cached_beside_writes() {
     for value in [vec![1; 100], vec![1; 5000]] {
         let caches = Caches::new(64 << 20, true);

@@ -3,8 +3,8 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The table takes this part of the caches' memory, up to a size that remembers about a million uses.
-const SHARE: usize = 32;
+/// The table remembers about a million uses, unless that would take more than this part of the caches' memory.
+const SHARE: usize = 4;
 const BYTES_MAX: usize = 4 << 20;
 
 /// One line of the processor's cache. A slot has 16 bits of a hash and the tick of its use, or is 0.

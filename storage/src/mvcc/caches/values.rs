@@ -42,7 +42,7 @@ pub(super) const TICK: Duration = Duration::from_secs(30);
 pub(super) const LIFETIME: Duration = Duration::from_secs(180);
 const LIFETIME_TICKS: u16 = (LIFETIME.as_secs() / TICK.as_secs()) as u16;
 
-/// The most that is kept for writes. They save a tenth of their CPU time by it, whereas a list saves two thirds.
+/// The most that is kept for writes, within half of the cache. They save a tenth of their CPU time by it, whereas a list saves two thirds.
 const WRITTEN_BYTES_MAX: usize = 64 << 20;
 /// Reads leave this part of the cache to writes. No value may be larger than that part.
 const RESERVED_SHARE: usize = 8;
@@ -179,7 +179,8 @@ impl ValueCache {
     /// Adds a copy of the value if there is room.
     fn insert(&self, Offer { key, value, is_separate }: Offer<'_>, kept_for: KeptFor, used_at: u16, bytes_max: usize) {
         let (weight, reserved, own) = (weight(value), bytes_max / RESERVED_SHARE, &self.bytes[kept_for as usize]);
-        let own_max = if kept_for == KeptFor::Reads { bytes_max - reserved } else { WRITTEN_BYTES_MAX };
+        let own_max =
+            if kept_for == KeptFor::Reads { bytes_max - reserved } else { WRITTEN_BYTES_MAX.min(bytes_max / 2) };
         if value.len() >= reserved || own.load(Relaxed) + weight > own_max || self.bytes() + weight > bytes_max {
             return;
         }
@@ -292,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_first_uses_admits_next_to_nothing() {
-        let cache = ValueCache::new(4 << 20);
+        let cache = ValueCache::new(512 << 10);
         (0..300_000).for_each(|main| cache.note_read(offer(main, b""), BYTES_MAX));
         assert!(cache.bytes() / ENTRY_BYTES < 150, "{}", cache.bytes());
         (0..2).for_each(|_| (-5000..0).for_each(|main| cache.note_read(offer(main, b""), BYTES_MAX)));
@@ -315,12 +316,19 @@ mod tests {
     }
 
     #[test]
-    fn writes_alone_do_not_fill_a_large_cache() {
-        let (cache, value) = (ValueCache::new(BYTES_MAX), vec![7; 50_000]);
-        for main in 0..6000_i64 {
-            cache.note_replaced(&(main % 2000).to_le_bytes(), key(main - 2000), Some(offer(main, &value)), BYTES_MAX);
+    fn writes_alone_do_not_fill_the_cache() {
+        for (bytes_max, written) in [(BYTES_MAX, WRITTEN_BYTES_MAX), (50 << 20, 25 << 20)] {
+            let (cache, value) = (ValueCache::new(bytes_max), vec![7; 50_000]);
+            for main in 0..6000_i64 {
+                cache.note_replaced(
+                    &(main % 2000).to_le_bytes(),
+                    key(main - 2000),
+                    Some(offer(main, &value)),
+                    bytes_max,
+                );
+            }
+            assert!((written - 60_000..=written).contains(&cache.bytes()));
         }
-        assert!((WRITTEN_BYTES_MAX - 60_000..=WRITTEN_BYTES_MAX).contains(&cache.bytes()));
     }
 
     #[test]
