@@ -31,7 +31,7 @@ impl RecentUses {
 
     /// Notes a use of the thing with this `hash` at the tick `now`. Returns how many ticks ago it was last used.
     pub fn note(&self, hash: u64, now: u16) -> Option<u16> {
-        let set = &self.sets[((hash >> 32) * self.sets.len() as u64 >> 32) as usize];
+        let set = &self.sets[(((hash >> 32) * self.sets.len() as u64) >> 32) as usize];
         let mark = (hash as u32 & 0xffff).max(1);
         let noted = mark << 16 | u32::from(now);
         if let Some(slot) = set.slots.iter().find(|slot| slot.load(Relaxed) >> 16 == mark) {
