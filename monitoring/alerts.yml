@@ -342,7 +342,8 @@ groups:
           summary: The cluster {{ $labels.job }} has lost bookmarks ({{ $value }}). `daymark status` names them.
           finding: bookmark-lost
           remedy: >-
-            Start the consumer. It has to create the bookmark again and list its keys. If it is gone for good, run
+            The consumer has to begin again with the existing keys. If it does not do that by itself, run
+            `daymark bookmark recover NAME` and start it. If it is gone for good, run
             `daymark bookmark delete NAME`.
 
       - alert: DaymarkSlowWatchers

@@ -45,6 +45,8 @@ mod low_level;
 
 pub use builder::ClientBuilder;
 pub use daymark_api as api;
+#[doc(hidden)]
+pub use high_level::position;
 pub use high_level::{
     attempt::CallReport,
     checkpoint::ListReason,

@@ -32,7 +32,7 @@ func (c *consumer) newBatch(events []*clientv3.Event, end position) *Batch {
 		Events:   events,
 		Listed:   c.position.isListing(),
 		consumer: c,
-		guard:    clientv3.Compare(clientv3.ModRevision(c.positionKey), "=", c.positionRevision),
+		guard:    clientv3.Compare(clientv3.ModRevision(c.positionKey), "=", c.position.modRevision),
 		done:     clientv3.OpPut(c.positionKey, end.encode()),
 	}
 }
@@ -44,7 +44,7 @@ func (b *Batch) Checkpoint() (clientv3.Cmp, clientv3.Op) {
 	return b.guard, b.done
 }
 
-// Commit executes ops and marks the batch as handled, in one transaction. It waits out outages.
+// Commit executes ops and marks the batch as handled, in one transaction. It waits out outages and a full quota.
 func (b *Batch) Commit(ctx context.Context, ops ...clientv3.Op) error {
 	// As a conflict, this mistake would silently drop the second call's writes.
 	if b.committedAt != 0 {

@@ -7,6 +7,7 @@ package bookmarks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,7 +33,7 @@ const (
 )
 
 // ErrLost means that events are missing: the bookmark exceeded its maximum lag or was deleted, another program has
-// acknowledged them, or the cluster was restored from a backup. Call [Delete] to begin again.
+// acknowledged them, or the cluster was restored from a backup. Call [Recover] to begin again.
 var ErrLost = errors.New("the bookmark is lost")
 
 // A Handler processes a batch. Calls never overlap.
@@ -44,9 +45,10 @@ type Handler func(ctx context.Context, batch *Batch) error
 // A batch counts as handled once handle has committed it or returned nil. So the writes in [Batch.Commit] happen exactly
 // once, and all other effects at least once.
 //
-// Consume waits out outages, and logs them with the client's logger. It also continues at the stored position if handle
-// returns [ErrConflict], a timeout or a transient gRPC error, and with smaller batches if a request is too large. It
-// returns any other error of handle, the error of ctx, [ErrLost], or the error with which the cluster refuses it.
+// Consume waits out outages and a full quota, and logs them with the client's logger. It also continues at the stored
+// position if handle returns [ErrConflict], a timeout or a transient gRPC error, and with smaller batches if a request
+// is too large. It returns any other error of handle, the error of ctx, [ErrLost], or the error with which the cluster
+// refuses it.
 //
 // The user must be allowed to read the prefix, and to read and write ".feed/NAME". Keys are absolute, even if the
 // client's KV has a namespace.
@@ -59,34 +61,21 @@ func Consume(ctx context.Context, client *clientv3.Client, name, prefix string, 
 	c.key = keys.KeyBytes()
 	c.rangeEnd = keys.RangeBytes()
 	c.handle = handle
+	reportedLosses.Delete(c.identity())
 	for {
 		err := c.resume(clientv3.WithRequireLeader(ctx))
 		if errors.Is(err, ErrConflict) || isTransient(err) {
 			err = c.pause(ctx, err)
 		}
 		if errors.Is(err, ErrLost) {
-			return fmt.Errorf("consumer %q: %w; to begin again, call bookmarks.Delete, or delete the bookmark and the key %q",
-				name, err, c.positionKey)
+			reportedLosses.Store(c.identity(), nil)
+			return fmt.Errorf("consumer %q: %w; to begin again, call bookmarks.Recover or run `daymark bookmark recover`", name, err)
 		}
 		if err != nil {
 			c.acknowledgePosition(ctx)
 			return fmt.Errorf("consumer %q: %w", name, err)
 		}
 	}
-}
-
-// Delete removes a consumer's bookmark and position, if they exist. Its next [Consume] begins with the existing keys.
-// The bookmark's options are deleted with it.
-func Delete(ctx context.Context, client *clientv3.Client, name string) error {
-	c := newConsumer(client, name)
-	// The bookmark goes first, so that a half-deleted consumer still reports ErrLost.
-	_, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.DeleteResponse, error) {
-		return c.bookmarks.Delete(ctx, &daymarkpb.DeleteRequest{Name: name})
-	})
-	if err == nil || code(err) == codes.NotFound {
-		_, err = c.do(ctx, clientv3.OpDelete(c.positionKey))
-	}
-	return err
 }
 
 type consumer struct {
@@ -98,13 +87,12 @@ type consumer struct {
 	key, rangeEnd []byte
 	handle        Handler
 
-	// 0 until the first attempt has found the bookmark. It never changes afterwards.
-	bookmarkID int64
-	// What positionKey held when it was last read or written, and its mod revision.
-	position         position
-	positionRevision int64
-	// The create revision of positionKey.
-	createRevision int64
+	// What positionKey held when it was last read or written. Its bookmark ID and its create revision are 0 before
+	// the first read, and never change afterwards.
+	position storedPosition
+	// The last event that was committed since the stream was opened, and the position after it.
+	lastEvent    *clientv3.Event
+	lastPosition storedPosition
 	// The most events in a batch. It is halved when a handler's request is too large.
 	eventsMax int
 	// How long a watch may be silent. It doubles with each timeout, because a fragment is slow on a narrow link.
@@ -129,39 +117,35 @@ func (c *consumer) resume(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	// The bookmark is older than the position, and the consumer does not move it during the list.
-	if c.position.nextKey != nil && bookmark.Revision >= c.createRevision {
-		return errOvertaken
+	if err := c.checkPosition(ctx, bookmark); err != nil {
+		return err
 	}
-	if err := c.list(ctx, bookmark.Revision); err != nil {
+	if err := c.checkLastCommit(ctx); err != nil {
+		return err
+	}
+	if err := c.list(ctx, cmp.Or(c.position.listRevision, bookmark.Revision)); err != nil {
 		return err
 	}
 	return c.watch(ctx, bookmark.Revision)
 }
 
-// open returns the bookmark and reads the position. It creates them only for a new consumer, so that no loss is hidden.
+// open returns the bookmark and then reads the position. It creates them only for a new consumer, so that no loss is
+// hidden.
 func (c *consumer) open(ctx context.Context) (*daymarkpb.Bookmark, error) {
-	stored, err := c.do(ctx, clientv3.OpGet(c.positionKey))
+	stored, err := c.findPosition(ctx, 0)
 	if err != nil {
-		return nil, fmt.Errorf("reading %q: %w", c.positionKey, err)
+		return nil, err
 	}
-	isNew := c.bookmarkID == 0 && len(stored.Get().Kvs) == 0
-	bookmark, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.Bookmark, error) {
-		return c.findBookmark(ctx, isNew)
-	})
-	switch {
-	case code(err) == codes.NotFound:
-		return nil, fmt.Errorf("%w: it was deleted, or the cluster was restored", ErrLost)
-	case code(err) == codes.Unimplemented:
-		return nil, fmt.Errorf("the server does not support bookmarks, which need Daymark: %w", err)
-	case err != nil:
-		return nil, fmt.Errorf("opening the bookmark of %q: %w", c.key, err)
-	case bookmark.State == daymarkpb.Bookmark_LOST:
-		return nil, fmt.Errorf("%w: %s", ErrLost, bookmark.LostReason)
-	case !bytes.Equal(bookmark.Key, c.key) || !bytes.Equal(bookmark.RangeEnd, c.rangeEnd):
+	isNew := !c.position.exists() && !stored.exists()
+	bookmark, err := c.findBookmark(ctx, isNew)
+	if err != nil {
+		return nil, err
+	}
+	if bookmark != nil && (!bytes.Equal(bookmark.Key, c.key) || !bytes.Equal(bookmark.RangeEnd, c.rangeEnd)) {
 		return nil, fmt.Errorf("the bookmark exists with another range, from %q to %q", bookmark.Key, bookmark.RangeEnd)
-	case c.bookmarkID != 0 && bookmark.Id != c.bookmarkID:
-		return nil, errReplaced
+	}
+	if err := checkBookmark(bookmark, stored); err != nil {
+		return nil, err
 	}
 	if isNew {
 		// This succeeds only while the key is missing.
@@ -169,13 +153,32 @@ func (c *consumer) open(ctx context.Context) (*daymarkpb.Bookmark, error) {
 		if err := first.Commit(ctx); err != nil && !errors.Is(err, ErrConflict) {
 			return nil, err
 		}
+	} else if !c.position.exists() {
+		c.position = stored
 	}
-	c.bookmarkID = bookmark.Id
-	return bookmark, c.readPosition(ctx)
+	if err := c.readPosition(ctx); err != nil {
+		return nil, err
+	}
+	return bookmark, checkBookmark(bookmark, c.position)
 }
 
-// findBookmark returns the bookmark, and creates a missing one if mayCreate is set.
+// findBookmark returns the bookmark, or nil if there is none. It creates a missing one if mayCreate is set.
 func (c *consumer) findBookmark(ctx context.Context, mayCreate bool) (*daymarkpb.Bookmark, error) {
+	bookmark, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.Bookmark, error) {
+		return c.findBookmarkOnce(ctx, mayCreate)
+	})
+	switch {
+	case code(err) == codes.NotFound:
+		return nil, nil
+	case code(err) == codes.Unimplemented:
+		return nil, fmt.Errorf("the server does not support bookmarks, which need Daymark: %w", err)
+	case err != nil:
+		return nil, fmt.Errorf("opening the bookmark: %w", err)
+	}
+	return bookmark, nil
+}
+
+func (c *consumer) findBookmarkOnce(ctx context.Context, mayCreate bool) (*daymarkpb.Bookmark, error) {
 	request := &daymarkpb.ListRequest{Name: c.name}
 	if mayCreate {
 		// Asking for a missing name would make clientv3 log a failure at every first start.
@@ -227,7 +230,7 @@ func (c *consumer) list(ctx context.Context, revision int64) error {
 
 func (c *consumer) deliverPage(ctx context.Context, page *clientv3.GetResponse, revision int64) error {
 	var events []*clientv3.Event
-	end := position{bookmarkID: c.bookmarkID}
+	end := position{bookmarkID: c.position.bookmarkID, listRevision: revision}
 	for _, pair := range page.Kvs {
 		event := &clientv3.Event{Type: mvccpb.Event_PUT, Kv: pair}
 		if !c.fits(events, event) {
@@ -242,7 +245,7 @@ func (c *consumer) deliverPage(ctx context.Context, page *clientv3.GetResponse, 
 		end.nextKey = append(bytes.Clone(pair.Key), 0)
 	}
 	if !page.More {
-		end = position{bookmarkID: c.bookmarkID, handled: endOf(revision)}
+		end = position{bookmarkID: c.position.bookmarkID, handled: endOf(revision)}
 	}
 	return c.deliver(ctx, events, end)
 }
@@ -252,7 +255,7 @@ func (c *consumer) deliverPage(ctx context.Context, page *clientv3.GetResponse, 
 func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Event) error {
 	var events []*clientv3.Event
 	keys := map[string]bool{}
-	end := position{bookmarkID: c.bookmarkID}
+	end := position{bookmarkID: c.position.bookmarkID}
 	for _, event := range received {
 		if isPosition(event.Kv.Key) {
 			continue
@@ -312,15 +315,17 @@ func (c *consumer) deliver(ctx context.Context, events []*clientv3.Event, end po
 		}
 	}
 	if batch.committedAt != 0 {
-		c.position = end
-		c.positionRevision = batch.committedAt
-		return nil
-	}
-	if err := c.readPosition(ctx); err != nil {
+		c.position.position = end
+		c.position.modRevision = batch.committedAt
+	} else if err := c.readPosition(ctx); err != nil {
 		return err
 	}
 	if c.position.encode() != end.encode() {
 		return ErrConflict
+	}
+	if len(events) > 0 {
+		c.lastEvent = events[len(events)-1]
+		c.lastPosition = c.position
 	}
 	return nil
 }

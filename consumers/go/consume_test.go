@@ -1,6 +1,7 @@
 package bookmarks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"daymark/bookmarks/daymarkpb"
@@ -184,7 +186,7 @@ func TestForeignAcknowledgementIsALoss(t *testing.T) {
 	f.acknowledge(f.put("a", "missed"))
 	f.put("a", "later")
 	f.expectError(ErrLost)
-	if err := f.consume(nil); !strings.Contains(err.Error(), "bookmarks.Delete") {
+	if err := f.consume(nil); !strings.Contains(err.Error(), "bookmarks.Recover") {
 		t.Fatal(err)
 	}
 }
@@ -206,6 +208,76 @@ func TestForeignAcknowledgementDuringList(t *testing.T) {
 	f.expect(slices.Repeat([]string{"*"}, 32)...)
 	f.acknowledge(f.put("0", "missed"))
 	f.expectError(ErrLost)
+}
+
+func TestForeignAcknowledgementOfDeletes(t *testing.T) {
+	f := setUp(t)
+	f.putMany(40, "0")
+	f.expect(slices.Repeat([]string{"0*"}, 40)...)
+	deleted := must(f.client.Delete(t.Context(), t.Name()+"/", clientv3.WithPrefix())).Header.Revision
+	f.expect(slices.Repeat([]string{""}, 32)...)
+	f.acknowledge(deleted)
+	f.expectError(ErrLost)
+}
+
+func TestHarmlessAcknowledgementDuringList(t *testing.T) {
+	f := setUp(t)
+	f.putMany(40, "")
+	f.expect(slices.Repeat([]string{"*"}, 32)...)
+	f.acknowledge(must(f.client.Put(t.Context(), "other", "")).Header.Revision)
+	f.expect(slices.Repeat([]string{"*"}, 8)...)
+}
+
+func TestRecoveryLeavesTheNewConsumerAlone(t *testing.T) {
+	for _, name := range []string{"Recover", "Delete"} {
+		t.Run(name, func(t *testing.T) {
+			f := setUp(t)
+			late := setUp(t)
+			recovered := t.Name() + " recovered"
+			recoverAt := func(f fixture) {
+				if name == "Delete" {
+					must(0, Delete(t.Context(), f.client, t.Name()))
+				} else {
+					must(0, Recover(t.Context(), f.client, t.Name(), clientv3.OpPut(recovered, "")))
+				}
+			}
+			f.put("a", "0")
+			f.expect("0*")
+			f.acknowledge(f.put("a", "1"))
+			f.expectError(ErrLost)
+			late.expectError(ErrLost)
+			recoverAt(f)
+			f.expect("1*")
+			recoverAt(late)
+			f.put("a", "2")
+			late.expect("2")
+			if name == "Recover" && must(f.client.Get(t.Context(), recovered)).Kvs[0].Version != 1 {
+				t.Fatal("both replicas have executed their writes")
+			}
+		})
+	}
+}
+
+func TestFullQuotaIsWaitedOut(t *testing.T) {
+	f := setUp(t)
+	member := must(f.client.Put(t.Context(), t.Name()+"/a", "")).Header.MemberId
+	alarm := func(action etcdserverpb.AlarmRequest_AlarmAction) {
+		request := &etcdserverpb.AlarmRequest{Action: action, MemberID: member, Alarm: etcdserverpb.AlarmType_NOSPACE}
+		must(etcdserverpb.NewMaintenanceClient(f.client.ActiveConnection()).Alarm(t.Context(), request))
+	}
+	disarmed := make(chan struct{})
+	err := f.consume(func(ctx context.Context, batch *Batch) error {
+		alarm(etcdserverpb.AlarmRequest_ACTIVATE)
+		time.AfterFunc(time.Second, func() {
+			alarm(etcdserverpb.AlarmRequest_DEACTIVATE)
+			close(disarmed)
+		})
+		return cmp.Or(batch.Commit(ctx), errStop)
+	})
+	<-disarmed
+	if !errors.Is(err, errStop) {
+		t.Fatal(err)
+	}
 }
 
 func TestAcknowledgedPositionsAreNoLoss(t *testing.T) {

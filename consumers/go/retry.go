@@ -19,6 +19,8 @@ const (
 	timeoutMin = 5 * time.Second
 	timeoutMax = 5 * time.Minute
 	retryPause = 250 * time.Millisecond
+	// A full quota lasts until an operator acts.
+	quotaPause = time.Second
 )
 
 // call repeats send, which must be safe to execute twice, until it succeeds or fails permanently. Each request is
@@ -51,12 +53,16 @@ func (c *consumer) pause(ctx context.Context, cause error) error {
 		return err
 	}
 	c.client.GetLogger().Sugar().Warnw("retrying", "consumer", c.name, "error", cause)
+	delay := retryPause
+	if is(cause, rpctypes.ErrNoSpace) {
+		delay = quotaPause
+	}
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-c.client.Ctx().Done():
 		return fmt.Errorf("the client is closed: %w", c.client.Ctx().Err())
-	case <-time.After(retryPause + rand.N(retryPause)):
+	case <-time.After(delay + rand.N(delay)):
 		return nil
 	}
 }
@@ -83,7 +89,8 @@ func isTransient(err error) bool {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal:
 		return true
 	}
-	return is(err, rpctypes.ErrTooManyRequests) || is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner))
+	return is(err, rpctypes.ErrNoSpace) || is(err, rpctypes.ErrTooManyRequests) ||
+		is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner))
 }
 
 func isTokenRefused(err error) bool {

@@ -1,7 +1,6 @@
 package bookmarks
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -31,32 +30,13 @@ type stream struct {
 }
 
 // watch delivers and acknowledges the events of one stream, until something fails.
-// The bookmark was at the revision acknowledged before the position was read.
+// The bookmark was at the revision acknowledged, and held all events after the position.
 func (c *consumer) watch(ctx context.Context, acknowledged int64) error {
 	handled := c.position.handled
-	if acknowledged >= handled.revision && handled != endOf(handled.revision) {
-		if err := c.checkUnchanged(ctx, handled.revision-1, handled.revision, int64(handled.number)); err != nil {
-			return err
-		}
-	}
-	// The member refuses this start if it would skip an event.
-	after := min(acknowledged, handled.revision)
-	if after < acknowledged && c.watchesPositions() {
-		if err := c.checkUnchanged(ctx, after, acknowledged, 0); err != nil {
-			return err
-		}
-		after = acknowledged
-	}
-	s, err := call(ctx, c, func(attempt context.Context) (stream, error) { return c.openStream(ctx, attempt, after+1) })
-	if after < acknowledged && code(err) == codes.OutOfRange && strings.Contains(err.Error(), "has advanced beyond") {
-		// A second instance moves the position before it acknowledges.
-		if err := c.readPosition(ctx); err != nil {
-			return err
-		}
-		if c.position.handled == handled {
-			return errOvertaken
-		}
-	}
+	// The member refuses this start if more events have been acknowledged since.
+	s, err := call(ctx, c, func(attempt context.Context) (stream, error) {
+		return c.openStream(ctx, attempt, c.position.bookmarkID, acknowledged+1)
+	})
 	if err != nil {
 		return streamError(err)
 	}
@@ -91,30 +71,6 @@ func (c *consumer) watch(ctx context.Context, acknowledged int64) error {
 	}
 }
 
-// watchesPositions reports whether the prefix includes positions, whose events are acknowledged but never handled.
-func (c *consumer) watchesPositions() bool {
-	return bytes.Equal(c.rangeEnd, []byte{0}) || strings.HasPrefix(positionsPrefix, string(c.key)) || isPosition(c.key)
-}
-
-// checkUnchanged fails if more than handled keys, other than positions, were last written in the revisions after+1 to through.
-func (c *consumer) checkUnchanged(ctx context.Context, after, through, handled int64) error {
-	changed, err := c.do(ctx, clientv3.OpGet(string(c.key), clientv3.WithRange(string(c.rangeEnd)),
-		clientv3.WithKeysOnly(), clientv3.WithLimit(handled+pageKeysMax),
-		clientv3.WithMinModRev(after+1), clientv3.WithMaxModRev(through)))
-	if err != nil {
-		return err
-	}
-	for _, pair := range changed.Get().Kvs {
-		if !isPosition(pair.Key) {
-			handled--
-		}
-	}
-	if handled < 0 {
-		return errOvertaken
-	}
-	return nil
-}
-
 // acknowledgePosition advances the bookmark to the last revision that is wholly handled, even if ctx has ended.
 // Otherwise handled events would count as lag until the next start, which also makes up for a failure here.
 func (c *consumer) acknowledgePosition(ctx context.Context) {
@@ -127,17 +83,17 @@ func (c *consumer) acknowledgePosition(ctx context.Context) {
 	if c.position.handled != endOf(revision) {
 		revision--
 	}
-	_, _ = c.bookmarks.Advance(ctx, &daymarkpb.AdvanceRequest{Name: c.name, Id: c.bookmarkID, Revision: revision})
+	_, _ = c.bookmarks.Advance(ctx, &daymarkpb.AdvanceRequest{Name: c.name, Id: c.position.bookmarkID, Revision: revision})
 }
 
 // openStream returns a stream that lasts as long as ctx, if the member responds before attempt ends.
-func (c *consumer) openStream(ctx, attempt context.Context, startRevision int64) (stream, error) {
+func (c *consumer) openStream(ctx, attempt context.Context, id, startRevision int64) (stream, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer context.AfterFunc(attempt, cancel)()
 	watch, err := c.bookmarks.Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
 	if err == nil {
 		start := &daymarkpb.WatchStart{
-			Name: c.name, Id: c.bookmarkID, StartRevision: startRevision,
+			Name: c.name, Id: id, StartRevision: startRevision,
 			Fragment: true, ProgressIntervalMs: progressInterval.Milliseconds(),
 		}
 		_ = watch.Send(&daymarkpb.WatchRequest{Request: &daymarkpb.WatchRequest_Start{Start: start}})
@@ -170,4 +126,9 @@ func streamError(err error) error {
 		return status.Errorf(codes.Unavailable, "the watch has ended: %v", err)
 	}
 	return err
+}
+
+// isAhead reports whether the member has refused a watch because it would skip an event.
+func isAhead(err error) bool {
+	return code(err) == codes.OutOfRange && strings.Contains(err.Error(), "has advanced beyond")
 }

@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Prints the keys of a prefix and then each change, at least once across restarts and compactions. Replace `handle` with
-your own code. The bookmark calls use the connection and the credentials of the `etcd3` package."""
+your own code. Exits with 3 if events are lost; after `daymark bookmark recover NAME`, it begins with the keys again.
+The bookmark calls use the connection and the credentials of the `etcd3` package."""
 import argparse
 import itertools
+import json
 import os
 import sys
 import threading
@@ -19,6 +21,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 DESCRIPTORS = Path(__file__).resolve().parent / "../../api/src/generated/descriptors.bin"
 TIMEOUT_SECONDS = 15
 PAGE_KEYS = 256
+EXIT_LOST = 3
+# Consumers store their positions below this prefix, and do not handle these keys.
+POSITIONS = b".feed/"
+# A position is a revision and the number of its handled events. This number means all of them.
+WHOLE = 2**64 - 1
 # Without this, a member that is cut off from the others keeps reporting that nothing has changed.
 HAS_LEADER = ("hasleader", "true")
 # The last one is an expired token. A wrong password has another code.
@@ -29,6 +36,10 @@ TRANSIENT = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grp
 def handle(kind: str, pair: Any) -> None:
     """`kind` is LIST, PUT or DELETE. If this raises an exception, the next start gets the event again."""
     print(kind, pair.key.decode(errors="replace"), pair.value.decode(errors="replace"), flush=True)
+
+
+class LostError(Exception):
+    """Events are missing."""
 
 
 class Api:
@@ -76,48 +87,183 @@ class Api:
         return response
 
 
-def list_keys(api: Api, key: bytes, range_end: bytes) -> None:
-    """Handles the existing keys. Each page is current, so a compaction does no harm. The bookmark holds what changes."""
-    while True:
-        page = api.call("etcdserverpb.KV/Range", key=key, range_end=range_end, limit=PAGE_KEYS)
-        for pair in page.kvs:
-            handle("LIST", pair)
-        if not page.more:
+def is_transient(error: grpc.RpcError) -> bool:
+    return error.code() in TRANSIENT or any(text in error.details() for text in ("database space exceeded", "too many requests"))
+
+
+class Position:
+    """How far the consumer has come, in the key `.feed/NAME`. It also has the ID of the bookmark. So a consumer finds out
+    if the bookmark was deleted, replaced or advanced while it was not running."""
+
+    def __init__(self, name: str) -> None:
+        self.key = POSITIONS + name.encode()
+        self.bookmark_id = 0
+        self.handled = [0, 0]
+        # Both are 0 while the key has not been found.
+        self.create_revision = 0
+        self.mod_revision = 0
+        # Whether the user lacks the permission for the key, so that only this process knows the position.
+        self.is_local = False
+
+    def read(self, api: Api) -> None:
+        try:
+            pairs = [] if self.is_local else api.call("etcdserverpb.KV/Range", key=self.key).kvs
+        except grpc.RpcError as error:
+            self.keep_local(error)
             return
-        key = page.kvs[-1].key + b"\0"
+        if self.create_revision and [pair.create_revision for pair in pairs] != [self.create_revision]:
+            raise LostError("the position was deleted, or another replica has recovered")
+        for pair in pairs:
+            self.bookmark_id, self.handled, *_ = json.loads(pair.value)
+            self.create_revision = pair.create_revision
+            self.mod_revision = pair.mod_revision
+            if not self.bookmark_id:
+                raise LostError("the cluster has gone back to a copy of its data, which lacks events that were handled")
+
+    def write(self, api: Api, bookmark_id: int, handled: list[int]) -> None:
+        """Stores the position unless another replica has changed it, and reads the result."""
+        put = {"key": self.key, "value": json.dumps([bookmark_id, handled], separators=(",", ":")).encode()}
+        try:
+            if not self.is_local:
+                api.call("etcdserverpb.KV/Txn", compare=[{"key": self.key, "target": "MOD", "mod_revision": self.mod_revision}],
+                         success=[{"request_put": put}])
+        except grpc.RpcError as error:
+            self.keep_local(error)
+        if self.is_local:
+            self.bookmark_id = bookmark_id
+            self.handled = handled
+        self.read(api)
+
+    def keep_local(self, error: grpc.RpcError) -> None:
+        if error.code() != grpc.StatusCode.PERMISSION_DENIED or self.create_revision:
+            raise error
+        print(f"without permission for {self.key.decode()}, a loss between two runs may go unnoticed", file=sys.stderr)
+        self.is_local = True
+
+    def has_handled(self, revision: int) -> bool:
+        return self.handled >= [revision, WHOLE]
 
 
-def is_replaced(api: Api, event: Any) -> bool:
-    """Whether the cluster has another history than the last event of a revision, because it went back to a copy of its data."""
-    try:
-        found = api.call("etcdserverpb.KV/Range", key=event.kv.key, revision=event.kv.mod_revision)
-    except grpc.RpcError as error:
-        if error.code() != grpc.StatusCode.OUT_OF_RANGE:
+class Consumer:
+    """Outlives its connections. Any number of replicas may run with one name."""
+
+    def __init__(self, name: str, prefix: bytes) -> None:
+        self.name = name
+        self.key = prefix or b"\0"
+        self.range_end = etcd3.utils.increment_last_byte(prefix) if prefix else b"\0"
+        self.position = Position(name)
+        self.last_event: Any = None
+
+    def consume(self, api: Api) -> None:
+        """Continues at the position. Returns if it has to be called again."""
+        bookmark = self.open(api)
+        if self.position.handled == [0, 0]:
+            print("listing all keys: the consumer is new", file=sys.stderr)
+            self.list_keys(api)
+            # A later revision would drop events, such as the deletion of a key that an interrupted list has handled.
+            self.store(api, bookmark.revision)
+            api.call("daymark.v1.Bookmarks/Advance", name=self.name, id=bookmark.id, revision=bookmark.revision)
+        try:
+            self.watch(api, bookmark)
+        except grpc.RpcError as error:
+            # Another replica has gone on, or `open` finds out what is lost.
+            if error.code() not in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+                raise
+
+    def open(self, api: Api) -> Any:
+        """Returns the bookmark. It creates one only for a new consumer, so that no loss is hidden."""
+        position = self.position
+        stored = position.handled
+        position.read(api)
+        bookmark = next((found for found in api.call("daymark.v1.Bookmarks/List").bookmarks if found.name == self.name), None)
+        if not bookmark and position.bookmark_id:
+            raise LostError("the bookmark was deleted, its lease has ended, or the cluster was restored")
+        bookmark = bookmark or api.call("daymark.v1.Bookmarks/Create", name=self.name, key=self.key, range_end=self.range_end).bookmark
+        if bookmark.state == bookmark.LOST:
+            raise LostError(bookmark.lost_reason)
+        if (bookmark.key, bookmark.range_end) != (self.key, self.range_end):
+            sys.exit("the bookmark exists with another range")
+        if not position.bookmark_id:
+            position.write(api, bookmark.id, [0, 0])
+            if position.is_local and bookmark.state == bookmark.ACTIVE:
+                position.handled = [bookmark.revision, WHOLE]
+        if position.bookmark_id != bookmark.id:
+            raise LostError("the bookmark was replaced by another one of the same name")
+        if position.handled < stored or self.is_replaced(api):
+            self.invalidate(api)
+        while position.handled != [0, 0] and self.has_skipped(api, bookmark):
+            # Another replica moves the position before it acknowledges.
+            checked = position.mod_revision
+            position.read(api)
+            if position.mod_revision == checked:
+                raise LostError("another program has acknowledged unhandled events")
+        return bookmark
+
+    def has_skipped(self, api: Api, bookmark: Any) -> bool:
+        """Asks the member whether the bookmark has dropped events after the position."""
+        revision, number = self.position.handled
+        try:
+            answer = api.call("daymark.v1.Consumers/Check", name=self.name, id=bookmark.id, revision=revision, number=number)
+        except grpc.RpcError as error:
+            # Daymark 0.6.0 cannot tell. If the bookmark has just ended, the watch fails, too.
+            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+                return False
             raise
-        return "future revision" in error.details()
-    return list(found.kvs) != ([event.kv] if event.type == event.PUT else [])
+        return answer.verdict == answer.SKIPPED
 
-
-def consume(api: Api, name: str, prefix: bytes) -> None:
-    key = prefix or b"\0"
-    range_end = etcd3.utils.increment_last_byte(prefix) if prefix else b"\0"
-    # Create replaces the options of an existing bookmark, so they are passed again.
-    options = next(({"prev_kv": found.prev_kv, "lease": found.lease, "max_lag": found.max_lag}
-                    for found in api.call("daymark.v1.Bookmarks/List").bookmarks if found.name == name), {})
-    bookmark = api.call("daymark.v1.Bookmarks/Create", name=name, key=key, range_end=range_end, **options).bookmark
-    own = {"name": name, "id": bookmark.id}
-    if bookmark.state == bookmark.NEW:
-        print("listing all keys: the bookmark is new, or was lost with its events", file=sys.stderr)
-        list_keys(api, key, range_end)
-        # A later revision would drop events, such as the deletion of a key that an interrupted list has handled.
-        api.call("daymark.v1.Bookmarks/Advance", revision=bookmark.revision, **own)
-    for response in api.stream("daymark.v1.Bookmarks/Watch", start={**own, "fragment": True, "progress_interval_ms": 3000}):
-        for event in response.events:
-            handle(event.EventType.Name(event.type), event.kv)
-        if response.events and not response.fragment:
-            if is_replaced(api, response.events[-1]):
+    def list_keys(self, api: Api) -> None:
+        """Handles the existing keys. Each page is current, so a compaction does no harm. The bookmark holds what changes."""
+        key = self.key
+        while True:
+            page = api.call("etcdserverpb.KV/Range", key=key, range_end=self.range_end, limit=PAGE_KEYS)
+            for pair in page.kvs:
+                if not pair.key.startswith(POSITIONS):
+                    handle("LIST", pair)
+            if not page.more:
                 return
-            api.call("daymark.v1.Bookmarks/Advance", revision=response.header.revision, **own)
+            key = page.kvs[-1].key + b"\0"
+
+    def watch(self, api: Api, bookmark: Any) -> None:
+        start = {"name": self.name, "id": bookmark.id, "start_revision": bookmark.revision + 1, "fragment": True,
+                 "progress_interval_ms": 3000}
+        for response in api.stream("daymark.v1.Bookmarks/Watch", start=start):
+            for event in response.events:
+                if not event.kv.key.startswith(POSITIONS) and not self.position.has_handled(event.kv.mod_revision):
+                    handle(event.EventType.Name(event.type), event.kv)
+                    self.last_event = event
+            if response.events and not response.fragment:
+                if self.last_event and not self.position.has_handled(self.last_event.kv.mod_revision):
+                    self.store(api, self.last_event.kv.mod_revision)
+                api.call("daymark.v1.Bookmarks/Advance", name=self.name, id=bookmark.id, revision=response.header.revision)
+
+    def store(self, api: Api, revision: int) -> None:
+        """Moves the position past `revision`. That has to precede the acknowledgement."""
+        if self.is_replaced(api):
+            self.invalidate(api)
+        while not self.position.has_handled(revision):
+            self.position.write(api, self.position.bookmark_id, [revision, WHOLE])
+
+    def is_replaced(self, api: Api) -> bool:
+        """Whether the cluster lacks the last event that was handled, because it went back to a copy of its data."""
+        if not (event := self.last_event):
+            return False
+
+        def read(revision: int) -> list[Any]:
+            return list(api.call("etcdserverpb.KV/Range", key=event.kv.key, revision=revision).kvs)
+
+        try:
+            found = read(event.kv.mod_revision)
+            return found != [event.kv] if event.type == event.PUT else bool(found) or not read(event.kv.mod_revision - 1)
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.OUT_OF_RANGE:
+                raise
+            return "future revision" in error.details()
+
+    def invalidate(self, api: Api) -> None:
+        """Stores a position without a bookmark, so that all replicas report the loss until one recovers."""
+        while self.position.bookmark_id:
+            self.position.write(api, 0, [0, 0])
+        raise LostError("the cluster has gone back to a copy of its data, which lacks events that were handled")
 
 
 def main() -> None:
@@ -136,13 +282,17 @@ def main() -> None:
     password = os.environ.get("ETCDCTL_PASSWORD") if flags.user else None
     if flags.user and password is None:
         parser.error("--user needs ETCDCTL_PASSWORD")
+    consumer = Consumer(flags.name, flags.prefix.encode())
     for host, _, port in itertools.cycle(members):
         try:
             with etcd3.client(host, port, flags.cacert, flags.key, flags.cert, TIMEOUT_SECONDS, flags.user, password,
                               grpc_options=[("grpc.max_receive_message_length", -1)]) as client:
-                consume(Api(client, flags.user, password), flags.name, flags.prefix.encode())
+                consumer.consume(Api(client, flags.user, password))
+        except LostError as error:
+            print(f"events are lost: {error}; to begin again, run `daymark bookmark recover`", file=sys.stderr)
+            sys.exit(EXIT_LOST)
         except grpc.RpcError as error:
-            if error.code() not in TRANSIENT:
+            if not is_transient(error):
                 sys.exit(error.details())
             print(f"retrying: {error.details()}", file=sys.stderr)
         time.sleep(1)

@@ -31,7 +31,7 @@ class ConsumeTest(unittest.TestCase):
             after_each()
 
         with patch("consume.handle", handle), patch("consume.PAGE_KEYS", 1), self.assertRaises(StopError):
-            consume.consume(self.api, name, name.encode())
+            consume.Consumer(name, name.encode()).consume(self.api)
         return seen
 
     def test_a_new_bookmark_keeps_its_events(self) -> None:
@@ -57,9 +57,22 @@ class ConsumeTest(unittest.TestCase):
         self.api.call("daymark.v1.Bookmarks/Create", name="d", key=b"d")
         self.client.put("d", "ours")
         event = next(event for response in self.api.stream("daymark.v1.Bookmarks/Watch", start={"name": "d"}) for event in response.events)
-        self.assertFalse(consume.is_replaced(self.api, event))
+        consumer = consume.Consumer("d", b"d")
+        consumer.last_event = event
+        self.assertFalse(consumer.is_replaced(self.api))
         event.kv.value = b"another"
-        self.assertTrue(consume.is_replaced(self.api, event))
+        self.assertTrue(consumer.is_replaced(self.api))
+
+    def test_a_loss_between_two_runs_is_reported(self) -> None:
+        def advance(name: str) -> None:
+            self.api.call("daymark.v1.Bookmarks/Advance", name=name, revision=self.client.delete(name + "1", return_response=True).header.revision)
+
+        for name, touch in (("e", advance), ("f", lambda name: self.api.call("daymark.v1.Bookmarks/Delete", name=name))):
+            self.client.put(name + "1", "")
+            self.handled(name)
+            touch(name)
+            with self.assertRaises(consume.LostError):
+                consume.Consumer(name, name.encode()).consume(self.api)
 
     def test_a_refused_token_is_renewed(self) -> None:
         self.api.call("etcdserverpb.Auth/UserAdd", name="root", password="secret")

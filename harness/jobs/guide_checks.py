@@ -153,10 +153,15 @@ def backup(guide: Guide, reader: Reader) -> None:
 def bookmarks(guide: Guide, reader: Reader) -> None:
     a = alone(reader)
     # The events come twice, because --peek does not acknowledge them.
-    Terminal(a, guide.take("bookmark create")).interrupt_at("(?s)worker.*waiting.*running.*waiting.*running")
-    Terminal(a, guide.take("-- tee")).interrupt_at("dGFza3MvMg==")
+    Terminal(a, guide.take("bookmark create worker")).interrupt_at("(?s)worker.*waiting.*running.*waiting.*running")
+    Terminal(a, guide.take("-- tee -a events.log")).interrupt_at("dGFza3MvMg==")
     go_consumer(guide, reader)
     python_consumer(guide, a)
+    script = guide.take("bookmark recover")
+    assert "tasks/2" in a.run(script)
+    a.run("daymark bookmark delete archiver")
+    assert "can begin again" in a.run(script)
+    assert "tasks/2" in a.run(script)
     put(a, "jobs/1", "earlier")
     a.run(guide.take("--start-revision", {"1042": str(revision(a))}))
     assert "earlier" in a.run("daymark bookmark watch scheduler --peek")

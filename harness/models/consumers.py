@@ -50,24 +50,21 @@ def attempts(what: Callable[[], str]) -> Iterator[None]:
     raise AssertionError(f"stuck: {what()}")
 
 
-class Run:
-    def __init__(self, options: argparse.Namespace, seed: int, root: Path, cleanup: contextlib.ExitStack) -> None:
+class Stage:
+    """A cluster whose members may all be stopped, and replaced by a copy or a snapshot."""
+
+    def __init__(self, options: argparse.Namespace, seed: int, root: Path, cleanup: contextlib.ExitStack, names: str) -> None:
         self.options = options
         self.root = root
         self.random = random.Random(seed)
-        self.members = [Server("daymark", options.daymark, str(root), name) for name in "abc"]
+        self.members = [Server("daymark", options.daymark, str(root), name) for name in names]
         # Another run must not take the ports of a member that is down.
         for port in (port for member in self.members for port in (member.client, member.peer)):
             PORTS.remove(port)
             cleanup.callback(PORTS.append, port)
         self.cluster = Cluster(self.members, cleanup)
         self.awake = self.members
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.counts = collections.Counter[str]()
-        # The model: the hash of each key's last put, and the hashes that each feed has to count.
-        self.keys: dict[str, int] = {}
-        self.events: list[int] = []
-        cleanup.callback(self.kill, CONSUMERS)
 
     def call(self, path: str, request: Mapping[str, object]) -> dict[str, Any]:
         """Repeats a request until a member serves it."""
@@ -79,10 +76,6 @@ class Run:
                 failures.append(error)
         raise AssertionError("unreachable")
 
-    def read(self, key: str) -> Any:
-        pairs = self.call("kv/range", {"key": encoded(key)}).get("kvs")
-        return pairs and json.loads(decoded(pairs[0]["value"]))
-
     def transact(self, operations: list[dict[str, object]]) -> int:
         """Executes the operations exactly once, and returns their revision."""
         self.counts["transactions"] += 1
@@ -91,6 +84,60 @@ class Run:
         response = self.call("kv/txn", {"compare": [{**marker, "target": "VERSION", "version": 0}],
                                         "success": [*operations, {"request_put": marker}, read], "failure": [read]})
         return int(response["responses"][-1]["response_range"]["kvs"][0]["mod_revision"])
+
+    def compact(self) -> None:
+        for _ in attempts(lambda: "compaction"):
+            with contextlib.suppress(Failed):
+                call(self.members[0], "kv/compaction", {"revision": self.transact([])})
+                return
+
+    @contextlib.contextmanager
+    def cluster_down(self) -> Iterator[None]:
+        for member in self.members:
+            member.kill()
+        yield
+        for member in self.members:
+            member.spawn(self.members)
+        for member in self.members:
+            member.wait()
+
+    def save_snapshot(self) -> None:
+        # A snapshot is not linearizable, so the member has to catch up first.
+        self.members[0].wait()
+        self.cluster.daymark("snapshot", "save", str(self.root / "snapshot.db"), "--command-timeout=2m", "--dial-timeout=1m",
+                             at=self.members[0])
+
+    def restore_snapshot(self) -> None:
+        with self.cluster_down():
+            for member in self.members:
+                member.remove()
+                run([member.binary, "snapshot", "restore", str(self.root / "snapshot.db"), "--data-dir", member.dir, "--name", member.name,
+                     "--initial-cluster", member.cluster, "--initial-advertise-peer-urls", member.peer_url()])
+
+    def copy_directories(self) -> None:
+        with self.cluster_down():
+            for member in self.members:
+                shutil.copytree(member.dir, member.dir + ".copy")
+
+    def return_to_copies(self) -> None:
+        with self.cluster_down():
+            for member in self.members:
+                member.remove()
+                os.rename(member.dir + ".copy", member.dir)
+
+
+class Run(Stage):
+    def __init__(self, options: argparse.Namespace, seed: int, root: Path, cleanup: contextlib.ExitStack) -> None:
+        super().__init__(options, seed, root, cleanup, "abc")
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        # The model: the hash of each key's last put, and the hashes that each feed has to count.
+        self.keys: dict[str, int] = {}
+        self.events: list[int] = []
+        cleanup.callback(self.kill, CONSUMERS)
+
+    def read(self, key: str) -> Any:
+        pairs = self.call("kv/range", {"key": encoded(key)}).get("kvs")
+        return pairs and json.loads(decoded(pairs[0]["value"]))
 
     def put(self, keys: list[str]) -> None:
         value = str(self.random.random())
@@ -170,12 +217,6 @@ class Run:
         leader.spawn(self.members)
         leader.wait()
 
-    def compact(self) -> None:
-        for _ in attempts(lambda: "compaction"):
-            with contextlib.suppress(Failed):
-                call(self.members[0], "kv/compaction", {"revision": self.transact([])})
-                return
-
     def large_revision(self) -> None:
         """A request cannot be that large, but the events of a delete can."""
         for part in range(4):
@@ -184,46 +225,24 @@ class Run:
         self.delete("jobs/large/")
         self.kill_consumers()
 
-    @contextlib.contextmanager
-    def cluster_down(self) -> Iterator[None]:
-        for member in self.members:
-            member.kill()
-        yield
-        for member in self.members:
-            member.spawn(self.members)
-        for member in self.members:
-            member.wait()
-
     def restore(self) -> None:
         self.settle()
-        snapshot = str(self.root / "snapshot.db")
-        # A snapshot is not linearizable, so the member has to catch up first.
-        self.members[0].wait()
-        self.cluster.daymark("snapshot", "save", snapshot, "--command-timeout=2m", "--dial-timeout=1m", at=self.members[0])
+        self.save_snapshot()
         keys = dict(self.keys)
         self.write()
         self.kill_consumers()
-        with self.cluster_down():
-            for member in self.members:
-                member.remove()
-                run([member.binary, "snapshot", "restore", snapshot, "--data-dir", member.dir, "--name", member.name,
-                     "--initial-cluster", member.cluster, "--initial-advertise-peer-urls", member.peer_url()])
+        self.restore_snapshot()
         self.keys = keys
         self.expect_loss()
 
     def roll_back(self) -> None:
         """Goes back to copies of the data directories, which have the same bookmarks."""
-        with self.cluster_down():
-            for member in self.members:
-                shutil.copytree(member.dir, member.dir + ".copy")
+        self.copy_directories()
         model = dict(self.keys), list(self.events)
         self.write()
         self.settle()
         self.kill_consumers()
-        with self.cluster_down():
-            for member in self.members:
-                member.remove()
-                os.rename(member.dir + ".copy", member.dir)
+        self.return_to_copies()
         self.keys, self.events = model
         for _ in range(8):
             self.write()

@@ -107,6 +107,6 @@ EXEMPT = {
     "needs a user, a role or a bookmark, whose creation has a row":
         "auth enable, auth disable, user delete, user get, user list, user passwd, user grant-role, user revoke-role, role delete, "
         "role get, role list, role grant-permission, role revoke-permission, bookmark watch, bookmark advance, bookmark list, "
-        "bookmark delete",
+        "bookmark recover, bookmark delete",
     "overrides the fence on purpose, after a loss": "tenant adopt",
 }

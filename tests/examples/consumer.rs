@@ -1,12 +1,17 @@
-//! The Rust consumers of `jobs/` that `harness/models/consumers.py` and `harness/bench/resume.py` run.
+//! The Rust consumers of `jobs/` that `harness/models/{consumers,losses}.py` and `harness/bench/resume.py` run.
 //!
 //! ```text
 //! consumer feed ENDPOINTS NAME                adds each event to the tally in `tally/NAME`; exits with 3 after a loss
+//! consumer ledger ENDPOINTS HOLD BATCHES      does what `consumers/go/internal/ledger` does
 //! consumer store ENDPOINTS DIRECTORY          prints the tally of its cache for each line of its input
 //! consumer controller ENDPOINTS [DIRECTORY]   prints its figures at the first reconciliation, and exits
 //! ```
 
-use std::{process::exit, time::Instant};
+use std::{
+    path::Path,
+    process::exit,
+    time::{Duration, Instant},
+};
 
 use daymark_client::{Client, Config, Controller, Entry, Error};
 use serde_json::json;
@@ -24,6 +29,7 @@ async fn main() -> Result<(), Error> {
             Err(Error::Compacted) => exit(3),
             ended => ended,
         },
+        "ledger" => ledger(&client, arguments[3].as_ref(), arguments[4].parse().expect("a number")).await,
         "store" => store(&client, &arguments[3]).await,
         "controller" => controller(&client, arguments.get(3)).await,
         role => Err(Error::Local(format!("unknown role {role}"))),
@@ -59,6 +65,49 @@ async fn feed(client: &Client, name: &str) -> Result<(), Error> {
         match consume.await {
             Err(Error::Conflict(_) | Error::OutcomeUnknown(_)) => {}
             Err(error) if error.is_transient() => {}
+            ended => return ended,
+        }
+    }
+}
+
+async fn ledger(client: &Client, hold: &Path, batches_max: u32) -> Result<(), Error> {
+    let mut batches = 0;
+    let line = |kind: &str, key: &[u8], value: &[u8]| [kind.as_bytes(), b" ", key, b" ", value, b"\n"].concat();
+    loop {
+        let consume = async {
+            let mut feed = client.feed("ledger", "jobs/").await?;
+            if let Some(start) = feed.start().await? {
+                let listed: Vec<_> = start.entries.iter().map(|entry| line("LIST", &entry.key, &entry.value)).collect();
+                start.done().and(client.put("ledger", listed.concat())).await?;
+            }
+            loop {
+                let batch = feed.next().await?;
+                while hold.exists() {
+                    println!("HELD");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                let Ok(stored) = client.get("ledger").await else { continue };
+                let mut ledger = stored.map(|entry| entry.value.to_vec()).unwrap_or_default();
+                for event in &batch.events {
+                    ledger.extend(match &event.entry {
+                        Some(entry) => line("PUT", &event.key, &entry.value),
+                        None => line("DELETE", &event.key, b""),
+                    });
+                }
+                // `next` returns what is not committed.
+                batches += u32::from(batch.done().and(client.put("ledger", ledger)).await.is_ok());
+                if batches_max > 0 && batches == batches_max {
+                    return Ok(());
+                }
+            }
+        };
+        match consume.await {
+            Err(Error::Compacted) => {
+                println!("LOST");
+                client.recover_feed("ledger").await?;
+            }
+            Err(Error::Conflict(_)) => {}
+            Err(error) if error.is_transient() || error.outcome_unknown() => {}
             ended => return ended,
         }
     }

@@ -123,7 +123,7 @@ install_go_consumer() {
     local files=("$source"/{go.*,*.go,daymarkpb/*,internal/*/*})
     is_built "$dir" "${files[@]}" && return 0
     say "building the tests of the Go module for bookmarks"
-    build_go "$source" ./internal/tally "$dir/tally" &&
+    build_go "$source" ./internal/tally "$dir/tally" && build_go "$source" ./internal/ledger "$dir/ledger" &&
         (cd "$source" && "$go" test -c -vet=off -mod=readonly -trimpath -o "$dir/tests" .) </dev/null >&2 ||
         fail "the tests of the Go module could not be built"
     stamp "${files[@]}" >"$dir/built-from"

@@ -205,7 +205,7 @@ pub struct Bookmark {
     pub lag: ::core::option::Option<Lag>,
     #[prost(message, optional, tag = "11")]
     pub max_lag: ::core::option::Option<Lag>,
-    /// Which bound a lost bookmark has exceeded.
+    /// Which bound a lost bookmark has exceeded. In the response of `Create`, that of the bookmark that was replaced.
     #[prost(string, tag = "12")]
     pub lost_reason: ::prost::alloc::string::String,
 }
@@ -420,6 +420,106 @@ pub struct WatchStart {
     #[prost(bool, tag = "6")]
     pub peek: bool,
 }
+/// The position of a consumer. Changes of the keys below `.feed/`, where consumers store their positions, do not count
+/// as events here.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckPositionRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Unless it is 0, the bookmark must have this id.
+    #[prost(int64, tag = "2")]
+    pub id: i64,
+    /// All events before this revision are handled.
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    /// This many events of `revision` are handled. 2^64 - 1 means all of them.
+    #[prost(uint64, tag = "4")]
+    pub number: u64,
+}
+/// Whether events after the position are gone.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckPositionResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(enumeration = "check_position_response::Verdict", tag = "2")]
+    pub verdict: i32,
+}
+/// Nested message and enum types in `CheckPositionResponse`.
+pub mod check_position_response {
+    /// What has become of the events after the position.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Verdict {
+        /// The member has no record of the last acknowledged event, for example because an older version has dropped it.
+        Unknown = 0,
+        /// The bookmark holds all of them.
+        Complete = 1,
+        /// Some have been acknowledged.
+        Skipped = 2,
+    }
+    impl Verdict {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unknown => "UNKNOWN",
+                Self::Complete => "COMPLETE",
+                Self::Skipped => "SKIPPED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNKNOWN" => Some(Self::Unknown),
+                "COMPLETE" => Some(Self::Complete),
+                "SKIPPED" => Some(Self::Skipped),
+                _ => None,
+            }
+        }
+    }
+}
+/// Asks for the consumers of one bookmark, or of all if the name is empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListConsumersRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// The open watches of bookmarks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListConsumersResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(message, repeated, tag = "2")]
+    pub consumers: ::prost::alloc::vec::Vec<Consumer>,
+    /// The names of the members whose consumers are missing, because they are down or run an older version.
+    #[prost(string, repeated, tag = "3")]
+    pub members_missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// One open watch of a bookmark.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Consumer {
+    /// The id of the bookmark.
+    #[prost(int64, tag = "1")]
+    pub bookmark_id: i64,
+    /// The client's address as `IP:port`, or `local` for a Unix socket. Behind a proxy, that of the proxy.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// The name of the member that serves the watch.
+    #[prost(string, tag = "3")]
+    pub member: ::prost::alloc::string::String,
+}
 /// Generated client implementations.
 pub mod bookmarks_client {
     #![allow(
@@ -503,7 +603,7 @@ pub mod bookmarks_client {
             self
         }
         /// Creates a bookmark at the current revision, or before `start_revision`. If it exists, this returns it, with the
-        /// lease and the maximum lag of the request. A lost bookmark is replaced. So a consumer calls this at each start.
+        /// lease and the maximum lag of the request. A lost bookmark is replaced, and the response then has `lost_reason`.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateRequest>,
@@ -643,6 +743,139 @@ pub mod bookmarks_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("daymark.v1.Bookmarks", "Rewind"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated client implementations.
+pub mod consumers_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+    #[derive(Debug, Clone)]
+    pub struct ConsumersClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> ConsumersClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ConsumersClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ConsumersClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Tells whether a consumer can continue at the position that it has stored. Fails as `Bookmarks.Watch` does if the
+        /// bookmark is lost, missing or has another id.
+        pub async fn check(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckPositionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckPositionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Consumers/Check",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("daymark.v1.Consumers", "Check"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns who is watching the bookmarks that the caller may use, at any member. Peeks do not count.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListConsumersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListConsumersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Consumers/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Consumers", "List"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -49,6 +49,8 @@ methods! {
     "/daymark.v1.Bookmarks/Delete" crate::daymark::v1::DeleteRequest => crate::daymark::v1::DeleteResponse,
     "/daymark.v1.Bookmarks/Watch" crate::daymark::v1::WatchRequest => crate::etcdserverpb::WatchResponse,
     "/daymark.v1.Bookmarks/Rewind" crate::daymark::v1::RewindRequest => crate::daymark::v1::RewindResponse,
+    "/daymark.v1.Consumers/Check" crate::daymark::v1::CheckPositionRequest => crate::daymark::v1::CheckPositionResponse,
+    "/daymark.v1.Consumers/List" crate::daymark::v1::ListConsumersRequest => crate::daymark::v1::ListConsumersResponse,
     "/daymark.v1.History/Times" crate::daymark::v1::TimesRequest => crate::daymark::v1::TimesResponse,
     "/daymark.v1.Load/Top" crate::daymark::v1::TopRequest => crate::daymark::v1::TopResponse,
     "/daymark.v1.Replicas/Add" crate::daymark::v1::AddReplicaRequest => crate::daymark::v1::ReplicasResponse,

@@ -27,8 +27,9 @@ use super::{
     entry::{Entry, Key},
     events::{Event, verify},
     failure::Error,
-    feed::{SILENCE_MAX, bookmark_name, find_bookmark},
+    feed::SILENCE_MAX,
     namespace::{Namespace, revision_of},
+    position::{bookmark_name, find_bookmark},
     read::Listing,
     task::lock,
 };

@@ -13,6 +13,7 @@ pub(crate) mod feed;
 mod mirror;
 pub(crate) mod namespace;
 pub(crate) mod observe;
+pub mod position;
 pub(crate) mod queue;
 pub(crate) mod read;
 pub(crate) mod registry;

@@ -2,7 +2,11 @@
 //! its handling of prefixes. Most of its methods are in the file of their feature, such as `read.rs`, `write.rs` and
 //! `store.rs`.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use daymark_api::{
@@ -54,6 +58,8 @@ pub struct Namespace {
     /// The reusable keys in which [`Namespace::stm`] records whether a commit took effect. All namespaces of a client
     /// share them.
     pub(crate) markers: Arc<Markers>,
+    /// The bookmarks of the feeds whose loss this client has reported; see [`Namespace::delete_feed`].
+    pub(crate) lost_feeds: Arc<Mutex<HashSet<String>>>,
     /// Time between two checks of each watch; see [`Namespace::check_watches_every`].
     pub(crate) check_interval: Duration,
 }
@@ -66,6 +72,7 @@ impl Namespace {
             prefix: Bytes::new(),
             fences: Vec::new(),
             markers: Arc::default(),
+            lost_feeds: Arc::default(),
             check_interval: CHECK_INTERVAL,
         }
     }

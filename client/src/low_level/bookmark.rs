@@ -6,7 +6,9 @@
 //! the bookmark is *lost*: the cluster drops its events.
 
 use daymark_api::{
-    daymark::v1::{AdvanceRequest, CreateRequest, DeleteRequest, RewindRequest},
+    daymark::v1::{
+        AdvanceRequest, CreateRequest, DeleteRequest, ListConsumersRequest, ListConsumersResponse, RewindRequest,
+    },
     mvccpb::Event,
 };
 use tonic::Code;
@@ -93,8 +95,8 @@ impl Bookmarks {
     }
 
     /// Creates a bookmark at the current revision, or returns the existing one with this name and these options. A lost
-    /// bookmark is replaced. If the returned state is [`State::New`], the bookmark has never been advanced: a consumer
-    /// that needs the existing keys reads the range first, and then calls [`advance`](Self::advance).
+    /// bookmark is replaced, and the result then has its `lost_reason`. If the returned state is [`State::New`], the
+    /// bookmark has never been advanced: a consumer that needs the existing keys reads the range first, and then calls [`advance`](Self::advance).
     pub async fn create(&self, name: &str, range: impl Into<KeyRange>, options: BookmarkOptions) -> Result<Bookmark> {
         self.create_with(name, range, options, Origin::default()).await
     }
@@ -139,6 +141,9 @@ impl Bookmarks {
         // A repetition has no further effect. The future is boxed, because it is large.
         let answer = unary::read(&self.pool, message.clone());
         let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
+        if !bookmark.lost_reason.is_empty() {
+            tracing::warn!(bookmark = bookmark.name, reason = bookmark.lost_reason, "a lost bookmark was replaced");
+        }
         if (id != 0 && bookmark.id != id) || !(message.owner.is_empty() || bookmark.owner == message.owner) {
             let message = "the bookmark has another owner or id, because it existed or the member runs Daymark 0.2.0: \
                            delete it, and upgrade the members if need be";
@@ -240,6 +245,20 @@ impl Bookmarks {
     /// ```
     pub async fn list(&self) -> Result<Vec<Bookmark>> {
         find(&self.pool, "").await
+    }
+
+    /// Who is watching the bookmarks that the user may use. Daymark 0.6.0 refuses this as `Unimplemented`.
+    ///
+    /// ```no_run
+    /// # use daymark_client::{Result, bookmark::Bookmarks};
+    /// # async fn example(bookmarks: Bookmarks) -> Result<()> {
+    /// for consumer in bookmarks.consumers().await?.consumers {
+    ///     println!("{} watches bookmark {}", consumer.address, consumer.bookmark_id);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn consumers(&self) -> Result<ListConsumersResponse> {
+        unary::read(&self.pool, ListConsumersRequest::default()).await
     }
 
     /// Deletes a bookmark.

@@ -139,6 +139,7 @@ impl BookmarkWatcher {
                     if !(error.is_transient() || was_open && super::login::is_token_refused(&error)) {
                         return Err(error);
                     }
+                    tracing::warn!(bookmark = self.start.name, %error, "the watch is interrupted; trying again");
                     return Ok(None);
                 }
             }

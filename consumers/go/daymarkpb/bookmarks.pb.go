@@ -78,6 +78,59 @@ func (Bookmark_State) EnumDescriptor() ([]byte, []int) {
 	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{0, 0}
 }
 
+// What has become of the events after the position.
+type CheckPositionResponse_Verdict int32
+
+const (
+	// The member has no record of the last acknowledged event, for example because an older version has dropped it.
+	CheckPositionResponse_UNKNOWN CheckPositionResponse_Verdict = 0
+	// The bookmark holds all of them.
+	CheckPositionResponse_COMPLETE CheckPositionResponse_Verdict = 1
+	// Some have been acknowledged.
+	CheckPositionResponse_SKIPPED CheckPositionResponse_Verdict = 2
+)
+
+// Enum value maps for CheckPositionResponse_Verdict.
+var (
+	CheckPositionResponse_Verdict_name = map[int32]string{
+		0: "UNKNOWN",
+		1: "COMPLETE",
+		2: "SKIPPED",
+	}
+	CheckPositionResponse_Verdict_value = map[string]int32{
+		"UNKNOWN":  0,
+		"COMPLETE": 1,
+		"SKIPPED":  2,
+	}
+)
+
+func (x CheckPositionResponse_Verdict) Enum() *CheckPositionResponse_Verdict {
+	p := new(CheckPositionResponse_Verdict)
+	*p = x
+	return p
+}
+
+func (x CheckPositionResponse_Verdict) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CheckPositionResponse_Verdict) Descriptor() protoreflect.EnumDescriptor {
+	return file_daymark_v1_bookmarks_proto_enumTypes[1].Descriptor()
+}
+
+func (CheckPositionResponse_Verdict) Type() protoreflect.EnumType {
+	return &file_daymark_v1_bookmarks_proto_enumTypes[1]
+}
+
+func (x CheckPositionResponse_Verdict) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CheckPositionResponse_Verdict.Descriptor instead.
+func (CheckPositionResponse_Verdict) EnumDescriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{15, 0}
+}
+
 // A bookmark, and how far its consumer lags.
 type Bookmark struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -98,7 +151,7 @@ type Bookmark struct {
 	Revision int64 `protobuf:"varint,9,opt,name=revision,proto3" json:"revision,omitempty"`
 	Lag      *Lag  `protobuf:"bytes,10,opt,name=lag,proto3" json:"lag,omitempty"`
 	MaxLag   *Lag  `protobuf:"bytes,11,opt,name=max_lag,json=maxLag,proto3" json:"max_lag,omitempty"`
-	// Which bound a lost bookmark has exceeded.
+	// Which bound a lost bookmark has exceeded. In the response of `Create`, that of the bookmark that was replaced.
 	LostReason    string `protobuf:"bytes,12,opt,name=lost_reason,json=lostReason,proto3" json:"lost_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1068,6 +1121,303 @@ func (x *WatchStart) GetPeek() bool {
 	return false
 }
 
+// The position of a consumer. Changes of the keys below `.feed/`, where consumers store their positions, do not count
+// as events here.
+type CheckPositionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Unless it is 0, the bookmark must have this id.
+	Id int64 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	// All events before this revision are handled.
+	Revision int64 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
+	// This many events of `revision` are handled. 2^64 - 1 means all of them.
+	Number        uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPositionRequest) Reset() {
+	*x = CheckPositionRequest{}
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPositionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPositionRequest) ProtoMessage() {}
+
+func (x *CheckPositionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPositionRequest.ProtoReflect.Descriptor instead.
+func (*CheckPositionRequest) Descriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *CheckPositionRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CheckPositionRequest) GetId() int64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *CheckPositionRequest) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *CheckPositionRequest) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+// Whether events after the position are gone.
+type CheckPositionResponse struct {
+	state         protoimpl.MessageState        `protogen:"open.v1"`
+	Header        *etcdserverpb.ResponseHeader  `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Verdict       CheckPositionResponse_Verdict `protobuf:"varint,2,opt,name=verdict,proto3,enum=daymark.v1.CheckPositionResponse_Verdict" json:"verdict,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPositionResponse) Reset() {
+	*x = CheckPositionResponse{}
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPositionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPositionResponse) ProtoMessage() {}
+
+func (x *CheckPositionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPositionResponse.ProtoReflect.Descriptor instead.
+func (*CheckPositionResponse) Descriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *CheckPositionResponse) GetHeader() *etcdserverpb.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *CheckPositionResponse) GetVerdict() CheckPositionResponse_Verdict {
+	if x != nil {
+		return x.Verdict
+	}
+	return CheckPositionResponse_UNKNOWN
+}
+
+// Asks for the consumers of one bookmark, or of all if the name is empty.
+type ListConsumersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumersRequest) Reset() {
+	*x = ListConsumersRequest{}
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersRequest) ProtoMessage() {}
+
+func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
+func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ListConsumersRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+// The open watches of bookmarks.
+type ListConsumersResponse struct {
+	state     protoimpl.MessageState       `protogen:"open.v1"`
+	Header    *etcdserverpb.ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Consumers []*Consumer                  `protobuf:"bytes,2,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// The names of the members whose consumers are missing, because they are down or run an older version.
+	MembersMissing []string `protobuf:"bytes,3,rep,name=members_missing,json=membersMissing,proto3" json:"members_missing,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ListConsumersResponse) Reset() {
+	*x = ListConsumersResponse{}
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumersResponse) ProtoMessage() {}
+
+func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
+func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ListConsumersResponse) GetHeader() *etcdserverpb.ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *ListConsumersResponse) GetConsumers() []*Consumer {
+	if x != nil {
+		return x.Consumers
+	}
+	return nil
+}
+
+func (x *ListConsumersResponse) GetMembersMissing() []string {
+	if x != nil {
+		return x.MembersMissing
+	}
+	return nil
+}
+
+// One open watch of a bookmark.
+type Consumer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the bookmark.
+	BookmarkId int64 `protobuf:"varint,1,opt,name=bookmark_id,json=bookmarkId,proto3" json:"bookmark_id,omitempty"`
+	// The client's address as `IP:port`, or `local` for a Unix socket. Behind a proxy, that of the proxy.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The name of the member that serves the watch.
+	Member        string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Consumer) Reset() {
+	*x = Consumer{}
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Consumer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Consumer) ProtoMessage() {}
+
+func (x *Consumer) ProtoReflect() protoreflect.Message {
+	mi := &file_daymark_v1_bookmarks_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
+func (*Consumer) Descriptor() ([]byte, []int) {
+	return file_daymark_v1_bookmarks_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Consumer) GetBookmarkId() int64 {
+	if x != nil {
+		return x.BookmarkId
+	}
+	return 0
+}
+
+func (x *Consumer) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Consumer) GetMember() string {
+	if x != nil {
+		return x.Member
+	}
+	return ""
+}
+
 var File_daymark_v1_bookmarks_proto protoreflect.FileDescriptor
 
 const file_daymark_v1_bookmarks_proto_rawDesc = "" +
@@ -1147,14 +1497,40 @@ const file_daymark_v1_bookmarks_proto_rawDesc = "" +
 	"\x0estart_revision\x18\x03 \x01(\x03R\rstartRevision\x12\x1a\n" +
 	"\bfragment\x18\x04 \x01(\bR\bfragment\x120\n" +
 	"\x14progress_interval_ms\x18\x05 \x01(\x03R\x12progressIntervalMs\x12\x12\n" +
-	"\x04peek\x18\x06 \x01(\bR\x04peek2\x91\x03\n" +
+	"\x04peek\x18\x06 \x01(\bR\x04peek\"n\n" +
+	"\x14CheckPositionRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x03R\x02id\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x16\n" +
+	"\x06number\x18\x04 \x01(\x04R\x06number\"\xc5\x01\n" +
+	"\x15CheckPositionResponse\x124\n" +
+	"\x06header\x18\x01 \x01(\v2\x1c.etcdserverpb.ResponseHeaderR\x06header\x12C\n" +
+	"\averdict\x18\x02 \x01(\x0e2).daymark.v1.CheckPositionResponse.VerdictR\averdict\"1\n" +
+	"\aVerdict\x12\v\n" +
+	"\aUNKNOWN\x10\x00\x12\f\n" +
+	"\bCOMPLETE\x10\x01\x12\v\n" +
+	"\aSKIPPED\x10\x02\"*\n" +
+	"\x14ListConsumersRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\xaa\x01\n" +
+	"\x15ListConsumersResponse\x124\n" +
+	"\x06header\x18\x01 \x01(\v2\x1c.etcdserverpb.ResponseHeaderR\x06header\x122\n" +
+	"\tconsumers\x18\x02 \x03(\v2\x14.daymark.v1.ConsumerR\tconsumers\x12'\n" +
+	"\x0fmembers_missing\x18\x03 \x03(\tR\x0emembersMissing\"]\n" +
+	"\bConsumer\x12\x1f\n" +
+	"\vbookmark_id\x18\x01 \x01(\x03R\n" +
+	"bookmarkId\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x16\n" +
+	"\x06member\x18\x03 \x01(\tR\x06member2\x91\x03\n" +
 	"\tBookmarks\x12?\n" +
 	"\x06Create\x12\x19.daymark.v1.CreateRequest\x1a\x1a.daymark.v1.CreateResponse\x12B\n" +
 	"\aAdvance\x12\x1a.daymark.v1.AdvanceRequest\x1a\x1b.daymark.v1.AdvanceResponse\x129\n" +
 	"\x04List\x12\x17.daymark.v1.ListRequest\x1a\x18.daymark.v1.ListResponse\x12?\n" +
 	"\x06Delete\x12\x19.daymark.v1.DeleteRequest\x1a\x1a.daymark.v1.DeleteResponse\x12B\n" +
 	"\x05Watch\x12\x18.daymark.v1.WatchRequest\x1a\x1b.etcdserverpb.WatchResponse(\x010\x01\x12?\n" +
-	"\x06Rewind\x12\x19.daymark.v1.RewindRequest\x1a\x1a.daymark.v1.RewindResponseB\x1dZ\x1bdaymark/bookmarks/daymarkpbb\x06proto3"
+	"\x06Rewind\x12\x19.daymark.v1.RewindRequest\x1a\x1a.daymark.v1.RewindResponse2\xa6\x01\n" +
+	"\tConsumers\x12L\n" +
+	"\x05Check\x12 .daymark.v1.CheckPositionRequest\x1a!.daymark.v1.CheckPositionResponse\x12K\n" +
+	"\x04List\x12 .daymark.v1.ListConsumersRequest\x1a!.daymark.v1.ListConsumersResponseB\x1dZ\x1bdaymark/bookmarks/daymarkpbb\x06proto3"
 
 var (
 	file_daymark_v1_bookmarks_proto_rawDescOnce sync.Once
@@ -1168,61 +1544,75 @@ func file_daymark_v1_bookmarks_proto_rawDescGZIP() []byte {
 	return file_daymark_v1_bookmarks_proto_rawDescData
 }
 
-var file_daymark_v1_bookmarks_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_daymark_v1_bookmarks_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_daymark_v1_bookmarks_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_daymark_v1_bookmarks_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_daymark_v1_bookmarks_proto_goTypes = []any{
 	(Bookmark_State)(0),                 // 0: daymark.v1.Bookmark.State
-	(*Bookmark)(nil),                    // 1: daymark.v1.Bookmark
-	(*Lag)(nil),                         // 2: daymark.v1.Lag
-	(*CreateRequest)(nil),               // 3: daymark.v1.CreateRequest
-	(*CreateResponse)(nil),              // 4: daymark.v1.CreateResponse
-	(*AdvanceRequest)(nil),              // 5: daymark.v1.AdvanceRequest
-	(*AdvanceResponse)(nil),             // 6: daymark.v1.AdvanceResponse
-	(*RewindRequest)(nil),               // 7: daymark.v1.RewindRequest
-	(*RewindResponse)(nil),              // 8: daymark.v1.RewindResponse
-	(*ListRequest)(nil),                 // 9: daymark.v1.ListRequest
-	(*ListResponse)(nil),                // 10: daymark.v1.ListResponse
-	(*DeleteRequest)(nil),               // 11: daymark.v1.DeleteRequest
-	(*DeleteResponse)(nil),              // 12: daymark.v1.DeleteResponse
-	(*WatchRequest)(nil),                // 13: daymark.v1.WatchRequest
-	(*WatchStart)(nil),                  // 14: daymark.v1.WatchStart
-	(*etcdserverpb.ResponseHeader)(nil), // 15: etcdserverpb.ResponseHeader
-	(*mvccpb.Event)(nil),                // 16: mvccpb.Event
-	(*etcdserverpb.WatchResponse)(nil),  // 17: etcdserverpb.WatchResponse
+	(CheckPositionResponse_Verdict)(0),  // 1: daymark.v1.CheckPositionResponse.Verdict
+	(*Bookmark)(nil),                    // 2: daymark.v1.Bookmark
+	(*Lag)(nil),                         // 3: daymark.v1.Lag
+	(*CreateRequest)(nil),               // 4: daymark.v1.CreateRequest
+	(*CreateResponse)(nil),              // 5: daymark.v1.CreateResponse
+	(*AdvanceRequest)(nil),              // 6: daymark.v1.AdvanceRequest
+	(*AdvanceResponse)(nil),             // 7: daymark.v1.AdvanceResponse
+	(*RewindRequest)(nil),               // 8: daymark.v1.RewindRequest
+	(*RewindResponse)(nil),              // 9: daymark.v1.RewindResponse
+	(*ListRequest)(nil),                 // 10: daymark.v1.ListRequest
+	(*ListResponse)(nil),                // 11: daymark.v1.ListResponse
+	(*DeleteRequest)(nil),               // 12: daymark.v1.DeleteRequest
+	(*DeleteResponse)(nil),              // 13: daymark.v1.DeleteResponse
+	(*WatchRequest)(nil),                // 14: daymark.v1.WatchRequest
+	(*WatchStart)(nil),                  // 15: daymark.v1.WatchStart
+	(*CheckPositionRequest)(nil),        // 16: daymark.v1.CheckPositionRequest
+	(*CheckPositionResponse)(nil),       // 17: daymark.v1.CheckPositionResponse
+	(*ListConsumersRequest)(nil),        // 18: daymark.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),       // 19: daymark.v1.ListConsumersResponse
+	(*Consumer)(nil),                    // 20: daymark.v1.Consumer
+	(*etcdserverpb.ResponseHeader)(nil), // 21: etcdserverpb.ResponseHeader
+	(*mvccpb.Event)(nil),                // 22: mvccpb.Event
+	(*etcdserverpb.WatchResponse)(nil),  // 23: etcdserverpb.WatchResponse
 }
 var file_daymark_v1_bookmarks_proto_depIdxs = []int32{
 	0,  // 0: daymark.v1.Bookmark.state:type_name -> daymark.v1.Bookmark.State
-	2,  // 1: daymark.v1.Bookmark.lag:type_name -> daymark.v1.Lag
-	2,  // 2: daymark.v1.Bookmark.max_lag:type_name -> daymark.v1.Lag
-	2,  // 3: daymark.v1.CreateRequest.max_lag:type_name -> daymark.v1.Lag
-	15, // 4: daymark.v1.CreateResponse.header:type_name -> etcdserverpb.ResponseHeader
-	1,  // 5: daymark.v1.CreateResponse.bookmark:type_name -> daymark.v1.Bookmark
-	15, // 6: daymark.v1.AdvanceResponse.header:type_name -> etcdserverpb.ResponseHeader
-	1,  // 7: daymark.v1.AdvanceResponse.bookmark:type_name -> daymark.v1.Bookmark
-	16, // 8: daymark.v1.RewindRequest.events:type_name -> mvccpb.Event
-	15, // 9: daymark.v1.RewindResponse.header:type_name -> etcdserverpb.ResponseHeader
-	1,  // 10: daymark.v1.RewindResponse.bookmark:type_name -> daymark.v1.Bookmark
-	15, // 11: daymark.v1.ListResponse.header:type_name -> etcdserverpb.ResponseHeader
-	1,  // 12: daymark.v1.ListResponse.bookmarks:type_name -> daymark.v1.Bookmark
-	15, // 13: daymark.v1.DeleteResponse.header:type_name -> etcdserverpb.ResponseHeader
-	14, // 14: daymark.v1.WatchRequest.start:type_name -> daymark.v1.WatchStart
-	3,  // 15: daymark.v1.Bookmarks.Create:input_type -> daymark.v1.CreateRequest
-	5,  // 16: daymark.v1.Bookmarks.Advance:input_type -> daymark.v1.AdvanceRequest
-	9,  // 17: daymark.v1.Bookmarks.List:input_type -> daymark.v1.ListRequest
-	11, // 18: daymark.v1.Bookmarks.Delete:input_type -> daymark.v1.DeleteRequest
-	13, // 19: daymark.v1.Bookmarks.Watch:input_type -> daymark.v1.WatchRequest
-	7,  // 20: daymark.v1.Bookmarks.Rewind:input_type -> daymark.v1.RewindRequest
-	4,  // 21: daymark.v1.Bookmarks.Create:output_type -> daymark.v1.CreateResponse
-	6,  // 22: daymark.v1.Bookmarks.Advance:output_type -> daymark.v1.AdvanceResponse
-	10, // 23: daymark.v1.Bookmarks.List:output_type -> daymark.v1.ListResponse
-	12, // 24: daymark.v1.Bookmarks.Delete:output_type -> daymark.v1.DeleteResponse
-	17, // 25: daymark.v1.Bookmarks.Watch:output_type -> etcdserverpb.WatchResponse
-	8,  // 26: daymark.v1.Bookmarks.Rewind:output_type -> daymark.v1.RewindResponse
-	21, // [21:27] is the sub-list for method output_type
-	15, // [15:21] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	3,  // 1: daymark.v1.Bookmark.lag:type_name -> daymark.v1.Lag
+	3,  // 2: daymark.v1.Bookmark.max_lag:type_name -> daymark.v1.Lag
+	3,  // 3: daymark.v1.CreateRequest.max_lag:type_name -> daymark.v1.Lag
+	21, // 4: daymark.v1.CreateResponse.header:type_name -> etcdserverpb.ResponseHeader
+	2,  // 5: daymark.v1.CreateResponse.bookmark:type_name -> daymark.v1.Bookmark
+	21, // 6: daymark.v1.AdvanceResponse.header:type_name -> etcdserverpb.ResponseHeader
+	2,  // 7: daymark.v1.AdvanceResponse.bookmark:type_name -> daymark.v1.Bookmark
+	22, // 8: daymark.v1.RewindRequest.events:type_name -> mvccpb.Event
+	21, // 9: daymark.v1.RewindResponse.header:type_name -> etcdserverpb.ResponseHeader
+	2,  // 10: daymark.v1.RewindResponse.bookmark:type_name -> daymark.v1.Bookmark
+	21, // 11: daymark.v1.ListResponse.header:type_name -> etcdserverpb.ResponseHeader
+	2,  // 12: daymark.v1.ListResponse.bookmarks:type_name -> daymark.v1.Bookmark
+	21, // 13: daymark.v1.DeleteResponse.header:type_name -> etcdserverpb.ResponseHeader
+	15, // 14: daymark.v1.WatchRequest.start:type_name -> daymark.v1.WatchStart
+	21, // 15: daymark.v1.CheckPositionResponse.header:type_name -> etcdserverpb.ResponseHeader
+	1,  // 16: daymark.v1.CheckPositionResponse.verdict:type_name -> daymark.v1.CheckPositionResponse.Verdict
+	21, // 17: daymark.v1.ListConsumersResponse.header:type_name -> etcdserverpb.ResponseHeader
+	20, // 18: daymark.v1.ListConsumersResponse.consumers:type_name -> daymark.v1.Consumer
+	4,  // 19: daymark.v1.Bookmarks.Create:input_type -> daymark.v1.CreateRequest
+	6,  // 20: daymark.v1.Bookmarks.Advance:input_type -> daymark.v1.AdvanceRequest
+	10, // 21: daymark.v1.Bookmarks.List:input_type -> daymark.v1.ListRequest
+	12, // 22: daymark.v1.Bookmarks.Delete:input_type -> daymark.v1.DeleteRequest
+	14, // 23: daymark.v1.Bookmarks.Watch:input_type -> daymark.v1.WatchRequest
+	8,  // 24: daymark.v1.Bookmarks.Rewind:input_type -> daymark.v1.RewindRequest
+	16, // 25: daymark.v1.Consumers.Check:input_type -> daymark.v1.CheckPositionRequest
+	18, // 26: daymark.v1.Consumers.List:input_type -> daymark.v1.ListConsumersRequest
+	5,  // 27: daymark.v1.Bookmarks.Create:output_type -> daymark.v1.CreateResponse
+	7,  // 28: daymark.v1.Bookmarks.Advance:output_type -> daymark.v1.AdvanceResponse
+	11, // 29: daymark.v1.Bookmarks.List:output_type -> daymark.v1.ListResponse
+	13, // 30: daymark.v1.Bookmarks.Delete:output_type -> daymark.v1.DeleteResponse
+	23, // 31: daymark.v1.Bookmarks.Watch:output_type -> etcdserverpb.WatchResponse
+	9,  // 32: daymark.v1.Bookmarks.Rewind:output_type -> daymark.v1.RewindResponse
+	17, // 33: daymark.v1.Consumers.Check:output_type -> daymark.v1.CheckPositionResponse
+	19, // 34: daymark.v1.Consumers.List:output_type -> daymark.v1.ListConsumersResponse
+	27, // [27:35] is the sub-list for method output_type
+	19, // [19:27] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_daymark_v1_bookmarks_proto_init() }
@@ -1239,10 +1629,10 @@ func file_daymark_v1_bookmarks_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_daymark_v1_bookmarks_proto_rawDesc), len(file_daymark_v1_bookmarks_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   14,
+			NumEnums:      2,
+			NumMessages:   19,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_daymark_v1_bookmarks_proto_goTypes,
 		DependencyIndexes: file_daymark_v1_bookmarks_proto_depIdxs,

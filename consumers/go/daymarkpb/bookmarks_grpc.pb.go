@@ -38,7 +38,7 @@ const (
 // is compacted.
 type BookmarksClient interface {
 	// Creates a bookmark at the current revision, or before `start_revision`. If it exists, this returns it, with the
-	// lease and the maximum lag of the request. A lost bookmark is replaced. So a consumer calls this at each start.
+	// lease and the maximum lag of the request. A lost bookmark is replaced, and the response then has `lost_reason`.
 	Create(ctx context.Context, in *CreateRequest, opts ...grpc.CallOption) (*CreateResponse, error)
 	// Acknowledges the events up to a revision.
 	Advance(ctx context.Context, in *AdvanceRequest, opts ...grpc.CallOption) (*AdvanceResponse, error)
@@ -134,7 +134,7 @@ func (c *bookmarksClient) Rewind(ctx context.Context, in *RewindRequest, opts ..
 // is compacted.
 type BookmarksServer interface {
 	// Creates a bookmark at the current revision, or before `start_revision`. If it exists, this returns it, with the
-	// lease and the maximum lag of the request. A lost bookmark is replaced. So a consumer calls this at each start.
+	// lease and the maximum lag of the request. A lost bookmark is replaced, and the response then has `lost_reason`.
 	Create(context.Context, *CreateRequest) (*CreateResponse, error)
 	// Acknowledges the events up to a revision.
 	Advance(context.Context, *AdvanceRequest) (*AdvanceResponse, error)
@@ -331,5 +331,155 @@ var Bookmarks_ServiceDesc = grpc.ServiceDesc{
 			ClientStreams: true,
 		},
 	},
+	Metadata: "daymark/v1/bookmarks.proto",
+}
+
+const (
+	Consumers_Check_FullMethodName = "/daymark.v1.Consumers/Check"
+	Consumers_List_FullMethodName  = "/daymark.v1.Consumers/List"
+)
+
+// ConsumersClient is the client API for Consumers service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+type ConsumersClient interface {
+	// Tells whether a consumer can continue at the position that it has stored. Fails as `Bookmarks.Watch` does if the
+	// bookmark is lost, missing or has another id.
+	Check(ctx context.Context, in *CheckPositionRequest, opts ...grpc.CallOption) (*CheckPositionResponse, error)
+	// Returns who is watching the bookmarks that the caller may use, at any member. Peeks do not count.
+	List(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error)
+}
+
+type consumersClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewConsumersClient(cc grpc.ClientConnInterface) ConsumersClient {
+	return &consumersClient{cc}
+}
+
+func (c *consumersClient) Check(ctx context.Context, in *CheckPositionRequest, opts ...grpc.CallOption) (*CheckPositionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckPositionResponse)
+	err := c.cc.Invoke(ctx, Consumers_Check_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *consumersClient) List(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConsumersResponse)
+	err := c.cc.Invoke(ctx, Consumers_List_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// ConsumersServer is the server API for Consumers service.
+// All implementations must embed UnimplementedConsumersServer
+// for forward compatibility.
+//
+// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+type ConsumersServer interface {
+	// Tells whether a consumer can continue at the position that it has stored. Fails as `Bookmarks.Watch` does if the
+	// bookmark is lost, missing or has another id.
+	Check(context.Context, *CheckPositionRequest) (*CheckPositionResponse, error)
+	// Returns who is watching the bookmarks that the caller may use, at any member. Peeks do not count.
+	List(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error)
+	mustEmbedUnimplementedConsumersServer()
+}
+
+// UnimplementedConsumersServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedConsumersServer struct{}
+
+func (UnimplementedConsumersServer) Check(context.Context, *CheckPositionRequest) (*CheckPositionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Check not implemented")
+}
+func (UnimplementedConsumersServer) List(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method List not implemented")
+}
+func (UnimplementedConsumersServer) mustEmbedUnimplementedConsumersServer() {}
+func (UnimplementedConsumersServer) testEmbeddedByValue()                   {}
+
+// UnsafeConsumersServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to ConsumersServer will
+// result in compilation errors.
+type UnsafeConsumersServer interface {
+	mustEmbedUnimplementedConsumersServer()
+}
+
+func RegisterConsumersServer(s grpc.ServiceRegistrar, srv ConsumersServer) {
+	// If the following call panics, it indicates UnimplementedConsumersServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Consumers_ServiceDesc, srv)
+}
+
+func _Consumers_Check_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckPositionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumersServer).Check(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Consumers_Check_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumersServer).Check(ctx, req.(*CheckPositionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Consumers_List_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConsumersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumersServer).List(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Consumers_List_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumersServer).List(ctx, req.(*ListConsumersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Consumers_ServiceDesc is the grpc.ServiceDesc for Consumers service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Consumers_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "daymark.v1.Consumers",
+	HandlerType: (*ConsumersServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Check",
+			Handler:    _Consumers_Check_Handler,
+		},
+		{
+			MethodName: "List",
+			Handler:    _Consumers_List_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
 	Metadata: "daymark/v1/bookmarks.proto",
 }

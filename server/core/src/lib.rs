@@ -23,6 +23,7 @@ pub mod messages;
 pub mod metrics;
 pub mod object_view;
 pub mod parts;
+pub mod positions;
 pub mod presence;
 #[cfg(feature = "replication")]
 mod replication_errors;

@@ -286,6 +286,8 @@ rpcs! {
         BookmarkList "daymark.v1.Bookmarks" "List" [Store Always Nothing] (v1::ListRequest) -> v1::ListResponse;
         BookmarkDelete "daymark.v1.Bookmarks" "Delete" [Store Never Tables] (v1::DeleteRequest) -> v1::DeleteResponse;
         BookmarkRewind "daymark.v1.Bookmarks" "Rewind" [Store Always Data] (v1::RewindRequest) -> v1::RewindResponse;
+        ConsumerCheck "daymark.v1.Consumers" "Check" [Store Always Nothing] (v1::CheckPositionRequest) -> v1::CheckPositionResponse;
+        ConsumerList "daymark.v1.Consumers" "List" [Store Always Nothing] (v1::ListConsumersRequest) -> v1::ListConsumersResponse;
         TenantCreate "daymark.v1.Tenants" "Create" [Tenants Always Data] (Box<v1::CreateTenantRequest>) -> Box<v1::TenantResponse>;
         TenantUpdate "daymark.v1.Tenants" "Update" [Tenants Always Tables] (Box<v1::UpdateTenantRequest>) -> Box<v1::TenantResponse>;
         TenantDelete "daymark.v1.Tenants" "Delete" [Tenants Always Tables] (Box<v1::DeleteTenantRequest>) -> Box<v1::TenantResponse>;

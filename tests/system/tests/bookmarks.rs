@@ -276,6 +276,11 @@ async fn only_the_owner_and_root_use_a_bookmark() {
         assert!(refused.expect_err("denied").to_string().contains("permission denied"));
     }
     assert!(next(&mut open.bookmarks().watch(&shared)).await.is_err() && open.bookmarks().list().await.is_err());
+    let mut watching = ann.bookmarks().watch(&own);
+    missed(&mut watching).await;
+    for (client, visible) in [(&root, 1), (&bob, 0)] {
+        assert_eq!(client.bookmarks().consumers().await.expect("listed").consumers.len(), visible);
+    }
     for (client, visible) in [(&root, 2), (&ann, 2), (&bob, 1)] {
         assert_eq!(client.bookmarks().list().await.expect("listed").len(), visible);
     }
@@ -342,6 +347,8 @@ async fn every_method_has_a_json_form() {
     post(&server, "watch", r#"{"start": {"name": "two", "peek": true}}"#, r#""value":"Yg==""#);
     post(&server, "create", r#"{"name": "three", "key": "YQ=="}"#, r#""revision":"2""#);
     post(&server, "rewind", r#"{"name": "three", "revision": 1}"#, r#""revisions":"1""#);
+    post(&server, "check", r#"{"name": "one", "revision": 2}"#, r#""verdict":"SKIPPED""#);
+    post(&server, "consumers", "{}", "200 OK");
     post(&server, "list", "{}", r#""name":"one""#);
     post(&server, "delete", r#"{"name": "one"}"#, "200 OK");
     post(&server, "delete", r#"{"name": "one"}"#, "404 Not Found");

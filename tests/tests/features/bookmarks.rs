@@ -107,3 +107,101 @@ async fn a_program_is_signalled_and_keeps_its_whole_input() {
     watch.terminate();
     eventually_async("the program has read all", async || watch.said().contains("1200007")).await;
 }
+
+#[test]
+fn a_replaced_bookmark_is_reported_by_its_exit_code() {
+    let cluster = members(1).start();
+    let create = "bookmark create one a --max-lag-revisions 1";
+    for line in [create, "put a 1", "put a 2"] {
+        ok(&cluster, line);
+    }
+    cluster
+        .ask(0, "bookmark watch one")
+        .expect(3, &["events are lost", "more than 1 revisions", "bookmark recover one"]);
+    cluster.ask(0, create).expect(3, &["events are lost", "more than 1 revisions"]);
+    ok(&cluster, create);
+    assert_eq!(ok(&cluster, "bookmark watch one --existing --until-caught-up"), "PUT\na\n2\n");
+    assert_eq!(ok(&cluster, "bookmark watch one --existing --until-caught-up"), "");
+}
+
+#[tokio::test]
+async fn create_says_that_it_has_replaced_a_lost_bookmark() {
+    let cluster = members(1).start();
+    for line in ["bookmark create one a --max-lag-bytes 1", "put a 1"] {
+        ok(&cluster, line);
+    }
+    let bookmarks = cluster.client().bookmarks();
+    for reason in ["it lagged by more than 1 bytes", ""] {
+        assert_eq!(bookmarks.create("one", "a", Default::default()).await.expect("created").lost_reason, reason);
+    }
+}
+
+#[test]
+fn a_script_with_a_position_notices_each_loss() {
+    let cluster = members(1).start();
+    let watch = || cluster.ask(0, "bookmark watch one --store-position --existing --until-caught-up -- cat");
+    let revision = || cluster.ask(0, "get a -w json").json()["header"]["revision"].clone();
+    let create = "bookmark create one --from-key .";
+    ok(&cluster, "put a 0");
+    ok(&cluster, create);
+    assert_eq!(watch().expect(0, &[]).stdout, "PUT\na\n0\n");
+    for (value, reason) in [(1, "acknowledged unhandled events"), (2, "replaced by another one")] {
+        // The position is in the range. Acknowledging its change is no loss, and looking acknowledges nothing.
+        ok(&cluster, &format!("bookmark advance one {}", revision()));
+        ok(&cluster, "put a seen");
+        cluster.ask(0, "bookmark watch one --until-caught-up").expect(0, &["seen", "Not acknowledging"]);
+        cluster.ask(0, "bookmark watch one -- true").expect(1, &["--store-position"]);
+        cluster.ask(0, "bookmark recover one").expect(0, &["nothing to recover"]);
+        ok(&cluster, "compact --yes");
+        assert_eq!(watch().expect(0, &[]).stdout, "PUT\na\nseen\n");
+
+        ok(&cluster, &format!("put a {value}"));
+        let touch =
+            if value == 1 { format!("bookmark advance one {}", revision()) } else { "bookmark delete one".into() };
+        for line in [&touch, create, "compact --yes"] {
+            ok(&cluster, line);
+        }
+        for _ in 0..2 {
+            watch().expect(3, &[reason]);
+        }
+        cluster.ask(0, "bookmark recover one").expect(0, &["can begin again"]);
+        assert_eq!(watch().expect(0, &[]).stdout, format!("PUT\na\n{value}\n"));
+    }
+}
+
+#[test]
+fn a_program_sees_each_event_in_variables_or_its_input() {
+    let cluster = members(1).start();
+    let variables = r#"echo "$ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY""#;
+    let each = "4 \"DELETE\" \"a1\"\n4 \"DELETE\" \"a2\"\n";
+    let runs = [
+        ("", variables.to_owned(), each),
+        (" --per-event", format!("cat >/dev/null; {variables}"), each),
+        ("", "grep -c DELETE".to_owned(), "2\n"),
+        ("", "grep -c DELETE /dev/stdin".to_owned(), "2\n"),
+    ];
+    ok(&cluster, "put a1 v");
+    ok(&cluster, "put a2 v");
+    for number in 0..runs.len() {
+        ok(&cluster, &format!("bookmark create {number} a --prefix"));
+    }
+    ok(&cluster, "del a --prefix");
+    for (number, (flags, script, expected)) in runs.iter().enumerate() {
+        let mut watch = cluster.command(0, &format!("bookmark watch {number} --until-caught-up{flags} -- sh -c"));
+        assert_eq!(watch.arg(script).run().expect(0, &[]).stdout, *expected, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn the_list_names_the_consumers_at_all_members() {
+    let mut cluster = members(3).start();
+    ok(&cluster, "bookmark create one a");
+    cluster.ask(0, "bookmark list").expect(0, &["CONSUMERS", "none"]);
+    let mut watch = Running::start(&mut cluster.command(1, "bookmark watch one"));
+    let count = || cluster.ask(0, "bookmark list -w json").json()["bookmarks"][0]["consumers"].as_array().map(Vec::len);
+    eventually_async("it is attached", async || count() == Some(1)).await;
+    cluster.ask(2, "bookmark list").expect(0, &["127.0.0.1:"]);
+    cluster.kill(1);
+    watch.says("trying again", 1).await;
+    cluster.ask(0, "bookmark list").expect(0, &["unknown", "have not named their consumers"]);
+}

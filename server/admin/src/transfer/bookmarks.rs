@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 
 use daymark_api::mvccpb::Event;
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State, must_list_again};
+use daymark_client::position::range_of;
 use daymark_client::watch::Update;
-use daymark_client::{Client, ClientError, KeyRange, Refusal};
+use daymark_client::{Client, ClientError, Refusal};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::Mutex;
@@ -146,14 +147,9 @@ impl Copier {
     }
 
     async fn create(&self, original: &Bookmark, lease: i64, max_lag: Lag) -> Result<Bookmark, ClientError> {
-        let range = match &original.range_end[..] {
-            [] => KeyRange::Key(original.key.clone()),
-            [0] => KeyRange::From(original.key.clone()),
-            _ => KeyRange::Between(original.key.clone(), original.range_end.clone()),
-        };
         let (options, mut origin) = (BookmarkOptions { prev_kv: original.prev_kv, lease, max_lag }, Origin::default());
         (origin.id, origin.owner) = (original.id, original.owner.clone());
-        self.new.create_with(&original.name, range, options, origin).await
+        self.new.create_with(&original.name, range_of(original), options, origin).await
     }
 
     /// The lowest revision after which `original` holds all events. Only the refusal of a watch reveals it.

@@ -112,7 +112,11 @@ pub fn consumer_lags(argument: &str) -> String {
 
 /// `argument` is as for [`consumer_lags`].
 pub fn bookmark_lost(argument: &str) -> String {
-    format!("Start the consumer. It has to create the bookmark again and list its keys. {}", give_up(argument))
+    format!(
+        "The consumer has to begin again with the existing keys. If it does not do that by itself, run `daymark \
+         bookmark recover {argument}` and start it. {}",
+        give_up(argument)
+    )
 }
 
 fn give_up(argument: &str) -> String {

@@ -487,6 +487,12 @@ impl Frontend {
             Request::BookmarkDelete(request) => self.bookmarks.delete(identity, &request).await,
             Request::BookmarkRewind(request) => self.bookmarks.rewind(request).await.map(Reply::BookmarkRewind),
             Request::BookmarkList(request) => self.bookmarks.list(caller, &request).await.map(Reply::BookmarkList),
+            Request::ConsumerCheck(request) => {
+                self.bookmarks.check_position(caller, &request).await.map(Reply::ConsumerCheck)
+            }
+            Request::ConsumerList(request) => {
+                self.bookmarks.list_consumers(caller, request).await.map(Reply::ConsumerList)
+            }
             Request::Top(request) => self.top.answer(identity, *request).await.map(|top| Reply::Top(Box::new(top))),
             // As in etcd, these services are clients of the others, and hide the codes of their errors.
             Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),

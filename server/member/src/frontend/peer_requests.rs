@@ -47,6 +47,7 @@ impl Frontend {
                 self.reader.read_barrier().await?;
                 self.deletes.reserve_for(deleted).await.map(|_| PeerReply::DeleteFits)
             }
+            PeerRequest::Consumers => Ok(PeerReply::Consumers(self.shared.published.consumers.list())),
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),
             PeerRequest::Report => Ok(PeerReply::Report(report())),

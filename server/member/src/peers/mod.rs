@@ -21,8 +21,8 @@ pub mod wire;
 use std::time::Duration;
 
 use bytes::Bytes;
-use daymark_api::daymark::v1::TopRequest;
 use daymark_api::daymark::v1::top_member::State;
+use daymark_api::daymark::v1::{Consumer, TopRequest};
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -72,7 +72,9 @@ pub enum PeerRequest {
     /// Asks whether the member has the memory and the disk space to delete these keys. Only members of Daymark 0.5.0
     /// ask this.
     CheckDelete(Deleted),
-    /// A question about the leases, the hash or a delete of the tenant with this id.
+    /// Asks who watches bookmarks at that member. Members older than Daymark 0.7.0 do not answer.
+    Consumers,
+    /// A question about the leases, the hash, the consumers or a delete of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),
 }
 
@@ -152,6 +154,8 @@ pub enum PeerReply {
     HasMember(bool),
     /// Answers [`PeerRequest::CheckDelete`].
     DeleteFits,
+    /// Answers [`PeerRequest::Consumers`].
+    Consumers(Vec<Consumer>),
 }
 
 /// The result of a [`Change`].

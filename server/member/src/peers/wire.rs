@@ -12,6 +12,7 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use daymark_api::daymark::v1::Consumer;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
@@ -50,6 +51,7 @@ const TENANT_LOAD: u8 = 18;
 const LAST_HOUR: u8 = 19;
 const CHECK_DELETE: u8 = 20;
 const CHECK_REVOKE: u8 = 21;
+const CONSUMERS: u8 = 22;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -64,6 +66,7 @@ const LOAD_REPLY: u8 = 9;
 const APPLIED_REPLY: u8 = 10;
 const HAS_MEMBER_REPLY: u8 = 11;
 const DELETE_FITS: u8 = 12;
+const CONSUMERS_REPLY: u8 = 13;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -120,6 +123,7 @@ pub fn encode_request(request: &PeerRequest) -> Bytes {
         PeerRequest::Report => out.put_u8(REPORT),
         PeerRequest::TenantLoad => out.put_u8(TENANT_LOAD),
         PeerRequest::LastHour => out.put_u8(LAST_HOUR),
+        PeerRequest::Consumers => out.put_u8(CONSUMERS),
         PeerRequest::Load(request) => {
             out.put_u8(LOAD);
             put_bytes(&mut out, &request.encode_to_vec());
@@ -161,7 +165,10 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
         }
         IN_TENANT => {
             let (id, inner) = (take(from)?, take_bytes(from)?);
-            if !matches!(inner.get(1), Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH | CHECK_DELETE | CHECK_REVOKE))) {
+            if !matches!(
+                inner.get(1),
+                Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH | CHECK_DELETE | CHECK_REVOKE | CONSUMERS))
+            ) {
                 return Err("an unknown question about a tenant: a newer version asks");
             }
             PeerRequest::InTenant(id, Box::new(decode_request(inner)?))
@@ -170,6 +177,7 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
         REPORT => PeerRequest::Report,
         TENANT_LOAD => PeerRequest::TenantLoad,
         LAST_HOUR => PeerRequest::LastHour,
+        CONSUMERS => PeerRequest::Consumers,
         LOAD => PeerRequest::Load(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
         _ => return Err("an unknown question: a newer version asks"),
     };
@@ -227,6 +235,13 @@ pub fn encode_reply(reply: &PeerReply) -> Bytes {
         PeerReply::HasMember(has) => put_numbers(&mut out, HAS_MEMBER_REPLY, &[u64::from(*has)]),
         PeerReply::DeleteFits => out.put_u8(DELETE_FITS),
         PeerReply::Applied => out.put_u8(APPLIED_REPLY),
+        PeerReply::Consumers(consumers) => {
+            put_numbers(&mut out, CONSUMERS_REPLY, &[consumers.len() as u64]);
+            for consumer in consumers {
+                encode_varint(consumer.bookmark_id as u64, &mut out);
+                put_bytes(&mut out, consumer.address.as_bytes());
+            }
+        }
         PeerReply::Report(text) => {
             out.put_u8(REPORT_REPLY);
             put_bytes(&mut out, text.as_bytes());
@@ -266,6 +281,12 @@ pub fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         HAS_MEMBER_REPLY => PeerReply::HasMember(take(from)? != 0),
         DELETE_FITS => PeerReply::DeleteFits,
         APPLIED_REPLY => PeerReply::Applied,
+        CONSUMERS_REPLY => {
+            let consumers = (0..take(from)?).map(|_| {
+                Ok(Consumer { bookmark_id: take(from)? as i64, address: take_text(from)?, ..Default::default() })
+            });
+            PeerReply::Consumers(consumers.collect::<Result<_, Unreadable>>()?)
+        }
         REPORT_REPLY => PeerReply::Report(take_text(from)?),
         LOAD_REPLY => PeerReply::Load(take_bytes(from)?),
         _ => return Err("an unknown answer: a newer version answers"),
@@ -441,6 +462,7 @@ mod tests {
             PeerReply::Report("{}".into()),
             PeerReply::Load("any".into()),
             PeerReply::DeleteFits,
+            PeerReply::Consumers(vec![Consumer { bookmark_id: 7, address: "local".into(), ..Default::default() }]),
         ] {
             assert_eq!(decode_reply(encode_reply(&reply)), Ok(reply));
         }

@@ -110,9 +110,9 @@ impl Bookmarks {
         start_revision: i64,
         is_created: bool,
     ) -> Result<pb::CreateResponse, Error> {
+        let pb::Bookmark { name, id, lost_reason, .. } = bookmark;
         // Revision 1 is the empty store.
-        let advance =
-            pb::AdvanceRequest { name: bookmark.name, id: bookmark.id, revision: (start_revision - 1).max(1) };
+        let advance = pb::AdvanceRequest { name, id, revision: (start_revision - 1).max(1) };
         match self.advance(identity.clone(), &advance).await {
             Ok(Reply::BookmarkAdvance(pb::AdvanceResponse { header, bookmark: Some(bookmark) })) => {
                 let is_ahead = bookmark.revision > advance.revision
@@ -121,7 +121,7 @@ impl Bookmarks {
                 if is_ahead {
                     Err(Error::BookmarkAhead)
                 } else {
-                    Ok(pb::CreateResponse { header, bookmark: Some(bookmark) })
+                    Ok(pb::CreateResponse { header, bookmark: Some(pb::Bookmark { lost_reason, ..bookmark }) })
                 }
             }
             Ok(_) => unreachable!("its reply"),
@@ -199,7 +199,7 @@ impl Bookmarks {
         Ok(live(self.record(name).await?.as_ref(), 0).is_ok())
     }
 
-    async fn record(&self, name: &str) -> Result<Option<rows::Record>, Error> {
+    pub(super) async fn record(&self, name: &str) -> Result<Option<rows::Record>, Error> {
         let name = name.to_owned();
         self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await
     }

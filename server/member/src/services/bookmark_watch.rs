@@ -109,6 +109,7 @@ impl BookmarkWatches {
             revision => revision.max(1),
         };
         let is_peek = start.peek;
+        let _attached = (!is_peek).then(|| self.published.consumers.attach(bookmark.id, context.peer));
         let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
         let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, range, next_revision };
         let (acknowledge, acknowledged) = watch::channel(0);

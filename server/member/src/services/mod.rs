@@ -12,6 +12,7 @@ pub mod bookmark;
 mod bookmark_rewind;
 pub mod bookmark_watch;
 pub mod cluster;
+mod consumers;
 pub mod corruption;
 mod election;
 mod history;

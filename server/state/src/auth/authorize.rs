@@ -64,6 +64,7 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         // Apply or the service checks the existing bookmark.
         Request::BookmarkCreate(create) => rules.read(&create.key, &create.range_end),
         Request::BookmarkAdvance(_) | Request::BookmarkDelete(_) | Request::BookmarkList(_) => rules.any_user(),
+        Request::ConsumerCheck(_) | Request::ConsumerList(_) => rules.any_user(),
         Request::MemberList(_) | Request::Status(_) | Request::Times(_) => rules.any_user(),
         Request::Top(top) if !top.tenant.is_empty() => rules.root(),
         // The service leaves out what the caller may not read.

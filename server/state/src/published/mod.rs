@@ -10,6 +10,7 @@
 
 #[allow(clippy::disallowed_methods, reason = "it times the pauses of periodic work")]
 pub mod activity;
+pub mod consumers;
 pub mod data_size;
 pub mod diagnosis;
 pub mod durability_lag;
@@ -42,6 +43,7 @@ use daymark_api::etcdserverpb as pb;
 use crate::auth::table::AuthTable;
 use crate::auth::token::{TokenSpec, Tokens};
 use activity::Activity;
+use consumers::Consumers;
 use data_size::DataSize;
 use diagnosis::Diagnosis;
 use fence::PublishedFence;
@@ -96,6 +98,8 @@ pub struct Published {
     /// when it is deleted or lags too far. After a notification, each stream that reads from a bookmark checks whether
     /// its bookmark has ended.
     pub bookmark_ended: watch::Sender<()>,
+    /// Who watches bookmarks at this member.
+    pub consumers: Consumers,
     /// The key ranges that have a journal. A journal is a stored copy of the events of a range, kept for bookmarks.
     pub journals: ArcSwap<JournalRanges>,
     /// Active alarms, ordered by member and type.
@@ -241,6 +245,7 @@ impl Published {
             size: DataSize::default(),
             leases: LeaseFeed::new(leases::CHANGES_MAX),
             bookmark_ended: watch::Sender::new(()),
+            consumers: Consumers::default(),
             journals: ArcSwap::default(),
             alarms: ArcSwap::default(),
             auth: ArcSwap::default(),

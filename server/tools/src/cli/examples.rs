@@ -61,7 +61,8 @@ check --service --for-restart
 restart --command 'ssh {host} systemctl restart daymark'
 bookmark create scheduler jobs/ --prefix
 bookmark watch scheduler
-bookmark watch scheduler -w json -- ./handle-events
+bookmark watch scheduler --store-position --existing -w json -- ./handle-events
+bookmark recover scheduler
 bookmark list
 bookmark advance scheduler 48211
 bookmark delete scheduler

@@ -51,7 +51,8 @@ use crate::migrate;
 /// The commands that run for hours or without end. They ignore `ETCDCTL_COMMAND_TIMEOUT`, which operators export for
 /// single requests of etcdctl: that timeout would stop a continuous backup, or interrupt a migration during the switch
 /// to the new cluster.
-const LONG_RUNNING: [&[&str]; 11] = [
+const LONG_RUNNING: [&[&str]; 12] = [
+    &["bookmark", "watch"],
     &["proxy"],
     &["fleet", "move"],
     &["fleet", "split"],
@@ -139,7 +140,7 @@ impl Command {
             Self::Defrag(arguments) => arguments.run(),
             Self::Check(arguments) => arguments.run(),
             Self::Restart(arguments) => arguments.run(),
-            Self::Bookmark(arguments) => arguments.run().map(done),
+            Self::Bookmark(arguments) => arguments.run(),
             Self::Tenant(arguments) => arguments.run().map(done),
             Self::Fleet(arguments) => arguments.run(),
             Self::Proxy(arguments) => arguments.run().map(done),
@@ -272,8 +273,11 @@ fn with_environment(
     for depth in 0..arguments.len() {
         let Some(inner) = command.find_subcommand(&arguments[depth]) else { break };
         if connects(inner) {
+            // Flags may stand between the names.
+            let innermost = arguments[depth + 1..].iter().find(|word| inner.find_subcommand(word).is_some());
+            let path: Vec<_> = arguments[..=depth].iter().chain(innermost).cloned().collect();
             let is_long_running =
-                LONG_RUNNING.iter().any(|names| arguments.get(..names.len()).is_some_and(|it| it == *names));
+                LONG_RUNNING.iter().any(|names| path.get(..names.len()).is_some_and(|it| it == *names));
             let variables =
                 variables.into_iter().filter(|(variable, _)| match client_flags::flag_of(variable).as_deref() {
                     Some("command-timeout") => !is_long_running,
@@ -433,6 +437,7 @@ mod tests {
             assert_eq!(with_flag, words(&format!("{name} --user=a --command-timeout=1h")));
         }
         assert_eq!(completed("tenant move"), words("tenant --user=a move"));
+        assert_eq!(completed("bookmark -w json watch a"), words("bookmark --user=a -w json watch a"));
         for name in ["status", "bookmark"] {
             assert_eq!(completed(name), words(&format!("{name} --command-timeout=5s --user=a")));
         }

@@ -214,7 +214,7 @@ async fn a_program_acknowledges_only_its_own_history() {
         roll_back(&mut cluster).await;
         set(&cluster.client(), "jobs/b", "new").await;
         fs::remove_file(hold).unwrap();
-        assert_eq!(watch.end().await.code(), Some(1));
+        assert_eq!(watch.end().await.code(), Some(3));
         cluster.ask(0, "bookmark watch copy --peek").expect(0, &["jobs/b"]);
     })
     .await;

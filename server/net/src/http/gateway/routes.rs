@@ -81,6 +81,8 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("bookmark/delete", Rpc::BookmarkDelete),
     ("bookmark/rewind", Rpc::BookmarkRewind),
     ("bookmark/watch", Rpc::BookmarkWatch),
+    ("bookmark/check", Rpc::ConsumerCheck),
+    ("bookmark/consumers", Rpc::ConsumerList),
     ("tenant/create", Rpc::TenantCreate),
     ("tenant/update", Rpc::TenantUpdate),
     ("tenant/delete", Rpc::TenantDelete),

@@ -9,12 +9,14 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use daymark_api::etcdserverpb::WatchResponse;
+use daymark_core::positions;
 use daymark_storage::Result;
 use daymark_storage::backend::Family;
 use daymark_storage::mvcc::{Event, KeyRange, Writer};
 use prost::Message;
 
-use super::rows::{self, EventRow, JournalRecord, Totals};
+use super::rows::{self, EventId, EventRow, JournalRecord, Record, Totals};
 use crate::query;
 
 /// One command deletes at most about this many bytes of events, because all other writes wait for that command. The
@@ -22,6 +24,9 @@ use crate::query;
 pub(super) const TRIM_BYTES_MAX: usize = 4 << 20;
 /// The fixed cost of deleting one row, in bytes. It counts toward `TRIM_BYTES_MAX` in addition to the row's event.
 const ROW_BYTES: usize = 1 << 10;
+/// The search for the last acknowledged event passes at most this many revisions that only change positions. Each
+/// consumer in the range adds one or two after an event.
+const POSITION_REVISIONS_MAX: usize = 4096;
 
 /// A journal in memory: its stored record, and what is derived from its bookmarks.
 pub(super) struct Journal {
@@ -40,6 +45,8 @@ pub(super) struct Journal {
     pub revision_bytes: i64,
     /// The bytes of the events that the slowest bookmark has not acknowledged, when the journal was last stored.
     pub held_bytes: i64,
+    /// The last event of the revision whose rows were last counted. Many bookmarks may acknowledge one large revision.
+    counted: EventId,
 }
 
 /// An event that a journal lacks, because it is older than the journal's bookmarks.
@@ -69,6 +76,7 @@ impl Journal {
             totals_max: Totals::default(),
             revision_bytes: 0,
             held_bytes: 0,
+            counted: EventId::default(),
         }
     }
 
@@ -149,6 +157,47 @@ impl Journal {
             guess = after.midpoint(last);
         }
         Ok(last)
+    }
+
+    /// Returns [`Record::last_acknowledged`] for the time after `reader` has acknowledged the revision `last`, which
+    /// must have an event.
+    pub fn last_acknowledged(&mut self, writer: &Writer, reader: &Record, mut last: i64) -> Result<Option<EventId>> {
+        let namespaces = positions::namespaces(&reader.bookmark);
+        let mut ignored: Vec<_> =
+            namespaces.map(|(namespace, _)| [namespace, positions::PREFIX.as_bytes()].concat()).collect();
+        ignored.retain(|prefix| self.range.contains(prefix) || self.range.start.starts_with(prefix));
+        if ignored.is_empty() {
+            if self.counted.revision != last {
+                self.counted = self.last_of_revision(writer, last, &[])?;
+            }
+            return Ok(Some(self.counted));
+        }
+        for _ in 0..POSITION_REVISIONS_MAX {
+            let event = self.last_of_revision(writer, last, &ignored)?;
+            if event.number > 0 {
+                return Ok(Some(event));
+            }
+            let before = self.totals_at(writer, last - 1)?;
+            if before == reader.acknowledged {
+                return Ok(reader.last_acknowledged);
+            }
+            last = self.last_event(writer, reader.bookmark.revision, last - 1, before)?;
+        }
+        Ok(None)
+    }
+
+    /// Counts the events of `revision` whose keys have none of the `ignored` prefixes.
+    fn last_of_revision(&self, writer: &Writer, revision: i64, ignored: &[Vec<u8>]) -> Result<EventId> {
+        let has_prefix = |event: &[u8], prefix: &[u8]| {
+            let pair = WatchResponse::decode(event).ok().and_then(|mut response| response.events.pop()?.kv);
+            pair.is_some_and(|pair| pair.key.starts_with(prefix))
+        };
+        let mut number = 0;
+        self.visit(writer, (revision, 0), revision, &mut |row| {
+            number += u64::from(!ignored.iter().any(|prefix| has_prefix(row.event, prefix)));
+            ControlFlow::Continue(())
+        })?;
+        Ok(EventId { revision, number })
     }
 
     /// Deletes the events that all bookmarks have acknowledged, the oldest first. Each event costs its size plus

@@ -236,16 +236,17 @@ impl Bookmarks {
         self.held_bytes += held_bytes - mem::replace(&mut journal.held_bytes, held_bytes);
     }
 
-    /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced. A live
-    /// bookmark with that name keeps its position, and takes its lease and maximum lag from the request. The call fails
-    /// if that bookmark has another range or `prev_kv` than the request. `user` is the name of the authenticated user,
-    /// or empty. This user becomes the owner of the bookmark, unless it already has an owner.
+    /// Creates a bookmark at the current revision and returns it. A lost bookmark with that name is replaced, and the
+    /// result has its `lost_reason`. A live bookmark with that name keeps its position, and takes its lease and maximum
+    /// lag from the request. The call fails if that bookmark has another range or `prev_kv` than the request. `user` is
+    /// the name of the authenticated user, or empty. This user becomes the owner of the bookmark, unless it has one.
     ///
     /// From format 3 on, the proposer has put an id into the request, and the owner that takes the place of `user`.
     ///
     /// The request was validated, and its defaults were filled in, before it was proposed.
     pub(super) fn create(&mut self, writer: &mut Writer, request: pb::CreateRequest, user: &[u8]) -> Outcome<Bookmark> {
         let existing = self.records.get(&request.name);
+        let lost_reason = existing.map(|record| record.bookmark.lost_reason.clone()).unwrap_or_default();
         let mut record = match existing.filter(|record| !record.is_lost()) {
             Some(record) => {
                 let Bookmark { key, range_end, prev_kv, .. } = &record.bookmark;
@@ -266,7 +267,7 @@ impl Bookmarks {
         let journal = record.journal;
         self.put(writer, record);
         self.store_journal(writer, journal);
-        Ok(self.shown(&request.name))
+        Ok(Bookmark { lost_reason, ..self.shown(&request.name) })
     }
 
     /// Makes the record of a new bookmark at the current revision. Creates its journal if necessary, but does not add
@@ -331,7 +332,10 @@ impl Bookmarks {
             let empty_after = if totals == record.acknowledged {
                 record.bookmark.revision - record.empty_revisions
             } else {
-                self.journals[&journal].last_event(writer, record.bookmark.revision, *revision, totals)?
+                let journal = self.journals.get_mut(&journal).expect("a live bookmark has one");
+                let last = journal.last_event(writer, record.bookmark.revision, *revision, totals)?;
+                record.last_acknowledged = journal.last_acknowledged(writer, &record, last)?;
+                last
             };
             record.empty_revisions = *revision - empty_after;
             record.acknowledged = totals;

@@ -19,7 +19,7 @@
 use std::ops::{ControlFlow, RangeInclusive};
 
 use bytes::Bytes;
-use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
+use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State, check_position_response::Verdict};
 use daymark_storage::Result;
 use daymark_storage::backend::Family;
 use prost::Message;
@@ -46,6 +46,16 @@ pub struct Totals {
     pub bytes: i64,
 }
 
+/// Identifies an event as the position of a consumer does. Changes of positions are not counted.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+pub struct EventId {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// Among the events of the range in that revision, counted from 1. In a position, `u64::MAX` means the last one.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+}
+
 /// A stored bookmark.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Record {
@@ -69,12 +79,17 @@ pub struct Record {
     /// 0.5.0 resets it to 0, so members may differ in it, and no outcome of a command may depend on it.
     #[prost(int64, tag = "6")]
     pub empty_revisions: i64,
+    /// The last event that was acknowledged, if that is known. A member that runs 0.6.0 drops this field, so the same
+    /// holds as for `empty_revisions`.
+    #[prost(message, optional, tag = "7")]
+    pub last_acknowledged: Option<EventId>,
 }
 
-/// How much of a row of `meta` all members share. That leaves out [`Record::empty_revisions`], which is the last field.
+/// How much of a row of `meta` all members share. That leaves out the last two fields of a [`Record`].
 pub fn replicated_len(key: &[u8], row: &[u8]) -> usize {
     let record = key.starts_with(NAMES[0]).then(|| Record::decode(row).ok()).flatten();
-    record.map_or(row.len(), |record| Record { empty_revisions: 0, ..record }.encoded_len().min(row.len()))
+    let shared = record.map(|record| Record { empty_revisions: 0, last_acknowledged: None, ..record });
+    shared.map_or(row.len(), |shared| shared.encoded_len().min(row.len()))
 }
 
 /// The stored description of a journal. The events themselves are separate rows, see [`EventRow`].
@@ -120,6 +135,18 @@ impl Record {
     /// Whether the bookmark holds all events of its range from `revision` on.
     pub fn holds_events_from(&self, revision: i64) -> bool {
         revision > self.bookmark.revision - self.empty_revisions
+    }
+
+    /// Decides whether events after `handled`, the position of a consumer, have been acknowledged.
+    pub fn verdict(&self, handled: EventId) -> Verdict {
+        if self.holds_events_from(handled.revision.saturating_add(i64::from(handled.number == u64::MAX))) {
+            return Verdict::Complete;
+        }
+        match self.last_acknowledged {
+            Some(last) if last > handled => Verdict::Skipped,
+            Some(_) => Verdict::Complete,
+            None => Verdict::Unknown,
+        }
     }
 
     /// Whether the bookmark is lost.
@@ -325,7 +352,8 @@ mod tests {
     #[test]
     fn a_bookmark_hashes_as_on_a_member_of_0_5_0() {
         let record = Record { journal: 7, behind_unix_secs: 9, ..Record::default() };
-        let row = Record { empty_revisions: 300, ..record.clone() }.encode_to_vec();
+        let last_acknowledged = Some(EventId { revision: 5, number: 1 });
+        let row = Record { empty_revisions: 300, last_acknowledged, ..record.clone() }.encode_to_vec();
         assert_eq!(row[..replicated_len(b"bookmark/name/a", &row)], record.encode_to_vec());
         assert_eq!(replicated_len(b"auth/user/a", &row), row.len());
     }

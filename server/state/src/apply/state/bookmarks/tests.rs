@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use daymark_api::daymark::v1::check_position_response::Verdict;
 use daymark_api::etcdserverpb as etcd;
 use daymark_core::command::{BookmarkCommand, BookmarkTick, Command, FormatStep};
 use daymark_core::request::Reply;
@@ -14,7 +15,7 @@ use daymark_test_support::seeds;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::rows::Page;
+use super::rows::{EventId, Page};
 use super::*;
 use crate::apply::state::ReplicatedState;
 use crate::published::mailbox::CommandResult;
@@ -203,7 +204,13 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
                     let of_range = history.iter().filter(|event| range.contains(&event.kv.key));
                     let acknowledged =
                         of_range.map(|event| event.kv.mod_revision).filter(|at| *at <= bookmark.revision);
-                    let gone = acknowledged.fold(origins[&bookmark.id], i64::max);
+                    let gone = acknowledged.clone().fold(origins[&bookmark.id], i64::max);
+                    if gone > origins[&bookmark.id] {
+                        let number = acknowledged.filter(|at| *at == gone).count() as u64;
+                        let verdicts =
+                            [number - 1, number].map(|number| record.verdict(EventId { revision: gone, number }));
+                        assert_eq!(verdicts, [Verdict::Skipped, Verdict::Complete], "seed {seed}");
+                    }
                     assert!(!record.holds_events_from(gone) && record.holds_events_from(gone + 1), "seed {seed}");
                     checked += lag.revisions;
                     let moved_back = |old: &Bookmark| old.id == bookmark.id && old.revision > bookmark.revision;
