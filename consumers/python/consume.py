@@ -248,12 +248,15 @@ class Consumer:
         if not (event := self.last_event):
             return False
 
-        def read(revision: int) -> list[Any]:
-            return list(api.call("etcdserverpb.KV/Range", key=event.kv.key, revision=revision).kvs)
+        # Messages of different connections have different classes, and are never equal.
+        def read(revision: int) -> list[bytes]:
+            return [pair.SerializeToString() for pair in api.call("etcdserverpb.KV/Range", key=event.kv.key, revision=revision).kvs]
 
         try:
             found = read(event.kv.mod_revision)
-            return found != [event.kv] if event.type == event.PUT else bool(found) or not read(event.kv.mod_revision - 1)
+            if event.type == event.PUT:
+                return found != [event.kv.SerializeToString()]
+            return bool(found) or not read(event.kv.mod_revision - 1)
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.OUT_OF_RANGE:
                 raise

@@ -59,7 +59,7 @@ class ConsumeTest(unittest.TestCase):
         event = next(event for response in self.api.stream("daymark.v1.Bookmarks/Watch", start={"name": "d"}) for event in response.events)
         consumer = consume.Consumer("d", b"d")
         consumer.last_event = event
-        self.assertFalse(consumer.is_replaced(self.api))
+        self.assertFalse(consumer.is_replaced(consume.Api(self.client)))
         event.kv.value = b"another"
         self.assertTrue(consumer.is_replaced(self.api))
 
