@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"sort"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -90,9 +91,8 @@ type consumer struct {
 	// What positionKey held when it was last read or written. Its bookmark ID and its create revision are 0 before
 	// the first read, and never change afterwards.
 	position storedPosition
-	// The last event that was committed since the stream was opened, and the position after it.
-	lastEvent    *clientv3.Event
-	lastPosition storedPosition
+	// The last batch that was committed since the stream was opened.
+	last *commit
 	// The most events in a batch. It is halved when a handler's request is too large.
 	eventsMax int
 	// How long a watch may be silent. It doubles with each timeout, because a fragment is slow on a narrow link.
@@ -256,6 +256,16 @@ func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Ev
 	var events []*clientv3.Event
 	keys := map[string]bool{}
 	end := position{bookmarkID: c.position.bookmarkID}
+	deliver := func() error {
+		revision := end.handled.revision
+		isSplit := c.position.handled.revision == revision || end.handled != endOf(revision)
+		if err := c.deliver(ctx, events, end); err != nil {
+			return err
+		}
+		next := sort.Search(len(received), func(i int) bool { return received[i].Kv.ModRevision > revision })
+		c.last = &commit{event: received[next-1], isSplit: isSplit, position: c.position}
+		return nil
+	}
 	for _, event := range received {
 		if isPosition(event.Kv.Key) {
 			continue
@@ -264,7 +274,7 @@ func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Ev
 			if event.Kv.ModRevision > end.handled.revision {
 				end.handled = endOf(end.handled.revision)
 			}
-			if err := c.deliver(ctx, events, end); err != nil {
+			if err := deliver(); err != nil {
 				return err
 			}
 			events = nil
@@ -280,7 +290,7 @@ func (c *consumer) deliverRevisions(ctx context.Context, received []*clientv3.Ev
 		return nil
 	}
 	end.handled = endOf(end.handled.revision)
-	return c.deliver(ctx, events, end)
+	return deliver()
 }
 
 // fits reports whether a batch with these events has room for the next one.
@@ -322,10 +332,6 @@ func (c *consumer) deliver(ctx context.Context, events []*clientv3.Event, end po
 	}
 	if c.position.encode() != end.encode() {
 		return ErrConflict
-	}
-	if len(events) > 0 {
-		c.lastEvent = events[len(events)-1]
-		c.lastPosition = c.position
 	}
 	return nil
 }

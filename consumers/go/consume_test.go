@@ -220,6 +220,15 @@ func TestForeignAcknowledgementOfDeletes(t *testing.T) {
 	f.expectError(ErrLost)
 }
 
+func TestForeignAcknowledgementAfterFailedList(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expectError(errStop)
+	f.acknowledge(must(f.client.Delete(t.Context(), t.Name()+"/a")).Header.Revision)
+	f.put("b", "0")
+	f.expectError(ErrLost)
+}
+
 func TestHarmlessAcknowledgementDuringList(t *testing.T) {
 	f := setUp(t)
 	f.putMany(40, "")

@@ -69,8 +69,7 @@ func (c *consumer) hasSkipped(ctx context.Context, bookmark *daymarkpb.Bookmark,
 	if stored.isListing() {
 		handled = endOf(cmp.Or(stored.listRevision, stored.createRevision))
 	}
-	// A list that has not begun will be newer than the bookmark.
-	if stored.isListing() && stored.nextKey == nil || !endOf(bookmark.Revision).isAfter(handled) {
+	if !stored.exists() || !endOf(bookmark.Revision).isAfter(handled) {
 		return false, nil
 	}
 	request := &daymarkpb.CheckPositionRequest{Name: c.name, Id: bookmark.Id, Revision: handled.revision, Number: handled.number}
@@ -109,7 +108,7 @@ func (c *consumer) hasSkippedInHistory(ctx context.Context, bookmark *daymarkpb.
 		case response, isOpen := <-history:
 			switch {
 			case response.CompactRevision != 0 && hasPositions(bookmark):
-				c.client.GetLogger().Sugar().Warnw("an older version has not recorded which events were acknowledged", "consumer", c.name)
+				c.client.GetLogger().Sugar().Warnw("the member has no record of the last acknowledged event", "consumer", c.name)
 				return false, nil
 			case response.CompactRevision != 0:
 				// A Rust feed of 0.6.0 does not mark a whole revision, so only later ones prove a loss.
@@ -145,22 +144,32 @@ func hasPositions(bookmark *daymarkpb.Bookmark) bool {
 	return bytes.Equal(bookmark.RangeEnd, []byte{0}) || bytes.HasPrefix([]byte(positionsPrefix), bookmark.Key) || isPosition(bookmark.Key)
 }
 
+// commit describes a batch by the last event of the revision in which it ends. An earlier event may have left no trace
+// in history.
+type commit struct {
+	event *clientv3.Event
+	// Whether the revision needs several batches. Only then may it have created the key that it deletes.
+	isSplit bool
+	// The position that was stored with the batch.
+	position storedPosition
+}
+
 // checkLastCommit fails if the cluster has gone back to a copy of its data while a batch was handled. The commit has
 // then moved the position past events of the new history. It marks the position, so that all replicas report the loss.
 func (c *consumer) checkLastCommit(ctx context.Context) error {
-	if c.lastEvent == nil {
+	if c.last == nil {
 		return nil
 	}
-	written, err := c.findPosition(ctx, c.lastPosition.modRevision)
+	written, err := c.findPosition(ctx, c.last.position.modRevision)
 	isForeign := false
-	if err == nil && written.modRevision == c.lastPosition.modRevision && written.encode() == c.lastPosition.encode() {
-		isForeign, err = c.lacks(ctx, c.lastEvent)
+	if err == nil && written.modRevision == c.last.position.modRevision && written.encode() == c.last.position.encode() {
+		isForeign, err = c.lacks(ctx, c.last)
 	}
 	if err != nil && !errors.Is(err, rpctypes.ErrCompacted) && !errors.Is(err, rpctypes.ErrFutureRev) {
 		return err
 	}
 	if !isForeign {
-		c.lastEvent = nil
+		c.last = nil
 		return nil
 	}
 	isMarked, err := c.ifUnchanged(ctx, c.position, clientv3.OpPut(c.positionKey, position{bookmarkID: invalidID}.encode()))
@@ -170,8 +179,9 @@ func (c *consumer) checkLastCommit(ctx context.Context) error {
 	return errRolledBack
 }
 
-// lacks reports whether the cluster has another history than the one in which the event has happened.
-func (c *consumer) lacks(ctx context.Context, event *clientv3.Event) (bool, error) {
+// lacks reports whether the cluster has another history than the one in which the commit's event has happened.
+func (c *consumer) lacks(ctx context.Context, last *commit) (bool, error) {
+	event := last.event
 	read := func(revision int64) ([]*mvccpb.KeyValue, error) {
 		response, err := c.do(ctx, clientv3.OpGet(string(event.Kv.Key), clientv3.WithRev(revision)))
 		if err != nil {
@@ -187,8 +197,8 @@ func (c *consumer) lacks(ctx context.Context, event *clientv3.Event) (bool, erro
 		return false, err
 	case event.Type == mvccpb.Event_PUT:
 		return len(after) == 0 || after[0].ModRevision != event.Kv.ModRevision || !bytes.Equal(after[0].Value, event.Kv.Value), nil
-	case len(after) > 0:
-		return true, nil
+	case len(after) > 0 || last.isSplit:
+		return len(after) > 0, nil
 	}
 	before, err := read(event.Kv.ModRevision - 1)
 	return err == nil && len(before) == 0, err

@@ -22,6 +22,7 @@ DESCRIPTORS = Path(__file__).resolve().parent / "../../api/src/generated/descrip
 TIMEOUT_SECONDS = 15
 PAGE_KEYS = 256
 EXIT_LOST = 3
+FULL_QUOTA = "database space exceeded"
 # Consumers store their positions below this prefix, and do not handle these keys.
 POSITIONS = b".feed/"
 # A position is a revision and the number of its handled events. This number means all of them.
@@ -88,7 +89,7 @@ class Api:
 
 
 def is_transient(error: grpc.RpcError) -> bool:
-    return error.code() in TRANSIENT or any(text in error.details() for text in ("database space exceeded", "too many requests"))
+    return error.code() in TRANSIENT or any(text in error.details() for text in (FULL_QUOTA, "too many requests"))
 
 
 class Position:
@@ -128,7 +129,12 @@ class Position:
                 api.call("etcdserverpb.KV/Txn", compare=[{"key": self.key, "target": "MOD", "mod_revision": self.mod_revision}],
                          success=[{"request_put": put}])
         except grpc.RpcError as error:
-            self.keep_local(error)
+            if FULL_QUOTA not in error.details():
+                self.keep_local(error)
+            else:
+                # The caller writes again. Starting over would repeat its events.
+                print(f"waiting: {error.details()}", file=sys.stderr)
+                time.sleep(1)
         if self.is_local:
             self.bookmark_id = bookmark_id
             self.handled = handled
@@ -153,6 +159,7 @@ class Consumer:
         self.range_end = etcd3.utils.increment_last_byte(prefix) if prefix else b"\0"
         self.position = Position(name)
         self.last_event: Any = None
+        self.last_put_revision = 0
 
     def consume(self, api: Api) -> None:
         """Continues at the position. Returns if it has to be called again."""
@@ -183,7 +190,7 @@ class Consumer:
             raise LostError(bookmark.lost_reason)
         if (bookmark.key, bookmark.range_end) != (self.key, self.range_end):
             sys.exit("the bookmark exists with another range")
-        if not position.bookmark_id:
+        while not position.bookmark_id:
             position.write(api, bookmark.id, [0, 0])
             if position.is_local and bookmark.state == bookmark.ACTIVE:
                 position.handled = [bookmark.revision, WHOLE]
@@ -191,7 +198,7 @@ class Consumer:
             raise LostError("the bookmark was replaced by another one of the same name")
         if position.handled < stored or self.is_replaced(api):
             self.invalidate(api)
-        while position.handled != [0, 0] and self.has_skipped(api, bookmark):
+        while (position.create_revision or position.handled != [0, 0]) and self.has_skipped(api, bookmark):
             # Another replica moves the position before it acknowledges.
             checked = position.mod_revision
             position.read(api)
@@ -201,15 +208,27 @@ class Consumer:
 
     def has_skipped(self, api: Api, bookmark: Any) -> bool:
         """Asks the member whether the bookmark has dropped events after the position."""
-        revision, number = self.position.handled
+        # An earlier list may have been handled in part, and the next one does not show what was deleted since.
+        revision, number = [self.position.create_revision, WHOLE] if self.position.handled == [0, 0] else self.position.handled
+        own = {"name": self.name, "id": bookmark.id}
         try:
-            answer = api.call("daymark.v1.Consumers/Check", name=self.name, id=bookmark.id, revision=revision, number=number)
+            answer = api.call("daymark.v1.Consumers/Check", revision=revision, number=number, **own)
+            if answer.verdict != answer.UNKNOWN:
+                return answer.verdict == answer.SKIPPED
         except grpc.RpcError as error:
-            # Daymark 0.6.0 cannot tell. If the bookmark has just ended, the watch fails, too.
-            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
-                return False
-            raise
-        return answer.verdict == answer.SKIPPED
+            # If the bookmark has just ended, the watch fails, too.
+            if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+                raise
+        # Daymark 0.6.0 refuses a watch that would skip any change, but that may be the change of a position.
+        if self.key == b"\0" or POSITIONS.startswith(self.key) or self.key.startswith(POSITIONS):
+            return False
+        try:
+            next(api.stream("daymark.v1.Bookmarks/Watch", start={"start_revision": revision + 1, "peek": True, **own}))
+        except grpc.RpcError as error:
+            if error.code() not in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+                raise
+            return "has advanced beyond" in error.details()
+        return False
 
     def list_keys(self, api: Api) -> None:
         """Handles the existing keys. Each page is current, so a compaction does no harm. The bookmark holds what changes."""
@@ -231,6 +250,8 @@ class Consumer:
                 if not event.kv.key.startswith(POSITIONS) and not self.position.has_handled(event.kv.mod_revision):
                     handle(event.EventType.Name(event.type), event.kv)
                     self.last_event = event
+                    if event.type == event.PUT:
+                        self.last_put_revision = event.kv.mod_revision
             if response.events and not response.fragment:
                 if self.last_event and not self.position.has_handled(self.last_event.kv.mod_revision):
                     self.store(api, self.last_event.kv.mod_revision)
@@ -256,7 +277,8 @@ class Consumer:
             found = read(event.kv.mod_revision)
             if event.type == event.PUT:
                 return found != [event.kv.SerializeToString()]
-            return bool(found) or not read(event.kv.mod_revision - 1)
+            # One transaction may create a key and delete it.
+            return bool(found) or (self.last_put_revision != event.kv.mod_revision and not read(event.kv.mod_revision - 1))
         except grpc.RpcError as error:
             if error.code() != grpc.StatusCode.OUT_OF_RANGE:
                 raise

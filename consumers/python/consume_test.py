@@ -74,6 +74,14 @@ class ConsumeTest(unittest.TestCase):
             with self.assertRaises(consume.LostError):
                 consume.Consumer(name, name.encode()).consume(self.api)
 
+    def test_a_loss_after_a_failed_list_is_reported(self) -> None:
+        self.client.put("g1", "")
+        with patch("consume.handle", side_effect=StopError), self.assertRaises(StopError):
+            consume.Consumer("g", b"g").consume(self.api)
+        self.api.call("daymark.v1.Bookmarks/Advance", name="g", revision=self.client.put("g2", "").header.revision)
+        with patch("consume.handle", side_effect=StopError), self.assertRaises(consume.LostError):
+            consume.Consumer("g", b"g").consume(self.api)
+
     def test_a_refused_token_is_renewed(self) -> None:
         self.api.call("etcdserverpb.Auth/UserAdd", name="root", password="secret")
         self.api.call("etcdserverpb.Auth/UserGrantRole", user="root", role="root")

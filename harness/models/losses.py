@@ -26,7 +26,7 @@ from harness.fixtures.waiting import polls
 from harness.models.consumers import Stage
 
 KINDS = ("go", "rust", "python", "script")
-INCIDENTS = ("watch", "advance", "advance_harmlessly", "delete", "recreate", "end_lease", "exceed_lag", "restore", "roll_back")
+INCIDENTS = ("watch", "advance", "advance_harmlessly", "restart", "delete", "recreate", "end_lease", "exceed_lag", "restore", "roll_back")
 STUCK_SECONDS = 90
 
 # Runs its arguments, and recovers after a loss. Exit code 1 is an outage at the start.
@@ -107,7 +107,8 @@ class Run(Stage):
     def put(self, count: int) -> None:
         pairs = {f"jobs/{self.counts['keys'] + number:05}": "" for number in range(count)}
         self.counts["keys"] += count
-        pairs |= dict.fromkeys(self.random.sample(sorted(self.keys), min(len(self.keys), self.random.randrange(3))), "")
+        small = sorted(key for key in self.keys if "large" not in key)
+        pairs |= dict.fromkeys(self.random.sample(small, min(len(small), self.random.randrange(3))), "")
         pairs = dict.fromkeys(pairs, f"v{self.counts['keys']}")
         self.transact([{"request_put": {"key": encoded(key), "value": encoded(value)}} for key, value in pairs.items()])
         self.keys |= pairs
@@ -123,6 +124,15 @@ class Run(Stage):
         self.put(self.random.choice([1, 2, 40]))
         if self.random.random() < 0.5:
             self.delete_jobs(self.random.choice(sorted(self.keys))[:-1])
+        if self.random.random() < 0.2:
+            self.put_and_delete()
+
+    def put_and_delete(self) -> None:
+        """Both in one revision, which nested transactions allow."""
+        key = f"jobs/brief-{len(self.events)}-{self.counts['keys']}"
+        steps = [{"request_put": {"key": encoded(key), "value": encoded("v")}}, {"request_delete_range": {"key": encoded(key)}}]
+        self.transact([{"request_txn": {"success": [step]}} for step in steps])
+        self.events += [f"PUT {key} v", f"DELETE {key} "]
 
     def ledger(self) -> list[str]:
         if self.kind in ("python", "script"):
@@ -221,6 +231,13 @@ class Run(Stage):
         self.kill()
         self.operate("advance", "ledger", str(self.transact([])))
         self.write()
+
+    def restart(self) -> None:
+        self.write()
+        self.put_and_delete()
+        assert any(self.is_at_rest() for _ in polls(STUCK_SECONDS)), "the replicas do not settle"
+        with self.cluster_down():
+            pass
 
     def delete(self) -> None:
         self.interrupt()

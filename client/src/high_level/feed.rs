@@ -15,7 +15,7 @@ use super::{
     events::Event,
     failure::Error,
     namespace::Namespace,
-    position::{Commit, Consumer, EventId, POSITIONS, Position, Stored, WHOLE, next_id},
+    position::{Commit, Consumer, EventId, LastEvent, POSITIONS, Position, Stored, WHOLE, next_id},
     write::Write,
 };
 use crate::low_level::{
@@ -132,9 +132,9 @@ pub struct Feed {
     /// The id of the cluster at the last read of the position.
     cluster_id: u64,
     /// The end and the last event of the batch that was returned last.
-    returned: Option<(EventId, Event)>,
+    returned: Option<(EventId, LastEvent)>,
     /// The position after the last batch that was committed from this stream, and the last event of that batch.
-    committed: Option<(Stored, Event)>,
+    committed: Option<(Stored, LastEvent)>,
     /// How often in a row a batch was not committed.
     repetitions: u32,
     /// Whether `watcher` has returned a response. Until then, it has nothing to acknowledge.
@@ -193,7 +193,6 @@ impl FeedStart {
 impl Feed {
     async fn open(namespace: Namespace, name: String, prefix: Key) -> Result<Self, Error> {
         let position = Position::open(&namespace, &name, Some(&prefix)).await?;
-        position.require_no_list()?;
         Ok(Self {
             watcher: watch(&namespace, position.bookmark(), 0),
             namespace,
@@ -234,6 +233,11 @@ impl Feed {
     /// As [`next`](Self::next).
     pub async fn start(&mut self) -> Result<Option<FeedStart>, Error> {
         self.read_position().await?;
+        if self.position.is_started() {
+            return Ok(None);
+        }
+        // An earlier list may have been handled in part, and the next one does not show what was deleted since.
+        Box::pin(self.position.resume()).await?;
         if self.position.is_started() {
             return Ok(None);
         }
@@ -347,7 +351,7 @@ impl Feed {
             self.reopen();
         }
         self.cluster_id = header.cluster_id;
-        self.position.require_no_list()
+        Ok(())
     }
 
     /// Returns the first events that were received, and notes them as returned.
@@ -359,11 +363,13 @@ impl Feed {
             (keys.is_empty() || bytes <= BATCH_BYTES_MAX) && keys.insert(&event.key)
         });
         let events: Vec<_> = fitting.map(|(_, event)| event.clone()).collect();
-        let (id, last) = self.received.get(events.len().checked_sub(1)?)?;
+        let (id, _) = self.received.get(events.len().checked_sub(1)?)?;
         // Responses have whole revisions.
         let is_partial = self.received.get(events.len()).is_some_and(|(next, _)| next.0 == id.0);
         let end = if is_partial { *id } else { (id.0, WHOLE) };
-        self.returned = Some((end, last.clone()));
+        let (_, last) = self.received.get(self.received.partition_point(|(other, _)| other.0 <= id.0) - 1)?;
+        let is_split = is_partial || self.position.stored.handled.0 == id.0;
+        self.returned = Some((end, LastEvent { event: last.clone(), is_split }));
         Some(Batch { events, commit: self.position.commit(end) })
     }
 

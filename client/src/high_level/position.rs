@@ -15,6 +15,7 @@ use bytes::Bytes;
 use daymark_api::{
     daymark::v1::{CheckPositionRequest, CreateRequest, DeleteRequest, ListRequest, check_position_response::Verdict},
     etcdserverpb::{RangeRequest, ResponseHeader},
+    mvccpb::KeyValue,
 };
 use serde_json::Value;
 use tokio::time::timeout;
@@ -34,6 +35,7 @@ use crate::low_level::{
     error::ClientError,
     key_range::KeyRange,
     refusal::Refusal,
+    unary,
     watch::{Update, Watch, WatchOptions},
 };
 
@@ -157,8 +159,13 @@ impl Position {
         let may_create = found.as_ref().map_or(stored.is_none(), |found| found.state() != State::Lost);
         if let Some(prefix) = prefix.filter(|_| may_create) {
             let (key, range_end) = KeyRange::Prefix(namespace.full_key(prefix)).into_wire();
-            let wanted = Bookmark { key, range_end, owner: String::new(), ..found.unwrap_or_default() };
+            let wanted = Bookmark { key, range_end, ..found.unwrap_or_default() };
             found = Some(consumer.create_bookmark(&wanted).await?);
+        }
+        if found.is_none() && stored.is_none() {
+            return Err(
+                Error::Refused { code: Code::NotFound, message: "daymark: bookmark not found".to_owned() }.into()
+            );
         }
         let bookmark = own_bookmark(found, stored.as_ref()).map_err(|reason| consumer.lost(&reason))?;
         if stored.is_none() {
@@ -189,7 +196,7 @@ impl Position {
     }
 
     /// Fails if a Go consumer is in the middle of its list, which only Go can continue.
-    pub(super) fn require_no_list(&self) -> Result<(), Error> {
+    fn require_no_list(&self) -> Result<(), Error> {
         let Some(_) = self.stored.list_revision else { return Ok(()) };
         let reason = "a Go consumer has not completed its list".to_owned();
         Err(Error::InvalidValue { key: self.consumer.key.clone(), reason })
@@ -204,6 +211,7 @@ impl Position {
             stored.ok_or_else(|| self.consumer.lost("its position was deleted, or another replica has recovered"))?;
         own_bookmark(Some(self.bookmark.clone()), Some(&stored)).map_err(|reason| self.consumer.lost(&reason))?;
         self.stored = stored;
+        self.require_no_list()?;
         Ok(header)
     }
 
@@ -272,13 +280,15 @@ impl Position {
         }
     }
 
-    /// Whether the cluster is known to have another history than the one in which `event` has happened.
-    pub(super) async fn lacks(&self, event: &Event) -> Result<bool, Error> {
+    /// Whether the cluster is known to have another history than the one in which `last` has happened.
+    pub(super) async fn lacks(&self, last: &LastEvent) -> Result<bool, Error> {
+        let event = &last.event;
         let consumer = &self.consumer;
         let found = consumer.entry_at(&event.key, event.revision).await?;
         Ok(match (found, &event.entry) {
             (Past::Compacted, _) => false,
             (Past::Found(found), Some(put)) => found.to_wire() != put.to_wire(),
+            (Past::Absent, None) if last.is_split => false,
             (Past::Absent, None) => matches!(consumer.entry_at(&event.key, event.revision - 1).await?, Past::Absent),
             _ => true,
         })
@@ -308,6 +318,14 @@ impl Commit {
     pub(super) fn write(&self) -> Write {
         self.consumer.write(self.id, self.handled, self.guard)
     }
+}
+
+/// The last event of the revision in which a batch ends. An earlier one may have left no trace in history.
+#[derive(Clone, Debug)]
+pub(super) struct LastEvent {
+    pub(super) event: Event,
+    /// Whether the revision needs several batches. Only then may it have created the key that it deletes.
+    pub(super) is_split: bool,
 }
 
 /// A key at a past revision.
@@ -341,11 +359,7 @@ impl Consumer {
         while let Some((found, stored)) = self.find_loss().await? {
             was_lost = true;
             if let Some(lost) = found.filter(|found| found.state() == State::Lost) {
-                // Only root may name the owner, and anybody else is the owner.
-                match self.create_bookmark(&lost).await {
-                    Err(Error::Denied(_)) => self.create_bookmark(&Bookmark { owner: String::new(), ..lost }).await?,
-                    created => created?,
-                };
+                self.create_bookmark(&lost).await?;
             }
             self.delete_position(stored).await?;
         }
@@ -372,8 +386,15 @@ impl Consumer {
 
     /// Returns the bookmark and the position, as far as they exist, if the consumer cannot continue with them.
     async fn find_loss(&self) -> Result<Option<(Option<Bookmark>, Option<Stored>)>, Error> {
+        let read = || async {
+            match self.read().await {
+                // A consumer of this user has no position.
+                Err(Error::Denied(_)) => Ok(None),
+                read => read.map(|(_, stored)| stored),
+            }
+        };
         loop {
-            let (_, stored) = self.read().await?;
+            let stored = read().await?;
             let found = self.find_bookmark().await?;
             let verdict = match (own_bookmark(found.clone(), stored.as_ref()), &stored) {
                 (Ok(bookmark), Some(stored)) => self.verdict(&bookmark, stored.needs_after()).await?,
@@ -383,7 +404,7 @@ impl Consumer {
             let version = |stored: &Option<Stored>| stored.as_ref().map(|stored| stored.mod_revision);
             match verdict {
                 Verdict::Complete => return Ok(None),
-                Verdict::Skipped if version(&self.read().await?.1) == version(&stored) => {
+                Verdict::Skipped if version(&read().await?) == version(&stored) => {
                     return Ok(Some((found, stored)));
                 }
                 // Another replica has moved or recovered meanwhile.
@@ -452,7 +473,7 @@ impl Consumer {
             // The refusal above proves nothing if the changes may be those of positions, or if a feed of 0.6.0 has
             // stored the position, because it does not mark a whole revision.
             Err(ClientError::Compacted { .. }) if handled.1 != WHOLE || overlaps(bookmark, &positions) => {
-                tracing::warn!(feed = self.name, "an older version has not recorded which events were acknowledged");
+                tracing::warn!(feed = self.name, "the member has no record of the last acknowledged event");
                 Ok(Verdict::Complete)
             }
             Err(ClientError::Compacted { .. }) => Ok(Verdict::Skipped),
@@ -503,11 +524,11 @@ impl Consumer {
         self.persist(|| find_bookmark(&self.namespace, &self.name)).await
     }
 
-    /// Creates the bookmark with the range, the options and the owner of `wanted`, or returns the live one.
+    /// Creates the bookmark with the range and the options of `wanted`, or returns the live one.
     async fn create_bookmark(&self, wanted: &Bookmark) -> Result<Bookmark, Error> {
-        let Bookmark { key, range_end, prev_kv, lease, max_lag, owner, .. } = wanted.clone();
+        let Bookmark { key, range_end, prev_kv, lease, max_lag, .. } = wanted.clone();
         let name = self.name.clone();
-        let request = CreateRequest { name, key, range_end, prev_kv, lease, max_lag, owner, ..Default::default() };
+        let request = CreateRequest { name, key, range_end, prev_kv, lease, max_lag, ..Default::default() };
         // A repetition has no further effect, so it is sent as a read.
         let created =
             self.persist(|| self.namespace.caller.call("BookmarkCreate", Effect::Read, request.clone())).await?;
@@ -536,6 +557,27 @@ impl Consumer {
 
 fn is_passing(error: &Error) -> bool {
     error.is_transient() || error.outcome_unknown()
+}
+
+/// Whether the member knows that `bookmark` has dropped events after the position in the key `position`. That is false
+/// for the position in another bookmark.
+///
+/// ```no_run
+/// # use daymark_client::{Client, Result, bookmark::Bookmark, position::has_skipped};
+/// # async fn example(client: Client, bookmark: Bookmark) -> Result<()> {
+/// for position in client.kv().get(".feed/indexer").await?.kvs {
+///     println!("{}", has_skipped(&client, &bookmark, &position).await?);
+/// }
+/// # Ok(()) }
+/// ```
+pub async fn has_skipped(client: &Namespace, bookmark: &Bookmark, position: &KeyValue) -> Result<bool, ClientError> {
+    let stored = Stored::parse(&client.entry(position)).ok().filter(|stored| stored.bookmark_id == bookmark.id);
+    let Some((revision, number)) = stored.map(|stored| stored.needs_after()) else { return Ok(false) };
+    let request = CheckPositionRequest { name: bookmark.name.clone(), id: bookmark.id, revision, number };
+    match unary::read(&client.caller.pool, request).await {
+        Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Ok(false),
+        response => Ok(response?.verdict() == Verdict::Skipped),
+    }
 }
 
 /// The id of the event after `previous`, which has this `revision`.

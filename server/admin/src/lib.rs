@@ -14,6 +14,7 @@ mod error;
 mod access;
 pub mod cluster;
 pub mod fleet;
+pub mod positions;
 mod progress;
 pub mod snapshot;
 pub mod source;

@@ -205,3 +205,56 @@ async fn the_list_names_the_consumers_at_all_members() {
     watch.says("trying again", 1).await;
     cluster.ask(0, "bookmark list").expect(0, &["unknown", "have not named their consumers"]);
 }
+
+#[test]
+fn a_list_that_is_not_complete_hides_no_loss() {
+    let cluster = members(1).start();
+    let watch = |program| {
+        cluster.ask(0, &format!("bookmark watch one --store-position --existing --until-caught-up -- {program}"))
+    };
+    watch("true").expect(1, &["not found"]);
+    ok(&cluster, "put a listed");
+    ok(&cluster, "bookmark create one a");
+    watch("false").expect(1, &["not complete"]);
+    ok(&cluster, "del a");
+    ok(&cluster, "bookmark advance one 4");
+    watch("true").expect(3, &["acknowledged unhandled events"]);
+    // Only Go can continue its own list.
+    let id = cluster.ask(0, "bookmark list -w json").json()["bookmarks"][0]["id"].clone();
+    ok(&cluster, &format!(r#"put .feed/one [{id},[0,0],"YQ==",4]"#));
+    watch("true").expect(1, &["a Go consumer has not completed its list"]);
+}
+
+#[tokio::test]
+async fn a_script_does_not_run_without_the_variable_that_it_uses() {
+    let cluster = members(1).start();
+    ok(&cluster, "bookmark create one a");
+    connect(&cluster, 0).await.put("a", &"v".repeat(200_000)).await;
+    let mut watch = cluster.command(0, "bookmark watch one --until-caught-up -- sh -c");
+    assert_eq!(watch.arg("echo ran $ETCD_WATCH_VALUE").run().expect(1, &["too large for ETCD_WATCH_VALUE"]).stdout, "");
+}
+
+#[test]
+fn the_consumer_keeps_its_bookmark_whoever_recovers_it() {
+    let cluster = members(1).start();
+    let setup = "bookmark create one a --max-lag-bytes 1|role add r|role grant-permission r read a|user add ann:secret|\
+                 user grant-role ann r|user add root:secret|auth enable";
+    for line in setup.split('|') {
+        ok(&cluster, line);
+    }
+    for user in ["root", "ann"] {
+        ok(&cluster, "put a 1 --user root:secret");
+        cluster.ask(0, &format!("bookmark recover one --user {user}:secret")).expect(0, &["can begin again"]);
+        ok(&cluster, "bookmark watch one --until-caught-up --user ann:secret");
+    }
+}
+
+#[tokio::test]
+async fn a_feed_in_a_namespace_is_recovered_without_its_bookmark() {
+    let cluster = members(1).start();
+    let team = cluster.client().namespace("team/");
+    team.feed("count", "jobs/").await.expect("opened");
+    ok(&cluster, "bookmark delete team/count");
+    cluster.ask(0, "bookmark recover team/count").expect(0, &["can begin again"]);
+    team.feed("count", "jobs/").await.expect("it begins again");
+}

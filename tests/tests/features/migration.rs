@@ -63,3 +63,31 @@ async fn a_migration_does_not_switch_to_separate_clusters() {
     assert_eq!(migration.end().await.code(), Some(1));
     ok(&old, "put a 1");
 }
+
+#[tokio::test]
+async fn a_migration_hides_no_loss_of_a_consumer() {
+    let old = members(1).start();
+    let mut new = members(1).build();
+    let watch = |name: &str| format!("bookmark watch {name} --store-position --until-caught-up");
+    // These ranges include the positions.
+    for name in ["skipped", "kept"] {
+        ok(&old, &format!("bookmark create {name} . --from-key"));
+        ok(&old, &watch(name));
+    }
+    let source = connect(&old, 0).await;
+    ok(&old, &format!("bookmark advance skipped {}", source.put("a", "1").await));
+    for _ in 0..2 {
+        ok(&old, &watch("kept"));
+    }
+    source.put("a", "2").await;
+    ok(&old, "compact --yes");
+    let file = old.home().join("snapshot.db").display().to_string();
+    let line = format!("migrate --switch --snapshot {file} --to {}", new.endpoint(0));
+    let mut migration = Running::start(&mut old.command(0, &line));
+    migration.says("Waiting for the new cluster", 1).await;
+    new.restore(0, &["snapshot", "restore", &file]);
+    new.spawn(0);
+    assert!(migration.end().await.success());
+    new.ask(0, &watch("skipped")).expect(3, &["events are lost"]);
+    assert_eq!(new.ask(0, &watch("kept")).expect(0, &[]).stdout, "PUT\na\n2\n");
+}

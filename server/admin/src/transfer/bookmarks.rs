@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use daymark_api::mvccpb::Event;
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Bookmarks, Lag, Origin, State, must_list_again};
-use daymark_client::position::range_of;
+use daymark_client::position::{has_skipped, range_of};
 use daymark_client::watch::Update;
 use daymark_client::{Client, ClientError, Refusal};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 use super::copier::Ends;
 use super::replay::is_too_large;
 use super::{Event as Report, POLL_INTERVAL, is_transient};
-use crate::{Context, Error, Progress, Remedy, Result, source};
+use crate::{Context, Error, Progress, Remedy, Result, positions, source};
 
 /// The maximum number of bookmarks that are copied at a time.
 const COPIES_MAX: usize = 32;
@@ -49,6 +49,7 @@ pub async fn finish(ends: &Ends) -> Result<()> {
 struct Copier {
     old: Bookmarks,
     new: Bookmarks,
+    old_cluster: Client,
     new_cluster: Client,
     progress: Progress<Report>,
     /// Whether the old cluster is stopped.
@@ -62,6 +63,7 @@ impl Copier {
         Self {
             old: ends.old.store.bookmarks(),
             new: ends.new.store.bookmarks(),
+            old_cluster: ends.old.store.clone(),
             new_cluster: ends.new.store.clone(),
             progress: ends.progress.clone(),
             is_final,
@@ -87,6 +89,11 @@ impl Copier {
             Err(error) if !must_list_again(&error) => return Err(error.into()),
             _ => {}
         }
+        if self.is_final {
+            let checks: Vec<_> = originals.iter().map(|original| self.has_skipped(original)).collect();
+            let mut verdicts = stream::iter(checks).buffered(COPIES_MAX).try_collect::<Vec<_>>().await?.into_iter();
+            originals.retain(|_| verdicts.next() == Some(false));
+        }
         let by_name: BTreeMap<_, _> = originals.iter().map(|original| (&original.name, original)).collect();
         let mut copies = BTreeMap::new();
         // Outdated copies go first, because their ranges count against the limits.
@@ -105,6 +112,15 @@ impl Copier {
             self.progress.report(Report::BookmarksCopied(originals.len()));
         }
         Ok(originals.len())
+    }
+
+    /// Whether `original` was advanced past events that its consumer has not handled. A copy would not know that, so the
+    /// bookmark is left behind like a lost one. The new cluster must have the last revision.
+    async fn has_skipped(&self, original: &Bookmark) -> Result<bool, ClientError> {
+        match positions::find(&self.new_cluster, original).await? {
+            Some(position) => has_skipped(&self.old_cluster, original, &position.pair).await,
+            None => Ok(false),
+        }
     }
 
     /// Creates or updates the copy of `original`. The new cluster has reached `revision`.

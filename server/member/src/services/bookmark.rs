@@ -79,8 +79,8 @@ impl Bookmarks {
         let has_random_id = has_origin && request.id == 0;
         if has_random_id {
             request.id = rand::random_range(IDS);
-            if let Some(identity) = identity.as_ref().filter(|_| request.owner.is_empty()) {
-                request.owner = String::from_utf8_lossy(&identity.user).into_owned();
+            if request.owner.is_empty() {
+                request.owner = self.default_owner(identity.as_ref(), &request.name).await?;
             }
         }
         match self.proposer.propose(Kind::BookmarkCreate, identity.clone(), &request).await? {
@@ -90,6 +90,17 @@ impl Bookmarks {
             }
             reply => Ok(reply),
         }
+    }
+
+    /// The owner for a request that names none. That is the caller, unless root replaces a lost bookmark: its consumer
+    /// could not use the new one.
+    async fn default_owner(&self, caller: Option<&Identity>, name: &str) -> Result<String, Error> {
+        self.reader.read_barrier().await?;
+        let lost = self.record(name).await?.filter(rows::Record::is_lost);
+        Ok(match lost {
+            Some(lost) if authorize::is_root(&self.published.auth.load(), caller) => lost.bookmark.owner,
+            _ => caller.map(|caller| String::from_utf8_lossy(&caller.user).into_owned()).unwrap_or_default(),
+        })
     }
 
     /// The maximum lag in bytes for a request that gives none. A higher maximum is lowered only as far as leaves the

@@ -17,12 +17,13 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use daymark_admin::positions;
 use daymark_api::daymark::v1::{Consumer, ListConsumersResponse};
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Lag, Origin, State};
 use daymark_client::{Client, ClientError, KeyRange, Refusal};
+use daymark_core::text;
 use daymark_core::values::duration_text;
-use daymark_core::{positions, text};
 use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 use tracing::Level;
@@ -132,7 +133,9 @@ impl BookmarkArgs {
                 config.request_timeout = None;
             }
             let client = new_client(config, caller)?;
-            self.reach.check_answer(&client).await?;
+            if !matches!(&self.command, Command::Watch(watch) if watch.store_position) {
+                self.reach.check_answer(&client).await?;
+            }
             self.reach.within_timeout(self.execute(&client)).await?
         });
         // After a timeout, a write to a full pipe may still block. Dropping the runtime would wait for it.
@@ -193,9 +196,10 @@ impl BookmarkArgs {
     }
 
     async fn recover(&self, client: &Client, name: &str) -> anyhow::Result<()> {
-        let bookmark =
-            find(client, name).await?.unwrap_or_else(|| Bookmark { name: name.to_owned(), ..Default::default() });
-        let position = find_position(client, &bookmark).await?;
+        // Without a bookmark, any beginning of the name may be the namespace.
+        let unknown = || Bookmark { name: name.to_owned(), key: name.to_owned().into(), ..Default::default() };
+        let bookmark = find(client, name).await?.unwrap_or_else(unknown);
+        let position = positions::find(client, &bookmark).await?;
         let (namespace, name) = position.map_or((&[][..], name), |position| (position.namespace, position.name));
         let was_lost = client.namespace(namespace).recover_feed(name).await?;
         let text = if was_lost { "The consumer can begin again.\n" } else { "There is nothing to recover.\n" };
@@ -222,29 +226,6 @@ async fn find(client: &Client, name: &str) -> Result<Option<Bookmark>, ClientErr
         Err(ClientError::Refused { .. } | ClientError::Config(_)) => Ok(None),
         found => found.map(Some),
     }
-}
-
-/// The position key of a consumer.
-struct FoundPosition<'a> {
-    namespace: &'a [u8],
-    /// The name of the consumer in its namespace.
-    name: &'a str,
-    value: Bytes,
-}
-
-/// Looks for the position of the consumer of `bookmark`, among the keys that the user may read.
-async fn find_position<'a>(client: &Client, bookmark: &'a Bookmark) -> Result<Option<FoundPosition<'a>>, ClientError> {
-    for (namespace, name) in positions::namespaces(bookmark) {
-        let key = Bytes::from([namespace, positions::PREFIX.as_bytes(), name.as_bytes()].concat());
-        let pair = match client.kv().get(key).await {
-            Err(error) if error.refusal() == Some(Refusal::PermissionDenied) => None,
-            found => found?.kvs.pop(),
-        };
-        if let Some(KeyValue { value, .. }) = pair {
-            return Ok(Some(FoundPosition { namespace, name, value }));
-        }
-    }
-    Ok(None)
 }
 
 fn events_text(form: Form, events: &[Event]) -> io::Result<Vec<u8>> {

@@ -5,7 +5,7 @@
 //! runs again for each further event.
 
 use std::ffi::OsString;
-use std::fs::{File, FileTimes};
+use std::fs::{self, File, FileTimes};
 use std::io::Seek;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -13,7 +13,7 @@ use std::process::{Child, Command};
 use std::slice;
 use std::time::UNIX_EPOCH;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use daymark_api::mvccpb::Event;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -25,6 +25,8 @@ use crate::cli::output::Form;
 
 /// Linux starts no program with a variable of 128 KiB. This leaves room for its name.
 const VARIABLE_BYTES_MAX: usize = (128 << 10) - 32;
+/// A larger file is not taken for a script.
+const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 
 /// A program that handles events.
 pub(super) struct Program<'a> {
@@ -59,6 +61,9 @@ impl Program<'_> {
         let mut command = Command::new(&self.words[0]);
         command.args(&self.words[1..]).stdin(input.try_clone()?).env("DAYMARK_WATCH_LISTED", are_listed.to_string());
         let omitted = set_variables(&mut command, events.first().context("there is no event")?);
+        if let Some(variable) = omitted.filter(|variable| self.mentions(variable)) {
+            bail!("an event is too large for {variable}, which {name} uses; read it from the standard input instead");
+        }
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };
         let mut child = KillOnDrop(command.spawn().with_context(|| format!("cannot run {name}"))?);
@@ -77,6 +82,17 @@ impl Program<'_> {
             errln!("Warning: {problem}");
         }
         Ok(has_read)
+    }
+
+    /// Whether an argument, or a script that one of the words names, contains the name of `variable`. A program that
+    /// does not use it, such as one that only reloads a service, must not fail for a large value.
+    fn mentions(&self, variable: &str) -> bool {
+        let is_script =
+            |word: &OsString| fs::metadata(word).is_ok_and(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX);
+        self.words.iter().any(|word| {
+            word.to_string_lossy().contains(variable)
+                || is_script(word) && fs::read(word).is_ok_and(|text| String::from_utf8_lossy(&text).contains(variable))
+        })
     }
 }
 

@@ -1,12 +1,13 @@
 //! `daymark bookmark watch`: prints the events of a bookmark or passes them to a program, and acknowledges them.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use daymark_api::mvccpb::{Event, KeyValue};
+use daymark_api::mvccpb::{Event, KeyValue, event::EventType};
 use daymark_client::bookmark::{Bookmark, BookmarkWatcher, State, must_list_again};
 use daymark_client::kv::GetOptions;
 use daymark_client::position::{Position, PositionError, range_of};
@@ -16,15 +17,17 @@ use daymark_core::positions;
 use serde_json::json;
 
 use super::program::Program;
-use super::{EventsLost, events_text, find_position};
+use super::{EventsLost, events_text};
 use crate::cli::output::Form;
 use crate::client_flags::duration;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// No cluster is replaced by a copy within this time. Comparing its history for each revision would multiply the traffic.
-const COMPARISON_LIFETIME: Duration = Duration::from_millis(500);
-/// The existing keys are read, and passed to the program, in pages of this size.
-const PAGE_KEYS: i64 = 256;
+/// Compacted events are compared at most this often, because a peek reads a whole page of a long backlog.
+const PEEK_INTERVAL: Duration = Duration::from_millis(500);
+/// The existing keys are read, and passed to the program, in pages of at most this many keys.
+const PAGE_KEYS_MAX: usize = 256;
+/// A page has about this size if its values are as large as the largest of the page before.
+const PAGE_BYTES: usize = 4 << 20;
 
 #[derive(Args)]
 pub(super) struct WatchArgs {
@@ -41,7 +44,7 @@ pub(super) struct WatchArgs {
     /// Store the position in the key .feed/NAME. The command then also reports a loss if the bookmark was deleted,
     /// replaced or advanced while it was not running.
     #[arg(long, conflicts_with = "peek")]
-    store_position: bool,
+    pub(super) store_position: bool,
     /// At the first start and after a recovery, begin with the existing keys, as puts.
     #[arg(long, conflicts_with = "peek")]
     existing: bool,
@@ -58,6 +61,13 @@ pub(super) struct WatchArgs {
 impl WatchArgs {
     /// Fails with [`EventsLost`] if events are missing.
     pub(super) async fn run(&self, client: &Client, form: Form) -> anyhow::Result<()> {
+        if self.peek {
+            let mut waiting = client.bookmarks().peek(&client.bookmarks().get(&self.name).await?);
+            while let Some(events) = waiting.next().await? {
+                print(events_text(form, &events)?).await?;
+            }
+            return Ok(());
+        }
         let Err(error) = self.consume(client, form).await else { return Ok(()) };
         let reason = match (error.downcast_ref::<PositionError>(), error.downcast_ref::<ClientError>()) {
             (Some(PositionError::Lost(reason)), _) => reason.clone(),
@@ -65,29 +75,31 @@ impl WatchArgs {
             _ => return Err(error),
         };
         let name = daymark_diagnostics::health::finding::argument(&self.name);
-        let remedy =
-            format!("to begin again, run `daymark bookmark recover {name}`, and create the bookmark if it is missing");
-        Err(EventsLost(format!("{reason}; {remedy}")).into())
+        let is_lost = async || client.bookmarks().get(&self.name).await.is_ok_and(|it| it.state() == State::Lost);
+        let remedy = if self.store_position || is_lost().await {
+            format!("run `daymark bookmark recover {name}`, and create the bookmark if it is missing")
+        } else {
+            "delete the bookmark if it exists, and create it".to_owned()
+        };
+        Err(EventsLost(format!("{reason}; to begin again, {remedy}")).into())
     }
 
     async fn consume(&self, client: &Client, form: Form) -> anyhow::Result<()> {
         let (bookmark, role) = if self.store_position {
-            let position = Position::open(client, &self.name, None).await?;
+            let position = loop {
+                match Position::open(client, &self.name, None).await {
+                    Err(PositionError::Failed(error)) if error.is_transient() => pause(&error).await,
+                    opened => break opened?,
+                }
+            };
             (position.bookmark().clone(), Role::Stores(Box::new(position)))
         } else {
             (client.bookmarks().get(&self.name).await?, Role::Acknowledges)
         };
-        if self.peek {
-            let mut waiting = client.bookmarks().peek(&bookmark);
-            while let Some(events) = waiting.next().await? {
-                print(events_text(form, &events)?).await?;
-            }
-            return Ok(());
-        }
         if bookmark.state() == State::Lost {
             return Err(PositionError::Lost(bookmark.lost_reason).into());
         }
-        Watch { arguments: self, client, form, bookmark, role, compared: None }.run().await
+        Watch { arguments: self, client, form, bookmark, role, peeked: None }.run().await
     }
 }
 
@@ -106,8 +118,8 @@ struct Watch<'a> {
     form: Form,
     bookmark: Bookmark,
     role: Role,
-    /// When it was last ruled out that the cluster has gone back to a copy of its data.
-    compared: Option<Instant>,
+    /// When it last compared events with those that the bookmark holds.
+    peeked: Option<Instant>,
 }
 
 impl Watch<'_> {
@@ -148,6 +160,10 @@ impl Watch<'_> {
 
     /// Does what precedes the first event of a new consumer.
     async fn begin(&mut self) -> anyhow::Result<()> {
+        // An earlier list may have been handled in part, and the next one does not show what was deleted since.
+        if let Role::Stores(position) = &mut self.role {
+            position.resume().await?;
+        }
         // The events after this revision follow the list, so it does not matter when each page is read.
         let revision = match &self.role {
             Role::Stores(position) if !position.is_started() => self.bookmark.revision,
@@ -167,9 +183,12 @@ impl Watch<'_> {
 
     async fn handle_existing(&self) -> anyhow::Result<()> {
         let mut rest = self.bookmark.clone();
+        let mut limit = 16;
         loop {
-            let options = GetOptions { limit: PAGE_KEYS, ..Default::default() };
+            let options = GetOptions { limit: limit as i64, ..Default::default() };
             let page = persist(async || self.client.kv().get_with(range_of(&rest), options.clone()).await).await?;
+            let largest = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).fold(1, usize::max);
+            limit = (PAGE_BYTES / largest).clamp(1, PAGE_KEYS_MAX);
             let next_key = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
             let put = |pair: KeyValue| Event { kv: Some(pair), ..Default::default() };
             self.handle(&page.kvs.into_iter().map(put).collect::<Vec<_>>(), true).await?;
@@ -209,13 +228,21 @@ impl Watch<'_> {
 
     /// Handles and acknowledges `events`, which are all that have arrived up to `revision`.
     async fn commit(&mut self, events: &[Event], revision: i64) -> anyhow::Result<()> {
-        if self.handle(events, false).await? && matches!(self.role, Role::Stores(_)) {
-            self.compare_history(events, revision).await?;
-            if let Role::Stores(position) = &mut self.role {
-                position.store(revision).await?;
-            }
+        let has_handled = self.handle(events, false).await?;
+        self.yield_to_owner().await?;
+        if matches!(self.role, Role::Looks) {
+            return Ok(());
         }
-        self.acknowledge(events, revision).await
+        self.compare_history(events, revision).await?;
+        if let Role::Stores(position) = &mut self.role
+            && has_handled
+        {
+            position.store(revision).await?;
+        }
+        self.acknowledge(events, revision).await?;
+        // The cluster may have been replaced since the first comparison, and the watcher does not compare what is
+        // acknowledged.
+        self.compare_history(events, revision).await
     }
 
     /// Prints `events`, or runs the program. Returns whether any of them was still to be handled.
@@ -239,47 +266,38 @@ impl Watch<'_> {
     /// Acknowledges `handled`, the events up to `revision`, and waits out outages.
     async fn acknowledge(&mut self, handled: &[Event], revision: i64) -> anyhow::Result<()> {
         loop {
-            self.compare_history(handled, revision).await?;
-            if matches!(self.role, Role::Looks) {
-                return Ok(());
-            }
             match self.client.bookmarks().advance(&self.bookmark, revision).await {
-                Err(error) if error.is_transient() => {
-                    self.compared = None;
-                    pause(&error).await;
-                }
+                Err(error) if error.is_transient() => pause(&error).await,
                 outcome => return Ok(outcome.map(drop)?),
             }
+            self.peeked = None;
+            self.compare_history(handled, revision).await?;
         }
     }
 
     /// Fails if the cluster has gone back to a copy of its data, and so has other events up to `revision` than `handled`.
-    /// It also looks for a consumer that has started since the last comparison.
     async fn compare_history(&mut self, handled: &[Event], revision: i64) -> anyhow::Result<()> {
-        if matches!(self.role, Role::Looks) || self.compared.is_some_and(|at| at.elapsed() <= COMPARISON_LIFETIME) {
-            return Ok(());
+        let is_same = match is_in_history(self.client, handled).await {
+            Err(error) if error.refusal() == Some(Refusal::FutureRevision) => false,
+            Err(error) if error.refusal() == Some(Refusal::Compacted) => {
+                if self.peeked.is_some_and(|at| at.elapsed() < PEEK_INTERVAL) {
+                    return Ok(());
+                }
+                self.peeked = Some(Instant::now());
+                let held = self.client.bookmarks().peek(&self.bookmark).next().await?.unwrap_or_default();
+                let mut handled = handled.iter();
+                held.iter().all(|event| revision_of(event) > revision || handled.any(|own| own.kv == event.kv))
+            }
+            is_same => is_same?,
+        };
+        match &mut self.role {
+            _ if is_same => Ok(()),
+            Role::Stores(position) => Err(position.invalidate().await.into()),
+            _ => {
+                Err(PositionError::Lost("the history of the cluster was replaced, and lacks handled events".into())
+                    .into())
+            }
         }
-        self.compared = Some(Instant::now());
-        self.yield_to_owner().await?;
-        if matches!(self.role, Role::Looks) || has_last_put(self.client, handled).await {
-            return Ok(());
-        }
-        let bookmarks = self.client.bookmarks();
-        let held = bookmarks.peek(&self.bookmark).next().await?.unwrap_or_default();
-        let mut own = handled.iter();
-        let has_others = !held.iter().all(|event| revision_of(event) > revision || own.any(|own| own.kv == event.kv));
-        let lacks_own = held.first().is_none_or(|first| revision_of(first) > revision)
-            && persist(async || bookmarks.get(&self.bookmark.name).await).await?.revision < revision_of(&handled[0]);
-        if !has_others && !lacks_own {
-            return Ok(());
-        }
-        Err(match &mut self.role {
-            Role::Stores(position) => position.invalidate().await.into(),
-            _ => PositionError::Lost(
-                "the history of the cluster was replaced, and lacks events that were handled".into(),
-            )
-            .into(),
-        })
     }
 }
 
@@ -290,16 +308,29 @@ fn is_loss(error: &ClientError) -> bool {
 
 /// Whether a consumer has stored a position in `bookmark`, as a feed does in a key and a store in its checkpoint.
 async fn has_owner(client: &Client, bookmark: &Bookmark) -> anyhow::Result<bool> {
-    let position = persist(async || find_position(client, bookmark).await).await?;
-    let is_own = position.is_some_and(|found| found.value.starts_with(format!("[{},", bookmark.id).as_bytes()));
+    let position = persist(async || daymark_admin::positions::find(client, bookmark).await).await?;
+    let is_own = position.is_some_and(|found| found.pair.value.starts_with(format!("[{},", bookmark.id).as_bytes()));
     Ok(is_own || positions::namespaces(bookmark).any(|(_, name)| name.starts_with(".store/")))
 }
 
-/// Whether the cluster is known to have the last of `events`. This costs much less than a peek at a long backlog.
-async fn has_last_put(client: &Client, events: &[Event]) -> bool {
-    let Some(pair) = events.last().and_then(|event| event.kv.as_ref()) else { return true };
-    let options = GetOptions { revision: pair.mod_revision, ..Default::default() };
-    client.kv().get_with(pair.key.clone(), options).await.is_ok_and(|found| found.kvs.first() == Some(pair))
+/// Whether the last of `events`, which are whole revisions, has happened in the history of the cluster.
+async fn is_in_history(client: &Client, events: &[Event]) -> Result<bool, ClientError> {
+    let Some((event, earlier)) = events.split_last() else { return Ok(true) };
+    let pair = event.kv.clone().unwrap_or_default();
+    // One transaction may create a key and delete it.
+    let is_same_key = |other: &KeyValue| other.key == pair.key && other.mod_revision == pair.mod_revision;
+    let was_put = earlier.iter().filter_map(|event| event.kv.as_ref()).any(is_same_key);
+    let read = async |revision| {
+        let options = GetOptions { revision, ..Default::default() };
+        persist(async || client.kv().get_with(pair.key.clone(), options.clone()).await)
+            .await
+            .map(|mut found| found.kvs.pop())
+    };
+    let after = read(pair.mod_revision).await?;
+    Ok(match event.r#type() {
+        EventType::Put => after == event.kv,
+        EventType::Delete => after.is_none() && (was_put || read(pair.mod_revision - 1).await?.is_some()),
+    })
 }
 
 /// Repeats a read during an outage.
@@ -312,7 +343,7 @@ async fn persist<T>(read: impl AsyncFn() -> Result<T, ClientError>) -> Result<T,
     }
 }
 
-async fn pause(error: &ClientError) {
+async fn pause(error: &impl Display) {
     tracing::warn!(%error, "trying again");
     tokio::time::sleep(RETRY_PAUSE).await;
 }
