@@ -159,7 +159,7 @@ class Run(Stage):
                 if {f"PUT {last}", f"LIST {last}"} & {*self.ledger()} and self.is_at_rest():
                     break
             else:
-                raise AssertionError(f"the replicas do not settle: {last} is missing, or not all are attached")
+                raise AssertionError(f"{last} is missing after {self.losses()} reported losses, or not all replicas are attached")
         ledger = self.ledger()
         is_reported = self.losses() > self.settled_losses
         self.check(ledger, is_reported)
@@ -305,6 +305,10 @@ class Run(Stage):
         self.write()
 
     def play(self, done: list[str]) -> None:
+        if self.options.released:
+            # A script of 0.6.0 cannot begin with the existing keys.
+            self.start(self.size)
+            assert any(self.is_at_rest() for _ in polls(STUCK_SECONDS)), "there is no bookmark"
         self.write()
         self.settle()
         for incident in self.random.sample(self.options.incidents, min(3, len(self.options.incidents))):
