@@ -87,7 +87,7 @@ func (l *load) jsonList(*clientv3.Client) (*pb.RangeResponse, error) {
 		return nil, err
 	}
 	if l.inTenant {
-		request.Header.Set("daymark-tenant", "blue")
+		request.Header.Set("daymark-tenant", ordinaryTenant)
 	}
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -29,13 +30,26 @@ const (
 	// Each step ends with a put of this key, which all watchers wait for.
 	marker = prefix + "~"
 	// A mix that takes longer hangs.
-	hangTimeout = 5 * time.Minute
+	hangTimeout    = 5 * time.Minute
+	ordinaryTenant = "blue"
 )
 
 var (
 	errBroken = errors.New("broken")
 	errSetup  = errors.New("the mix could not be set up")
+	// A response has broken off, or a write was applied and has got none.
+	errDropped = fmt.Errorf("%w: a response is dropped", errBroken)
 )
+
+// markDropped recognises the errors by which a gRPC client learns of a dropped response.
+func markDropped(err error) error {
+	for _, words := range []string{"the request was carried out", "the answer was given up", "Internal desc = unexpected EOF"} {
+		if err != nil && !errors.Is(err, errDropped) && strings.Contains(err.Error(), words) {
+			return fmt.Errorf("%w: %w", errDropped, err)
+		}
+	}
+	return err
+}
 
 // inexcusable makes a failure a fault, even if etcd fails, too.
 func inexcusable(err error) error {
@@ -53,6 +67,8 @@ type outcome struct {
 	// A later failure that needs no judge.
 	fatal   error
 	peakMiB int
+	// The members that have ended, the dropped responses, and the calls that have failed otherwise in the step of err.
+	killed, dropped, refused int
 }
 
 type load struct {
@@ -67,6 +83,10 @@ type load struct {
 	leases   []clientv3.LeaseID
 	// Ends the renewal of the leases.
 	abandon context.CancelFunc
+	// Nil if the mix has none.
+	slowClients *slowClients
+	// Failed calls of all steps so far.
+	dropped, refused atomic.Int64
 }
 
 // run starts a cluster of program, and takes it through the first steps of the mix.
@@ -111,13 +131,25 @@ func run(ctx context.Context, groups *groups, m mix, program string, steps int) 
 	}
 	// After a refusal Daymark goes on, because it has to survive the rest.
 	for step := 0; step < steps && (result.err == nil || program == *daymark); step++ {
-		err := l.step(m.steps[step], step == len(m.steps)-1)
+		err := l.step(step)
 		if err = cmp.Or(death(), err); err == nil {
 			continue
+		}
+		for _, one := range members {
+			if one.death() != nil {
+				result.killed++
+			}
+		}
+		// The end of a member breaks off its responses, too.
+		if result.killed == 0 {
+			result.dropped = int(l.dropped.Load())
 		}
 		err = fmt.Errorf("%s: %w", m.steps[step], err)
 		if result.err == nil {
 			result.err, result.step = err, step
+			if result.killed == 0 {
+				result.refused = int(l.refused.Load())
+			}
 			for _, one := range members {
 				result.log += one.lastLines()
 			}
@@ -157,12 +189,10 @@ func (l *load) prepare(members []*member, program string) error {
 		}
 	}
 	if l.inTenant {
-		create := exec.CommandContext(l.ctx, program, "tenant", "create", "blue", "--open", "--allow-unprotected",
-			"--endpoints", l.leader.url, "--command-timeout=60s")
-		if output, err := create.CombinedOutput(); err != nil {
-			return fmt.Errorf("%w: %s", err, output)
+		if err := l.createTenant(program, ordinaryTenant); err != nil {
+			return err
 		}
-		l.ctx = metadata.AppendToOutgoingContext(l.ctx, "daymark-tenant", "blue")
+		l.ctx = metadata.AppendToOutgoingContext(l.ctx, "daymark-tenant", ordinaryTenant)
 	}
 	l.value = newValue(l.valueBytes)
 	for range l.connections {
@@ -182,7 +212,35 @@ func (l *load) prepare(members []*member, program string) error {
 		}
 		l.watching = append(l.watching, crowd...)
 	}
+	if len(l.slow.kinds) > 0 {
+		var err error
+		if l.slowClients, err = l.prepareSlow(program); err != nil {
+			return err
+		}
+	}
 	return l.grantLeases()
+}
+
+func (l *load) createTenant(program, name string) error {
+	create := exec.CommandContext(l.ctx, program, "tenant", "create", name, "--open", "--allow-unprotected",
+		"--endpoints", l.leader.url, "--command-timeout=60s")
+	if output, err := create.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, output)
+	}
+	return nil
+}
+
+// putInBatches writes many keys in few transactions, to the tenant that ctx selects.
+func (l *load) putInBatches(ctx context.Context, keys []string, value string, options ...clientv3.OpOption) error {
+	batches := slices.Collect(slices.Chunk(keys, max(1, min(125, 250_000/len(value)))))
+	return l.each(len(batches), 8, func(client *clientv3.Client, number int) error {
+		var puts []clientv3.Op
+		for _, key := range batches[number] {
+			puts = append(puts, clientv3.OpPut(key, value, options...))
+		}
+		_, err := client.Txn(ctx).Then(puts...).Commit()
+		return err
+	})
 }
 
 // newValue compresses to a quarter, as Kubernetes' objects do.
@@ -214,6 +272,9 @@ func (l *load) grantLeases() error {
 	var renewing context.Context
 	renewing, l.abandon = context.WithCancel(l.ctx)
 	l.leases = make([]clientv3.LeaseID, 20)
+	if l.hasBusyFollower {
+		l.leases = l.leases[:1]
+	}
 	return l.each(len(l.leases), len(l.leases), func(client *clientv3.Client, number int) error {
 		lease, err := client.Grant(l.ctx, ttl)
 		if err != nil {
@@ -239,7 +300,12 @@ func (l *load) each(count, atOnce int, call func(client *clientv3.Client, number
 	for caller := range min(count, atOnce) {
 		callers.Go(func() {
 			for number := int(next.Add(1)); number <= count; number = int(next.Add(1)) {
-				err := call(l.clients[caller%len(l.clients)], number-1)
+				err := markDropped(call(l.clients[caller%len(l.clients)], number-1))
+				if errors.Is(err, errDropped) {
+					l.dropped.Add(1)
+				} else if err != nil && !errors.Is(err, errBroken) {
+					l.refused.Add(1)
+				}
 				if err != nil && failed.Add(1) == 1 {
 					first = err
 				}
@@ -261,11 +327,16 @@ func key(number int) string {
 	return fmt.Sprintf("%s%05d", prefix, number)
 }
 
-// step makes the calls of a step, and waits for the watchers. The last one ends with a compaction, and the follower gets
-// both at once.
-func (l *load) step(name string, isLast bool) error {
-	if isLast && l.follower != nil {
+// step makes the calls of a step, and waits for the watchers. The last one ends with a compaction, and a follower that is
+// not busy gets both at once.
+func (l *load) step(number int) error {
+	name, isLast := l.steps[number], number == len(l.steps)-1
+	if isLast && l.follower != nil && !l.hasBusyFollower {
 		l.follower.signal(syscall.SIGSTOP)
+	}
+	finishSlow := func() error { return nil }
+	if l.slowClients != nil && number == l.slow.step {
+		finishSlow = l.slowClients.start()
 	}
 	finishUploads := func() error { return nil }
 	name, hasUploads := strings.CutSuffix(name, besideUploads)
@@ -279,7 +350,7 @@ func (l *load) step(name string, isLast bool) error {
 		all.Go(func() { failures[number] = l.calls(part) })
 	}
 	all.Wait()
-	failures = append(failures, finishUploads())
+	failures = append(failures, finishUploads(), finishSlow())
 	count := clientv3.OpGet(prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 	end, err := l.clients[0].Txn(l.ctx).Then(clientv3.OpPut(marker, ""), count).Commit()
 	if err == nil && isLast && l.crowdResumes {
@@ -362,6 +433,12 @@ func (l *load) calls(name string) error {
 		})
 	case "fill":
 		return do(l.keys, min(200, 4_000_000/l.valueBytes), func(n int) clientv3.Op { return put(n) })
+	case "batches":
+		keys := make([]string, l.keys)
+		for number := range keys {
+			keys[number] = key(number)
+		}
+		return l.putInBatches(l.ctx, keys, l.value, clientv3.WithLease(l.leases[0]))
 	case "puts":
 		return do(l.keys, l.atOnce, func(n int) clientv3.Op { return put(n) })
 	case "updates":

@@ -1,6 +1,8 @@
 // Mixes generates loads for members whose memory the kernel limits, and exits with 1 if Daymark has a fault:
 //
 //   - a member ends, for example because the kernel kills it;
+//   - a response is dropped: it breaks off, or a write is applied and gets none;
+//   - an ordinary client misses its deadline beside slow clients;
 //   - a watcher gets wrong events, or is cancelled by the only member;
 //   - a read fails or is wrong, or a write is refused for the size of its response;
 //   - another call fails or a watcher is cancelled, and etcd gets through the same steps within the same limit.
@@ -19,6 +21,7 @@ import (
 	"os/signal"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -36,6 +39,7 @@ var (
 	jobs    = flag.Int("jobs", 3, "the number of mixes at a time")
 	cores   = flag.Int("cores", 64, "the cores of a large host; 0 for a program without --daymark-cores")
 	list    = flag.Bool("list", false, "only print the mixes")
+	only    = flag.String("only", "", "skip the mixes whose printed form lacks this text")
 )
 
 // The client would otherwise use as much CPU as the members: gRPC clears a buffer of 1 MiB for each message above 32 KiB,
@@ -69,6 +73,13 @@ type mix struct {
 	crowd        int
 	crowdKind    string
 	crowdResumes bool
+	slow         slowPlan
+	// Whether the slow clients are on the follower, which the last step then does not stop.
+	hasBusyFollower bool
+}
+
+func (m mix) isSelected() bool {
+	return strings.Contains(fmt.Sprintf("%+v", m), *only)
 }
 
 func pick[T any](random *rand.Rand, choices ...T) T {
@@ -125,27 +136,85 @@ func generate(seed uint64) mix {
 		m.crowdResumes = random.IntN(2) == 0
 		m.keys = min(m.keys, copiesBytes/m.crowd/max(m.valueBytes, 3000))
 	}
+	switch draw := random.IntN(12); {
+	case draw == 0:
+		return generateLargeDelete(random, seed)
+	case draw <= 5:
+		m.slow = generateSlow(random, len(m.steps))
+		// The time that the slow clients take is saved here.
+		m.keys = min(m.keys, 25_000_000/m.valueBytes)
+	}
 	return m
 }
 
-// judge runs a mix, and says what has happened and whether that is a fault.
-func judge(ctx context.Context, groups *groups, m mix) (string, bool) {
-	ours := run(ctx, groups, m, *daymark, len(m.steps))
-	usage := fmt.Sprintf("%d MiB", ours.peakMiB)
-	switch {
-	case ours.err == nil:
-		return usage, false
-	case errors.Is(ours.err, errBroken) || errors.Is(ours.err, errSetup):
-		return fmt.Sprintf("%s; %v", usage, ours.err), true
-	case ours.fatal != nil:
-		return fmt.Sprintf("%s; %v", usage, ours.fatal), true
+// generateLargeDelete makes a mix in which the leader admits a delete of almost the largest size, while a follower with the
+// same memory serves a watcher and slow lists. It uses no tenant for the delete, because tenants have a lower limit.
+func generateLargeDelete(random *rand.Rand, seed uint64) mix {
+	m := mix{
+		seed:            seed,
+		limitMiB:        pick(random, 192, 256, 256, 320),
+		members:         3,
+		netThreads:      pick(random, 1, 2, 4),
+		connections:     1,
+		atOnce:          1,
+		valueBytes:      pick(random, 500, 2000, 2000, 2000),
+		watchers:        []string{pick(random, "other-key", "plain", "prev-kv", "unread")},
+		steps:           []string{"batches", pick(random, "range-delete", "range-take", "revokes")},
+		hasBusyFollower: true,
+		slow: slowPlan{
+			kinds: []string{pick(random, "lists", "lists", "sorted-lists"), "unread-lists"}, step: 1,
+			connections: 60, unreadConnections: 8, keys: 8000, valueBytes: 1500, inOwnTenant: true,
+		},
 	}
-	m.inTenant, m.netThreads, m.cores = false, 0, 0
+	m.keys = deletableKeys(m.limitMiB, m.valueBytes) * pick(random, 80, 95, 95) / 100
+	return m
+}
+
+// deletableKeys is the size of the largest delete of small values, by "Large writes" in docs/reference/limits.md.
+func deletableKeys(limitMiB, valueBytes int) int {
+	const keyMemoryBytes, recordBytes = 800, 64
+	return min(limitMiB<<20/2, (limitMiB-96)<<20*5/8) / (keyMemoryBytes + 2*(recordBytes+valueBytes))
+}
+
+// A tally counts the faults of one or more mixes.
+type tally struct {
+	mixes, faultyMixes, killed, dropped, refused int
+}
+
+func (t *tally) add(other tally) {
+	t.mixes += other.mixes
+	t.faultyMixes += other.faultyMixes
+	t.killed += other.killed
+	t.dropped += other.dropped
+	t.refused += other.refused
+}
+
+// judge runs a mix, and returns what has happened and its faults.
+func judge(ctx context.Context, groups *groups, m mix) (string, tally) {
+	ours := run(ctx, groups, m, *daymark, len(m.steps))
+	text := fmt.Sprintf("%d MiB", ours.peakMiB)
+	if ours.err == nil {
+		return text, tally{mixes: 1}
+	}
+	faults := tally{mixes: 1, faultyMixes: 1, killed: ours.killed, dropped: ours.dropped}
+	if text += fmt.Sprintf("; %v", ours.err); ours.fatal != nil && ours.fatal != ours.err {
+		text += fmt.Sprintf("; %v", ours.fatal)
+	}
+	// If the mix has a fault anyway, etcd only decides whether the refused calls count.
+	isFault := ours.fatal != nil || errors.Is(ours.err, errSetup)
+	if isFault && ours.refused == 0 {
+		return text, faults
+	}
+	m.inTenant, m.slow.inOwnTenant, m.netThreads, m.cores = false, false, 0, 0
 	theirs := run(ctx, groups, m, *etcd, ours.step+1)
 	if theirs.err == nil {
-		return fmt.Sprintf("%s; %v; etcd serves it in %d MiB%s", usage, ours.err, theirs.peakMiB, ours.log), true
+		faults.refused = max(1, ours.refused)
+		return fmt.Sprintf("%s; etcd serves it in %d MiB%s", text, theirs.peakMiB, ours.log), faults
 	}
-	return fmt.Sprintf("%s; %v; etcd fails, too: %.100v", usage, ours.err, theirs.err), errors.Is(theirs.err, errSetup)
+	if !isFault && !errors.Is(theirs.err, errSetup) {
+		faults.faultyMixes = 0
+	}
+	return fmt.Sprintf("%s; etcd fails, too: %.100v", text, theirs.err), faults
 }
 
 func runAll() error {
@@ -156,29 +225,40 @@ func runAll() error {
 		return err
 	}
 	defer groups.close()
-	var next, faults atomic.Uint64
+	var next atomic.Uint64
+	var total tally
+	var reporting sync.Mutex
 	var workers sync.WaitGroup
 	for range *jobs {
 		workers.Go(func() {
 			for number := next.Add(1); number <= *count && ctx.Err() == nil; number = next.Add(1) {
 				m := generate(*seed + number - 1)
+				if !m.isSelected() {
+					continue
+				}
 				begun := time.Now()
-				text, isFault := judge(ctx, groups, m)
+				text, faults := judge(ctx, groups, m)
 				if ctx.Err() != nil {
 					return
 				}
 				verdict := "ok"
-				if isFault {
+				if faults.faultyMixes > 0 {
 					verdict = "FAULT"
-					faults.Add(1)
 				}
+				reporting.Lock()
+				total.add(faults)
 				fmt.Printf("%s %+v\n    %.1f s, %s\n", verdict, m, time.Since(begun).Seconds(), text)
+				reporting.Unlock()
 			}
 		})
 	}
 	workers.Wait()
-	if faults.Load() > 0 {
-		return fmt.Errorf("%d of %d mixes have faults; repeat one with -mixes 1 -seed SEED", faults.Load(), *count)
+	fmt.Printf("members killed: %d; responses dropped: %d; calls refused that etcd serves: %d\n", total.killed, total.dropped, total.refused)
+	if total.faultyMixes > 0 {
+		return fmt.Errorf("%d of %d mixes have faults; repeat one with -mixes 1 -seed SEED", total.faultyMixes, total.mixes)
+	}
+	if ctx.Err() == nil {
+		fmt.Printf("%d mixes have no fault\n", total.mixes)
 	}
 	return ctx.Err()
 }
@@ -187,7 +267,9 @@ func main() {
 	flag.Parse()
 	if *list {
 		for number := range *count {
-			fmt.Printf("%+v\n", generate(*seed+number))
+			if m := generate(*seed + number); m.isSelected() {
+				fmt.Printf("%+v\n", m)
+			}
 		}
 		return
 	}
@@ -199,5 +281,4 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	fmt.Printf("%d mixes have no fault\n", *count)
 }
