@@ -6,6 +6,7 @@ mod from_0_2_0;
 mod from_0_3_0;
 mod kubernetes;
 mod load;
+mod same_log;
 mod scripts;
 
 use std::time::Duration;
