@@ -6,11 +6,11 @@
 
 #[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
 pub mod allowance;
-#[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
-pub mod backlog;
 pub mod budget;
 pub mod command;
+pub mod context;
 pub mod error;
+pub mod eviction;
 pub mod failure;
 pub mod go_duration;
 pub mod limits;
@@ -24,10 +24,12 @@ pub mod metrics;
 pub mod object_view;
 pub mod parts;
 pub mod positions;
-pub mod presence;
+#[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
+pub mod queue_pace;
 #[cfg(feature = "replication")]
 mod replication_errors;
 pub mod request;
+#[allow(clippy::disallowed_methods, reason = "it waits for clients")]
 pub mod response;
 pub mod rpc;
 pub mod subject;

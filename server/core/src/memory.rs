@@ -173,9 +173,9 @@ pub fn is_exhausted(used: usize, ceiling: usize, bytes: usize) -> bool {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Use {
-    /// Requests that have no reservation yet.
+    /// The bytes that have arrived of requests without a reservation.
     PartialRequests,
-    /// Large requests while they arrive, and as much again for requests over 2 KiB until they are answered.
+    /// Requests over 2 KiB until they are answered. Fast and slow uploads each have as much again.
     Requests,
     /// Large messages that were decompressed.
     InflatedRequests,
@@ -188,30 +188,21 @@ pub enum Use {
     WaitingWrites,
     /// Each of Raft's two queues: to the log, and to apply.
     RaftQueue,
-    /// One write batch. It is copied twice, and each of three memtables may exceed its size by one.
+    /// One write batch. It is copied twice, and each of three memtables may exceed its size by one. Its events may hold
+    /// as much of previous values, and as much for deleted keys.
     WriteBatch,
-    /// The previous values that apply reads for the events of one write batch.
-    PreviousValues,
     /// See [`ResponseMemory`](crate::response::ResponseMemory).
     Responses,
-    /// Events that wait for the net threads. The tenants together have as much again.
+    /// Events that wait for the net threads. The tenants together have as much again, also for their recent events.
     AppliedEvents,
     /// Encoded events that wait for their clients.
     UnreadEvents,
-    /// The same in a proxy, which has no caches.
-    ProxyBacklog,
-    /// Events that were read from history by key.
-    HistoryChunk,
+    /// What one job reads into memory at once: the keys that a snapshot sorts, or a step of history.
+    JobBuffer,
     /// Watchers. Most take a fifth of what they are counted as.
     Watchers,
     /// Candidates for locks and elections that are being withdrawn.
     Withdrawals,
-    /// The keys that one snapshot sorts in memory.
-    SnapshotSort,
-    /// The keys in one LeaseTimeToLive response.
-    LeaseKeys,
-    /// The recent events that a net thread keeps for the watchers of one tenant, until its next tick.
-    TenantEvents,
 }
 
 impl Use {
@@ -225,17 +216,13 @@ impl Use {
             Self::Streams => (4, 640),
             Self::WaitingWrites => (8, 192),
             Self::RaftQueue => (16, 64),
-            Self::WriteBatch | Self::PreviousValues => (128, 8),
+            Self::WriteBatch => (128, 8),
             Self::Responses => (4, 16_384),
             Self::AppliedEvents => (32, 32),
             Self::UnreadEvents => (16, 64),
-            Self::ProxyBacklog => (2, 512),
-            Self::HistoryChunk => (64, 16),
+            Self::JobBuffer => (32, 32),
             Self::Watchers => (3, 65_536),
             Self::Withdrawals => (64, 32),
-            Self::SnapshotSort => (32, 32),
-            Self::LeaseKeys => (8, 64),
-            Self::TenantEvents => (256, 1),
         }
     }
 
@@ -304,7 +291,7 @@ mod tests {
                 let sum = |uses: &[Use]| uses.iter().map(|it| it.bytes_on(machine, threads) as u64).sum::<u64>();
                 assert!(sum(&[Use::Requests]) < sum(&[Use::WaitingWrites]));
                 let writes = sum(&[Use::PartialRequests, Use::WaitingWrites, Use::RaftQueue, Use::RaftQueue]);
-                let events = sum(&[Use::WriteBatch, Use::PreviousValues, Use::AppliedEvents, Use::UnreadEvents]);
+                let events = sum(&[Use::WriteBatch, Use::WriteBatch, Use::AppliedEvents, Use::UnreadEvents]);
                 assert!(limits::memory_budget(0, machine) + writes + events <= machine, "{machine}, {threads}");
             }
         }

@@ -1,18 +1,16 @@
 //! The types in which a transport (gRPC or the JSON gateway) hands calls to the rest of the server, so that no service
 //! depends on a transport.
 //!
-//! A call consists of a [`Context`], which describes the caller, and a [`Request`] or [`StreamRequest`]. A unary call
+//! A call consists of a [`Context`] and a [`Request`] or [`StreamRequest`]. A unary call
 //! returns a [`Reply`]. A streaming call pushes its responses into a [`Sink`], from which the transport takes them. A
 //! call stays on the thread that serves its connection, so sinks and request streams are not `Send`.
 
-use std::any::Any;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -21,130 +19,13 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::v3electionpb;
 use futures_util::stream::LocalBoxStream;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
 
+pub use crate::context::{Awareness, Caller, Context, HangUp, Route};
 use crate::error::Error;
 use crate::limits;
 use crate::response::{LongMessage, PieceReader};
 pub use crate::rpc::{Reply, Request};
 use crate::subject::Client;
-
-/// What the transport knows about the caller, from the connection and from the gRPC metadata.
-#[derive(Clone, Default)]
-pub struct Context {
-    /// The remote address. Unix sockets and simulations have none.
-    pub peer: Option<SocketAddr>,
-    /// The auth token. It comes from the metadata `token`, or else from the metadata `authorization` with the prefix
-    /// `Bearer ` removed.
-    pub token: Option<Bytes>,
-    /// The common name of the verified client certificate. Connections without a certificate and calls through the JSON
-    /// gateway have none. As in etcd, the name identifies the user if there is no token.
-    ///
-    /// `access::context_of_user` also sets this field, to the name of a user who is already authenticated, possibly by
-    /// a token. So a name here does not prove that the client has a certificate.
-    pub certificate_name: Option<Arc<str>>,
-    /// Whether the call must fail instead of waiting if there is no leader (metadata `hasleader: true`).
-    pub requires_leader: bool,
-    /// The metadata `client-api-version`. `Err` holds the raw bytes of a value that is not UTF-8.
-    pub client_api_version: Option<Result<String, Bytes>>,
-    /// What may select a tenant; `None` if there is nothing of the kind.
-    pub route: Option<Arc<Route>>,
-    /// Whether the call is in a tenant, and of the host: root of the cluster. Only the code that selects tenants sets
-    /// this. The tenant's limits do not count for the host.
-    pub is_host: bool,
-    /// The states of a tenant that the caller says it handles.
-    pub aware: Awareness,
-}
-
-impl Context {
-    /// Whether the caller may read what a moved tenant has left behind.
-    pub fn reads_remains(&self) -> bool {
-        self.is_host && self.aware.remains
-    }
-
-    /// Decides about a call that needs what a split has taken from its store. [`Error::Moved`] makes a proxy look for
-    /// the part.
-    pub fn check_split_off(&self) -> Result<(), Error> {
-        match (self.is_host, self.aware.parts) {
-            (true, true) => Ok(()),
-            (true, false) => Err(Error::TenantSplit),
-            (false, _) => Err(Error::Moved),
-        }
-    }
-}
-
-/// The states of a tenant that a caller handles, from the metadata [`Awareness::HEADER`]. It grants no permission. It
-/// lifts the refusals that keep other callers from mistaking a piece or an old copy for the whole, current tenant.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Awareness {
-    /// The tenant may be the home or a part of a split tenant.
-    pub parts: bool,
-    /// The tenant may be what a move has left behind.
-    pub remains: bool,
-}
-
-impl Awareness {
-    /// The name of the metadata.
-    pub const HEADER: &str = "daymark-aware";
-
-    /// Parses a list that is separated by commas. Unknown words are ignored.
-    pub fn parse(value: &[u8]) -> Self {
-        let has = |word: &[u8]| value.split(|byte| *byte == b',').any(|given| given.trim_ascii() == word);
-        Self { parts: has(b"parts"), remains: has(b"remains") }
-    }
-}
-
-/// What a connection says about the tenant that it wants. Its calls share one route for as long as they say the same.
-#[derive(Debug, Default)]
-pub struct Route {
-    /// The name in the header `daymark-tenant`, or else in the host name. It grants nothing.
-    pub name: Option<Box<str>>,
-    /// The host name, if `name` comes from it.
-    pub host: Option<Box<str>>,
-    /// The common name of the connection's verified certificate, even where that identifies no user.
-    pub client_name: Option<Arc<str>>,
-    /// Whether the metadata `daymark-host` says that the caller is a tool of the host. It grants nothing.
-    pub claims_host: bool,
-    /// Set if a proxy has forwarded the call: the cluster id that the tenant must have. The other fields then describe
-    /// the proxy's client.
-    pub forwarded_to: Option<u64>,
-    /// Closes the connection.
-    pub hang_up: Arc<HangUp>,
-    /// Belongs to the code that selects tenants. It is dropped with the route, which is how connections are counted.
-    pub seat: Mutex<Option<Box<dyn Any + Send>>>,
-}
-
-/// Tells the transport to close one connection, after the responses that are under way.
-#[derive(Debug, Default)]
-pub struct HangUp {
-    delay: OnceLock<Duration>,
-    ordered: Notify,
-}
-
-impl HangUp {
-    /// Has the connection closed after `delay`. Only the first order counts.
-    pub fn order(&self, delay: Duration) {
-        if self.delay.set(delay).is_ok() {
-            self.ordered.notify_one();
-        }
-    }
-
-    /// For the transport: completes when the connection is to be closed.
-    #[allow(clippy::disallowed_methods, reason = "only the transport waits here")]
-    pub async fn wait(&self) {
-        self.ordered.notified().await;
-        Box::pin(tokio::time::sleep(self.delay.get().copied().unwrap_or_default())).await;
-    }
-}
-
-impl std::fmt::Debug for Context {
-    /// The token is left out, because it is as good as a password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut shown = f.debug_struct("Context");
-        shown.field("peer", &self.peer).field("has_token", &self.token.is_some());
-        shown.field("certificate_name", &self.certificate_name).finish_non_exhaustive()
-    }
-}
 
 /// The request of a server-streaming call. Each method has a variant with etcd's request message.
 #[derive(Clone, Debug)]

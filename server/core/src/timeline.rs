@@ -1,6 +1,5 @@
-//! The times of the steps of a call that is traced. The network layer creates a [`Timeline`] for a sampled call, makes
-//! it the current one of the thread while it polls that call, and turns it into spans afterwards. The services add to
-//! the current timeline, if there is one. So a call that is not traced carries nothing, and reads no clock.
+//! The times of the steps of a call that is traced. The network layer puts a [`Timeline`] into the context of a sampled
+//! call, and turns it into spans afterwards. A call that is not traced reads no clock.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,10 +10,6 @@ use parking_lot::Mutex;
 
 /// Further steps of a call are left out. Only streams and calls that wait for a lock can have that many.
 const STEPS_MAX: usize = 32;
-
-thread_local! {
-    static CURRENT: RefCell<Option<Rc<Timeline>>> = const { RefCell::new(None) };
-}
 
 /// The steps of one call, in the order in which they began.
 #[derive(Default)]
@@ -60,23 +55,10 @@ impl BatchClock {
 }
 
 impl Timeline {
-    /// The timeline of the call that this thread is polling, if that call is traced.
-    #[inline]
-    pub fn current() -> Option<Rc<Self>> {
-        CURRENT.with_borrow(Clone::clone)
-    }
-
-    /// Makes this the current timeline until the result is dropped. Never keep the result across an `await`.
-    pub fn enter(self: &Rc<Self>) -> Entered {
-        Entered(CURRENT.replace(Some(self.clone())))
-    }
-
-    /// Begins a step of the current call, which ends when the result is dropped. Returns `None` if it is not traced.
-    #[inline]
-    pub fn step(name: &'static str) -> Option<OpenStep> {
-        let timeline = Self::current()?;
-        let index = timeline.push(Step::Own { name, begun: Instant::now(), ended: None })?;
-        Some(OpenStep { timeline, index })
+    /// Begins a step, which ends when the result is dropped.
+    pub fn step(self: &Rc<Self>, name: &'static str) -> Option<OpenStep> {
+        let index = self.push(Step::Own { name, begun: Instant::now(), ended: None })?;
+        Some(OpenStep { timeline: self.clone(), index })
     }
 
     /// Notes that a command of the call joins the batch with this clock.
@@ -93,15 +75,6 @@ impl Timeline {
         let mut steps = self.0.borrow_mut();
         let index = steps.len();
         (index < STEPS_MAX).then(|| steps.push(step)).map(|()| index)
-    }
-}
-
-/// Holds the timeline that was current before [`Timeline::enter`].
-pub struct Entered(Option<Rc<Timeline>>);
-
-impl Drop for Entered {
-    fn drop(&mut self) {
-        CURRENT.set(self.0.take());
     }
 }
 

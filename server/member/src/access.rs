@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use daymark_core::command::Identity;
 use daymark_core::error::{Code, Error};
-use daymark_core::memory::Use;
 use daymark_core::request::{Context, Request};
 use daymark_core::subject::{Client, KEY_BYTES_MAX};
 use daymark_state::apply::state::lease;
@@ -119,7 +118,7 @@ impl Access {
 
     async fn admit_late(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
         // This member may not have applied permissions that were granted through another one.
-        self.reader.read_barrier().await?;
+        self.reader.read_barrier(context).await?;
         let caller = self.identify(context).await?;
         let refused = authorize::request(&self.published.auth.load(), caller.as_ref(), request);
         if refused.is_err() && check::is_write_to_keys(request) {
@@ -163,13 +162,13 @@ impl Access {
             return client_in(&tenant.record().name, context);
         }
         let identified = if self.auth_enabled() { self.identify_now(context) } else { Ok(Identified::Caller(None)) };
-        let mut user = match (identified, &context.certificate_name) {
+        let mut user = match (identified, &context.caller.certificate_name) {
             (Ok(Identified::Caller(Some(caller))), _) => caller.user,
             (Ok(Identified::Caller(None)), Some(name)) => Bytes::copy_from_slice(name.as_bytes()),
             _ => Bytes::new(),
         };
         user.truncate(KEY_BYTES_MAX);
-        Client { peer: context.peer, user, is_tenant: false }
+        Client { peer: context.caller.peer, user, is_tenant: false }
     }
 
     /// The user whose valid token or certificate the caller shows, as far as this member knows now. There is none while
@@ -191,13 +190,13 @@ impl Access {
     ///
     /// The keys are read in short steps, however many there are. In the pool of long reads, the check could wait
     /// behind one, and the lease could expire meanwhile.
-    pub async fn permit_renewal(&self, caller: Option<&Identity>, id: i64) -> Result<(), Error> {
+    pub async fn permit_renewal(&self, context: &Context, caller: Option<&Identity>, id: i64) -> Result<(), Error> {
         if caller.is_none() || authorize::is_root(&self.published.auth.load(), caller) {
             return Ok(());
         }
         let mut first = Bytes::new();
         loop {
-            let read = self.reader.rows(move |keyspace| {
+            let read = self.reader.rows(context, move |keyspace| {
                 Ok(lease::attached_keys_from(keyspace, id, &first, LEASE_KEYS_INLINE_BYTES_MAX)?)
             });
             let (keys, next) = read.await?;
@@ -221,11 +220,17 @@ impl Access {
 
     /// Returns the keys that are attached to lease `id`, in order. Fails if the caller may not read one of them, or if
     /// the list is too large for a response.
-    pub async fn readable_keys(&self, caller: Option<&Identity>, id: i64) -> Result<Vec<Bytes>, Error> {
+    pub async fn readable_keys(
+        &self,
+        context: &Context,
+        caller: Option<&Identity>,
+        id: i64,
+    ) -> Result<Vec<Bytes>, Error> {
         let table = self.published.auth.load_full();
         let is_asked = caller.is_some() && !authorize::is_root(&table, caller);
         let (keyspace, caller, rights) = (self.published.keyspace.clone(), caller.cloned(), table.clone());
-        let keys = self.pool.run(move |waits| {
+        let mut reservation = context.caller.responses().count(0);
+        let keys = self.pool.run(context.payer(), move |waits| {
             let (mut keys, mut bytes) = (Vec::new(), 0);
             let mut take = |key: &[u8]| {
                 waits.check()?;
@@ -233,9 +238,7 @@ impl Access {
                     authorize::read_key(&rights, caller.as_ref(), key)?;
                 }
                 bytes += key.len() + size_of::<Bytes>();
-                if bytes > Use::LeaseKeys.bytes() {
-                    return Err(Error::ResponseTooLarge(bytes, Use::LeaseKeys.bytes()));
-                }
+                reservation.grow_to(bytes)?;
                 keys.push(Bytes::copy_from_slice(key));
                 Ok(())
             };
@@ -255,7 +258,7 @@ impl Access {
 
     /// Checks that the caller may list all leases. Listing them requires read permission for every key that has a
     /// lease.
-    pub async fn permit_list_of_leases(&self, caller: Option<&Identity>) -> Result<(), Error> {
+    pub async fn permit_list_of_leases(&self, context: &Context, caller: Option<&Identity>) -> Result<(), Error> {
         if caller.is_none() {
             return Ok(());
         }
@@ -268,7 +271,7 @@ impl Access {
         if !(is_current && caller.is_some_and(reads_all)) {
             let (keyspace, caller, table) = (self.published.keyspace.clone(), caller.cloned(), table.clone());
             self.pool
-                .run(move |waits| {
+                .run(context.payer(), move |waits| {
                     let mut permitted = Ok(());
                     lease::visit_attached_keys(&keyspace, &mut |key| {
                         permitted = waits.check();
@@ -297,7 +300,7 @@ impl Access {
             return Ok(caller);
         }
         // A valid token was assigned by an entry that is committed by now.
-        self.reader.read_barrier().await?;
+        self.reader.read_barrier(context).await?;
         if let Identified::Caller(caller) = self.identify_now(context)? {
             return Ok(caller);
         }
@@ -320,7 +323,7 @@ impl Access {
     /// for a while, so this function uses it regularly. With an expired token, the caller's next request would fail,
     /// for example the one that releases a lock.
     pub async fn with_token_in_use<T>(&self, context: &Context, waiting: impl Future<Output = T>) -> T {
-        let life = self.published.tokens.idle_life().filter(|_| context.token.is_some());
+        let life = self.published.tokens.idle_life().filter(|_| context.caller.token.is_some());
         let Some(life) = life else { return waiting.await };
         let mut waiting = pin!(waiting);
         loop {
@@ -338,7 +341,7 @@ impl Access {
         if !table.is_enabled() {
             return Ok(Identified::Caller(None));
         }
-        let Some(token) = &context.token else {
+        let Some(token) = &context.caller.token else {
             return Ok(Identified::Caller(by_certificate(&table, context)));
         };
         match published.tokens.identify(token, table.revision(), published.applied_index()) {
@@ -355,7 +358,7 @@ impl Access {
 /// Describes a caller in the tenant `name`. Those who read logs and `daymark top` are not the tenant's users.
 pub fn client_in(name: &str, context: &Context) -> Client {
     Client {
-        peer: context.peer,
+        peer: context.caller.peer,
         user: format!("{}{name}", daymark_core::subject::TENANT_PREFIX).into(),
         is_tenant: true,
     }
@@ -366,13 +369,13 @@ pub fn client_in(name: &str, context: &Context) -> Client {
 /// permissions that the user has at that time. Use this context only for steps that return no data to the client.
 pub fn context_of_user(context: &Context, caller: Option<&Identity>) -> Context {
     match caller.and_then(|caller| std::str::from_utf8(&caller.user).ok()) {
-        Some(user) => Context { token: None, certificate_name: Some(user.into()), ..context.clone() },
+        Some(user) => context.with_caller(|caller| (caller.token, caller.certificate_name) = (None, Some(user.into()))),
         None => context.clone(),
     }
 }
 
 fn by_certificate(table: &AuthTable, context: &Context) -> Option<Identity> {
-    let name = context.certificate_name.as_ref()?.as_bytes();
+    let name = context.caller.certificate_name.as_ref()?.as_bytes();
     // The name in the table is shared, so this costs no allocation.
     let user = table.user_name(name).unwrap_or_else(|| Bytes::copy_from_slice(name));
     Some(Identity { user, auth_revision: table.revision() })

@@ -46,7 +46,9 @@ async fn all(frontend: &Rc<Frontend>, context: &Context, lines: &[&str]) {
 
 async fn login(frontend: &Rc<Frontend>, name: &str, password: &str) -> Result<Context, Error> {
     match ask(frontend, &Context::default(), &format!("auth login {name} {password}")).await? {
-        Reply::Authenticate(reply) => Ok(Context { token: Some(reply.token.into()), ..Context::default() }),
+        Reply::Authenticate(reply) => {
+            Ok(Context::from(daymark_core::request::Caller { token: Some(reply.token.into()), ..Default::default() }))
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -216,7 +218,7 @@ fn tokens_of_future_log_entries_delay_no_other_request() {
     member.wait(async |frontend| {
         let [root, _] = users(&frontend).await;
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
-        let waits = Context { token, ..Context::default() };
+        let waits = Context::from(daymark_core::request::Caller { token, ..Default::default() });
         let begun = Instant::now();
         let mut waiting: Vec<_> = (0..1000).map(|_| Box::pin(ask(&frontend, &waits, "get a"))).collect();
         for _ in 0..3 {
@@ -232,7 +234,12 @@ fn tokens_of_future_log_entries_delay_no_other_request() {
             all(&frontend, &root, &["put a 1", "get a"]).await;
         }
         let known = Some(Bytes::from_static(b"abcdefghijklmnop.1"));
-        let unknown = ask(&frontend, &Context { token: known, ..Context::default() }, "get a").await;
+        let unknown = ask(
+            &frontend,
+            &Context::from(daymark_core::request::Caller { token: known, ..Default::default() }),
+            "get a",
+        )
+        .await;
         assert_eq!(unknown.err(), Some(Error::InvalidAuthToken));
     });
     member.stop();
@@ -246,7 +253,7 @@ fn a_token_of_an_entry_that_never_comes_is_refused_soon() {
     member.wait(async |frontend| {
         users(&frontend).await;
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
-        let waits = Context { token, ..Context::default() };
+        let waits = Context::from(daymark_core::request::Caller { token, ..Default::default() });
         let answer = tokio::time::timeout(time_limit(Duration::from_secs(3)), ask(&frontend, &waits, "get a")).await;
         assert_eq!(answer.expect("an answer").err(), Some(Error::InvalidAuthToken));
     });
@@ -338,7 +345,10 @@ fn a_waiter_gets_the_lock_after_its_jwt_has_expired() {
         clock.now_ms.store(2 * 3600 * 1000, Ordering::Relaxed);
         assert_eq!(ask(&frontend, &root, "get l/7").await.err(), Some(Error::InvalidAuthToken));
         // A login would not help: it takes the time for the new token from the real clock.
-        let root = Context { certificate_name: Some("root".into()), ..Context::default() };
+        let root = Context::from(daymark_core::request::Caller {
+            certificate_name: Some("root".into()),
+            ..Default::default()
+        });
         all(&frontend, &root, &["del l/7"]).await;
         assert!(matches!(waits.await.expect("no panic"), Ok(Reply::Lock(_))));
     });
@@ -373,7 +383,7 @@ fn a_watch_is_denied_only_if_its_caller_is_known() {
     member.wait(async |frontend| {
         users(&frontend).await;
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
-        let waits = Context { token, ..Context::default() };
+        let waits = Context::from(daymark_core::request::Caller { token, ..Default::default() });
         let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
         let denied = frontend.access.admit_watch(&waits, &create).await;
         assert!(matches!(&denied, Err(Refusal::Denied(why)) if why.ends_with("invalid auth token")), "{denied:?}");
@@ -392,7 +402,7 @@ fn a_request_is_dropped_while_its_token_is_awaited() {
     member.wait(async |frontend| {
         users(&frontend).await;
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
-        let waits = Context { token, ..Context::default() };
+        let waits = Context::from(daymark_core::request::Caller { token, ..Default::default() });
         let value = Bytes::from(vec![b'v'; 1000]);
         let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
         let mut call = Box::pin(frontend.call(&waits, Request::Put(put)));
@@ -453,7 +463,7 @@ fn passwords_are_never_stored_or_printed() {
             frontend.call(&Context::default(), request).await.expect(line);
         }
         assert_eq!(login(&frontend, "bob", "never-right").await.err(), Some(Error::AuthenticationFailed));
-        let bob = login(&frontend, "bob", "battery-staple").await.expect("his password");
+        let bob = login(&frontend, "bob", "battery-staple").await.expect("his password").caller;
         let token = String::from_utf8(bob.token.clone().expect("a token").to_vec()).expect("letters");
         assert!(!format!("{bob:?}").contains(&token), "{bob:?}");
     });

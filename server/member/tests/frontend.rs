@@ -1,7 +1,6 @@
 //! Requests through the front end that need concurrency, disconnecting callers, or time. Scripts cover the rest.
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,6 @@ use daymark_core::command::Kind;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
-use daymark_core::response::ResponseMemory;
 use daymark_member::config::requests::Settings;
 use daymark_member::frontend::Frontend;
 use daymark_member::read::READ_TRIES_MAX;
@@ -532,7 +530,7 @@ fn a_transaction_with_many_ranges_does_not_block_others() {
 
 #[test]
 fn a_transaction_with_many_large_keys_does_not_block_others() {
-    let member = TestMember::with_answers(Arc::new(ResponseMemory::new(1 << 20)));
+    let member = TestMember::with_settings(Default::default());
     member.wait(async |frontend| {
         for n in 0..20 {
             let value = vec![b'v'; 1 << 20].into();
@@ -569,11 +567,12 @@ fn large_replies_to_writes_keep_only_their_keys() {
         let txn = pb::TxnRequest { success, ..Default::default() };
         let before = frontend.shared.published.keyspace.current_revision();
         let memory = &frontend.shared.published.responses;
-        let _others = memory.kept.count(memory.kept.bytes_max() / 2);
+        let _others = memory.count(memory.bytes_max() / 2);
+        let context = Context::default();
         // They are proposed in one turn and share a log entry, so no reply is taken before the last one is built.
-        let answers = join_all((0..10).map(|_| frontend.proposer.propose(Kind::Txn, None, &txn))).await;
+        let answers = join_all((0..10).map(|_| frontend.proposer.propose(&context, Kind::Txn, None, &txn))).await;
         assert_eq!(frontend.shared.published.keyspace.current_revision(), before + 10, "all writes have succeeded");
-        assert!(memory.used() - memory.kept.bytes_max() / 2 < 1 << 20);
+        assert!(memory.used() - memory.bytes_max() / 2 < 1 << 20);
         for reply in answers {
             assert!(reply.expect("a reply").into_whole().await.expect("its values").encoded_len() > 60 << 20);
         }

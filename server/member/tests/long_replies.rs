@@ -56,7 +56,7 @@ fn the_reply_to_a_write_outlives_a_compaction() {
     for others_bytes in [0, daymark_core::memory::Use::Responses.bytes() / 2] {
         let member = filled();
         let memory = member.frontend.shared.published.responses.clone();
-        let _others = memory.kept.count(others_bytes);
+        let _others = memory.count(others_bytes);
         let list = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
         let request = txn([
             Op::RequestRange(pb::RangeRequest { keys_only: true, ..list.clone() }),

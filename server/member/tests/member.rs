@@ -101,27 +101,16 @@ impl TestMember {
         Self::start(SimDisk::new(1), MemBackend::new(), settings)
     }
 
-    /// As [`TestMember::new`], with another budget for the replies to reads.
-    pub fn with_answers(answers: Arc<ResponseMemory>) -> Self {
-        Self::start_with(SimDisk::new(1), MemBackend::new(), Settings::default(), answers, usual_tokens())
-    }
-
     /// As [`TestMember::new`], with another kind or lifetime of tokens.
     pub fn with_tokens(tokens: Tokens) -> Self {
-        Self::start_with(SimDisk::new(1), MemBackend::new(), Settings::default(), Arc::default(), tokens)
+        Self::start_with(SimDisk::new(1), MemBackend::new(), Settings::default(), tokens)
     }
 
     fn start(disk: SimDisk, backend: Arc<MemBackend>, settings: Settings) -> Self {
-        Self::start_with(disk, backend, settings, Arc::default(), usual_tokens())
+        Self::start_with(disk, backend, settings, usual_tokens())
     }
 
-    fn start_with(
-        disk: SimDisk,
-        backend: Arc<MemBackend>,
-        settings: Settings,
-        answers: Arc<ResponseMemory>,
-        tokens: Tokens,
-    ) -> Self {
+    fn start_with(disk: SimDisk, backend: Arc<MemBackend>, settings: Settings, tokens: Tokens) -> Self {
         let (fatal_out, fatal) = mpsc::channel();
         let on_fatal = || {
             let out = fatal_out.clone();
@@ -176,7 +165,7 @@ impl TestMember {
             settings: Arc::new(settings),
             lessor,
             passwords,
-            answers,
+            answers: Arc::default(),
             snapshots: Arc::new(snapshots),
             work: SharedWork::default(),
             on_fatal,
@@ -301,4 +290,9 @@ impl TestMember {
         }
         assert_eq!(self.fatal.try_recv().ok(), None);
     }
+}
+
+/// A call whose responses count in `memory`.
+pub fn counted_in(memory: &Arc<ResponseMemory>) -> Context {
+    daymark_core::request::Caller { connection_responses: Some(memory.of_connection()), ..Default::default() }.into()
 }

@@ -190,13 +190,13 @@ fn a_stream_stops_reading_for_a_slow_client() {
 #[test]
 fn a_stalled_stream_returns_its_memory() {
     let budget = Arc::new(ResponseMemory::new(1 << 30));
-    let member = TestMember::with_answers(budget.clone());
+    let member = TestMember::with_settings(Default::default());
     member.wait(async |frontend| {
         fill(&frontend).await;
         // Its queue is so short that the client has half a second.
         let sink = Sink::new(256);
         let request = StreamRequest::RangeStream(all());
-        let mut serving = Box::pin(frontend.serve_stream(Context::default(), request, sink.clone()));
+        let mut serving = Box::pin(frontend.serve_stream(crate::member::counted_in(&budget), request, sink.clone()));
         let mut most = 0;
         std::future::poll_fn(|context| {
             let served = serving.as_mut().poll(context);
@@ -349,24 +349,30 @@ fn an_oversized_write_returns_the_pairs_of_a_revision() {
 }
 
 #[test]
-fn only_a_sorted_list_waits_for_memory() {
+fn only_sorts_and_writes_that_return_many_pairs_wait_for_memory() {
     let memory = Arc::new(ResponseMemory::new(4 << 20));
-    let member = TestMember::with_answers(memory.clone());
+    let (member, context) = (TestMember::with_settings(Default::default()), crate::member::counted_in(&memory));
     member.wait(async |frontend| {
         fill(&frontend).await;
-        let held = memory.kept.count(4 << 20);
-        let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(all())) };
-        let txn = pb::TxnRequest { success: vec![op; 3], ..Default::default() };
-        assert!(call(&frontend, Request::Txn(txn)).await.encoded_len() > 6_000_000);
-        assert!(pieces(&frontend, all()).await.is_ok());
-        let release = async {
-            while !memory.kept.has_waiters() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            drop(held);
-        };
-        let by_value = call(&frontend, Request::Range(pb::RangeRequest { sort_target: 4, ..all() }));
-        assert!(tokio::join!(by_value, release).0.encoded_len() > 2_000_000);
+        let call = async |request| frontend.call(&context, request).await.expect("a reply").encoded_len();
+        let op = |request| pb::RequestOp { request: Some(request) };
+        let list = op(pb::request_op::Request::RequestRange(all()));
+        let put = op(pb::request_op::Request::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() }));
+        let txn = |success| Request::Txn(pb::TxnRequest { success, ..Default::default() });
+        let delete = pb::DeleteRangeRequest { key: all().key, range_end: all().range_end, prev_kv: true };
+        let by_value = Request::Range(pb::RangeRequest { sort_target: 4, ..all() });
+        for request in [by_value, txn(vec![put, list.clone()]), Request::DeleteRange(delete)] {
+            let (held, before) = (memory.count(4 << 20), frontend.reader.keyspace().current_revision());
+            assert!(call(txn(vec![list.clone(); 3])).await > 6_000_000);
+            let release = async {
+                while !memory.has_waiters() {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                assert_eq!(frontend.reader.keyspace().current_revision(), before, "nothing is written yet");
+                drop(held);
+            };
+            assert!(tokio::join!(call(request), release).0 > 2_000_000);
+        }
     });
     member.stop();
     assert_eq!(memory.used(), 0);

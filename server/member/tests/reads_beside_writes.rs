@@ -127,10 +127,11 @@ fn a_transaction_with_small_reads_does_not_wait_for_long_ones() {
 /// Clients that wait for a lock send such transactions.
 #[test]
 fn a_transaction_with_small_reads_needs_no_reply_memory() {
-    let member = TestMember::with_answers(Arc::new(ResponseMemory::new(0)));
+    let member = TestMember::with_settings(Default::default());
+    let context = crate::member::counted_in(&Arc::new(ResponseMemory::new(0)));
     for times in [0, 10] {
         let txn = txn(times, newest(), put("k".into(), 1));
-        assert_eq!(member.call(Request::Txn(txn)).map(|_| ()), Ok(()), "{times}");
+        assert_eq!(member.call_as(context.clone(), Request::Txn(txn)).map(|_| ()), Ok(()), "{times}");
     }
     member.stop();
 }

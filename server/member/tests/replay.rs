@@ -575,7 +575,7 @@ fn events_count_with_the_log_entry_that_they_keep() {
 fn previous_values_are_read_on_demand_and_within_a_bound() {
     use daymark_state::published::mailbox::lacks_previous;
     let keys = || (0..12).map(|number| Bytes::from(format!("a{number}")));
-    let fitting = daymark_core::memory::Use::PreviousValues.bytes().div_ceil(1 << 20);
+    let fitting = daymark_core::memory::Use::WriteBatch.bytes().div_ceil(1 << 20);
     for (prefix, prev_kv, read) in [(b"a", false, 0), (b"b", true, 0), (b"a", true, fitting)] {
         let backend = MemBackend::new();
         let (_, mut writer) = Keyspace::open(backend.clone()).expect("empty");
@@ -596,6 +596,27 @@ fn previous_values_are_read_on_demand_and_within_a_bound() {
         let events = &machine.mailbox.pop_applied().expect("no event is left out").events;
         assert_eq!((events.len(), events.iter().filter(|event| !lacks_previous(event)).count()), (12, read));
     }
+}
+
+#[test]
+fn a_large_delete_builds_no_events() {
+    let keys = 2 * daymark_core::memory::Use::WriteBatch.bytes() / 2000;
+    let backend = MemBackend::new();
+    let (_, mut writer) = Keyspace::open(backend.clone()).expect("empty");
+    let mut txn = writer.begin();
+    (0..keys).for_each(|number| drop(txn.put(format!("a{number}").into(), vec![7; 2000].into(), 0).expect("put")));
+    txn.finish();
+    writer.commit(LogId { term: 1, index: 1 }).expect("written");
+    let mut machine = Machine::open(backend);
+    machine.mailbox.set_wants_events(true);
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    let success = vec![pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }];
+    let commands = [put(1), Generated::Txn(pb::TxnRequest { success, ..Default::default() }), put(2)];
+    machine.applier.step([machine.entry(2, &commands)]).expect("applied");
+    assert!(machine.mailbox.pop_applied().is_none());
+    assert_eq!(machine.mailbox.left_out(), 5, "watchers read the write batch from history");
+    machine.applier.step([machine.entry(3, &[put(3)])]).expect("applied");
+    assert_eq!(machine.mailbox.pop_applied().map(|batch| batch.events.len()), Some(1));
 }
 
 /// Each count looks at all changes in the write batch, so a long batch would make its counts slow.

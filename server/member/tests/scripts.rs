@@ -81,7 +81,7 @@ type Tokens = HashMap<String, Bytes>;
 fn run_as(member: TestMember, tokens: &mut Tokens, line: &str) -> (TestMember, String) {
     let mut words = line.splitn(3, ' ');
     let (who, name, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default(), words.next());
-    let mut context = Context::default();
+    let mut caller = daymark_core::request::Caller::default();
     match (who, rest) {
         ("login", Some(password)) => {
             let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
@@ -92,18 +92,18 @@ fn run_as(member: TestMember, tokens: &mut Tokens, line: &str) -> (TestMember, S
             (member, answer(reply))
         }
         ("as", Some(rest)) => {
-            context.token = Some(tokens.get(name).expect("somebody who has logged in").clone());
-            run(member, context, rest)
+            caller.token = Some(tokens.get(name).expect("somebody who has logged in").clone());
+            run(member, caller.into(), rest)
         }
         ("as_token", Some(rest)) => {
-            context.token = Some(language::bytes(name));
-            run(member, context, rest)
+            caller.token = Some(language::bytes(name));
+            run(member, caller.into(), rest)
         }
         ("as_certificate", Some(rest)) => {
-            context.certificate_name = Some(name.into());
-            run(member, context, rest)
+            caller.certificate_name = Some(name.into());
+            run(member, caller.into(), rest)
         }
-        _ => run(member, context, line),
+        _ => run(member, caller.into(), line),
     }
 }
 
@@ -157,11 +157,11 @@ fn run(member: TestMember, caller: Context, line: &str) -> (TestMember, String) 
         }
         "raw_api_version" => {
             let client_api_version = Some(Err(Bytes::from_static(&[0xff])));
-            let context = Context { client_api_version, ..Context::default() };
+            let context = Context::from(daymark_core::request::Caller { client_api_version, ..Default::default() });
             answer(member.call_as(context, language::request(&line["raw_api_version ".len()..]).expect("a request")))
         }
         "need_leader" => {
-            let context = Context { requires_leader: true, ..Context::default() };
+            let context = Context::from(daymark_core::request::Caller { requires_leader: true, ..Default::default() });
             answer(member.call_as(context, language::request(&line["need_leader ".len()..]).expect("a request")))
         }
         "put_bytes" => {

@@ -18,8 +18,7 @@ use tokio::time::timeout;
 use super::handler::Handler;
 use super::http2::{Answer, Body, Head, PREFACE, PingPolicy, Service};
 use super::listen::accept::{self, Accepted, Ticket};
-use super::listen::caller::Caller;
-use super::listen::eviction::EvictionQueue;
+use super::listen::client::ClientConnection;
 use super::listen::listener::{Role, Security, TLS_HANDSHAKE};
 use super::listen::reserve::{self, ReservedPlace};
 use super::listen::socket::Socket;
@@ -28,6 +27,7 @@ use super::thread::NetThread;
 use super::{grpc, http, http2};
 use crate::grpc::headers::LastHead;
 use crate::listen::routes::Routes;
+use daymark_core::eviction::EvictionQueue;
 
 /// Serves one connection until it closes or the member stops. Some ports serve only gRPC, and some only other HTTP. The
 /// connection is closed at once if its port does not serve the protocol that the client speaks.
@@ -44,15 +44,15 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accept
         _ = stopping.wait_for(|stop| *stop) => return,
     };
     // Silent and closed connections are not logged: load balancers probe the port like that.
-    let Some(Identified { socket, received, caller }) = identified else { return };
-    let (is_http2, role, caller) = (received.starts_with(PREFACE), caller.role, Rc::new(caller));
+    let Some(Identified { socket, received, client }) = identified else { return };
+    let (is_http2, role, client) = (received.starts_with(PREFACE), client.role, Rc::new(client));
     if !is_http2 && role != Role::ClientGrpc {
-        http::http1::serve(thread, socket, received, caller).await;
+        http::http1::serve(thread, socket, received, client).await;
     // Unencrypted HTTP/2 is for gRPC only, as in etcd.
-    } else if is_http2 && (role.serves_grpc() || caller.is_secure) {
-        let pings = caller.has_ping_policy().then(|| PingPolicy::new(thread.options.transport.keepalive_min_time));
+    } else if is_http2 && (role.serves_grpc() || client.is_secure) {
+        let pings = client.has_ping_policy().then(|| PingPolicy::new(thread.options.transport.keepalive_min_time));
         let context = thread.http2.clone();
-        http2::serve(ClientStreams::new(thread, caller), context, socket, received, pings).await;
+        http2::serve(ClientStreams::new(thread, client), context, socket, received, pings).await;
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, accepted: Accept
 struct Identified {
     socket: Socket,
     received: Bytes,
-    caller: Caller,
+    client: ClientConnection,
 }
 
 /// Performs the TLS handshake, if there is one, and waits for the first bytes. Returns `None` if either fails, or if
@@ -85,7 +85,12 @@ async fn identify<D: Handler>(
     let received = pending.run(timeout(FIRST_REQUEST_TIMEOUT, first_bytes(&mut socket))).await?.ok()??;
     let routes = Routes::new(thread.options.tenant_domains.clone());
     let routes = routes.trusting(&thread.options.proxy_names, certificate_name.as_deref());
-    Some(Identified { socket, received, caller: Caller { peer, role, is_secure, certificate_name, routes } })
+    let responses = thread.options.answers.of_connection();
+    Some(Identified {
+        socket,
+        received,
+        client: ClientConnection { peer, role, is_secure, certificate_name, routes, responses },
+    })
 }
 
 /// As [`identify`], for a connection beyond the limit. Also returns `None` if it is not an operator's.
@@ -98,7 +103,7 @@ async fn identify_operator<D: Handler>(
     let identifying = async {
         // Not the thread's queue: closing this connection would make no room within the limit.
         let mut found = identify(thread, accepted, &EvictionQueue::new(usize::MAX)).await?;
-        found.caller.role = reserve::admit(&mut found.socket, &mut found.received, found.caller.role).await?;
+        found.client.role = reserve::admit(&mut found.socket, &mut found.received, found.client.role).await?;
         Some(found)
     };
     let outcome = place.unidentified.run(timeout(handshake::HANDSHAKE_TIMEOUT, identifying)).await;
@@ -129,13 +134,13 @@ pub(crate) struct ClientStreams<D> {
     /// The net thread that serves the connection.
     thread: Rc<NetThread<D>>,
     /// The client at the other end of the connection.
-    caller: Rc<Caller>,
+    client: Rc<ClientConnection>,
     last_head: LastHead,
 }
 
 impl<D> ClientStreams<D> {
-    pub fn new(thread: Rc<NetThread<D>>, caller: Rc<Caller>) -> Self {
-        Self { thread, caller, last_head: LastHead::default() }
+    pub fn new(thread: Rc<NetThread<D>>, client: Rc<ClientConnection>) -> Self {
+        Self { thread, client, last_head: LastHead::default() }
     }
 }
 
@@ -147,23 +152,19 @@ impl<D: Handler> Service for ClientStreams<D> {
         received_at: Instant,
     ) -> Option<impl Future<Output = Answer> + 'static> {
         let content_type = head.fields().find(|(name, _)| *name == b"content-type");
-        if self.caller.is_for_grpc(content_type.map_or(&b""[..], |(_, value)| value)) {
-            return grpc::begin(&self.thread, self.last_head.read(head, &self.caller), head, body, received_at);
+        if self.client.is_for_grpc(content_type.map_or(&b""[..], |(_, value)| value)) {
+            return grpc::begin(&self.thread, self.last_head.read(head, &self.client), head, body, received_at);
         }
-        http::http2::begin(&self.thread, &self.caller, head, body);
+        http::http2::begin(&self.thread, &self.client, head, body);
         None
     }
 
     fn hang_up(&self) -> Arc<HangUp> {
-        self.caller.routes.hang_up.clone()
+        self.client.routes.hang_up.clone()
     }
 
     fn carries_many_clients(&self) -> bool {
-        self.caller.routes.forwarded.is_some()
-    }
-
-    fn error_head(error: Error) -> Vec<u8> {
-        grpc::error_head(error)
+        self.client.routes.forwarded.is_some()
     }
 
     fn error_trailers(error: Error) -> Vec<u8> {

@@ -2,7 +2,6 @@
 //! it came over gRPC or the JSON gateway, and calls a method of [`Handler`]. The member's implementation of this trait
 //! is the type `Frontend`. It checks and authorizes the request, and then calls a service such as KV or Watch.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,25 +12,9 @@ use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, Stream
 use daymark_core::rpc::Rpc;
 use daymark_core::subject::Client;
 
-thread_local! {
-    /// Set by [`note_throttled`] during one poll of a call.
-    pub(crate) static IS_THROTTLED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Says that the call which is being polled waits for its own client's rate. A request of up to 64 KiB then gives up its
-/// reservation of memory, for which other clients would wait. The rate bounds the number of such calls.
-pub fn note_throttled() {
-    IS_THROTTLED.set(true);
-}
-
 /// Serves decoded requests. Each net thread (a thread that serves client connections) has its own handler, so neither
-/// the handler nor its futures have to be `Send`. The [`Context`] of a call holds the client's address, credentials and
-/// metadata.
+/// the handler nor its futures have to be `Send`. The [`Context`] of a call holds its caller, deadline and trace.
 pub trait Handler: 'static {
-    /// How long a call keeps the transport's memory for its request, if not until it is answered. Other requests wait
-    /// for that memory. A handler that sets this has to bound the requests that it holds.
-    const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = None;
-
     /// Serves a unary call. The future is dropped when the client cancels the call or its deadline passes.
     fn call<'a>(
         self: &'a Rc<Self>,

@@ -12,13 +12,13 @@ use crate::connection::ClientStreams;
 use crate::handler::Handler;
 pub use crate::http::gateway::internals::{json_to_protobuf, protobuf_to_json, split_documents};
 pub use crate::http2::{Decoder, put_field};
-use crate::listen::caller::Caller;
-use crate::listen::eviction::EvictionQueue;
+use crate::listen::client::ClientConnection;
 use crate::listen::listener::Role;
 use crate::listen::routes::Routes;
 use crate::listen::socket::Stream;
 use crate::thread::{NetOptions, NetThread};
 use crate::{http, http2};
+use daymark_core::eviction::EvictionQueue;
 
 /// What a connection speaks.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -50,11 +50,18 @@ pub async fn serve<D: Handler>(
         Default::default(),
     ));
     let is_secure = protocol == Protocol::Http2;
-    let caller = Rc::new(Caller { peer: None, role: Role::Client, is_secure, certificate_name: None, routes });
+    let client = Rc::new(ClientConnection {
+        peer: None,
+        role: Role::Client,
+        is_secure,
+        certificate_name: None,
+        routes,
+        responses: Default::default(),
+    });
     if protocol == Protocol::Http1 {
-        return http::http1::serve(thread, Box::new(socket), Bytes::new(), caller).await;
+        return http::http1::serve(thread, Box::new(socket), Bytes::new(), client).await;
     }
-    let pings = caller.has_ping_policy().then(|| http2::PingPolicy::new(thread.options.transport.keepalive_min_time));
+    let pings = client.has_ping_policy().then(|| http2::PingPolicy::new(thread.options.transport.keepalive_min_time));
     let context = thread.http2.clone();
-    http2::serve(ClientStreams::new(thread, caller), context, Box::new(socket), Bytes::new(), pings).await;
+    http2::serve(ClientStreams::new(thread, client), context, Box::new(socket), Bytes::new(), pings).await;
 }

@@ -43,11 +43,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 
 pub use self::http::console::{ConsoleOptions, ConsoleSource, Scan, UserView};
+use daymark_core::eviction::EvictionQueue;
 pub use grpc::call_bytes;
 pub use grpc::txn_size::check_size as check_txn_size;
 use handler::Handler;
 use listen::accept::{self, Accepted, Distributor, NetThreadMessage, Ticket};
-use listen::eviction::EvictionQueue;
 use listen::listener::BoundListener;
 pub use partial_requests::SMALL_BYTES_MAX;
 pub use thread::NetOptions;

@@ -3,32 +3,33 @@
 //!
 //! A request of more than [`SMALL_BYTES_MAX`] takes two steps:
 //!
-//! 1. It gets a *grant* from its connection's allowance, the oldest request first. Flow control then lets its client
-//!    send the rest. For a *large* request, which exceeds the initial HTTP/2 window, the grant also reserves memory, but
-//!    only while the client sends quickly. A request that arrives unasked needs no grant.
+//! 1. It gets a *grant* from its connection's allowance, the oldest request first. A request that arrives unasked needs
+//!    none. The client of a *large* request, which exceeds the initial HTTP/2 window, may then send it in *steps*. A
+//!    step is at most a few times what has arrived, and has a reservation only for a moment. So the announced size
+//!    of a slow upload costs nobody else anything.
 //! 2. Once it is complete, it is *admitted*: it exchanges the grant for memory that it keeps until it is answered. So
 //!    that memory never waits for a client.
 //!
 //! The bytes of a request without a reservation count as *waiting*. If there are many, `http2/pacing.rs` keeps clients
-//! from sending unasked. Above their limit, the requests that have made no progress for longest are refused.
+//! from sending unasked, and slow uploads take turns, so that some complete. Above their limit, the requests that have made no progress for longest are refused.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
 use daymark_core::memory::{self, Need, Use, WaitingCall};
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::listen::eviction::{EvictionQueue, Waiter};
+use daymark_core::eviction::{EvictionQueue, Waiter};
 
 /// The memory that is counted for a request in addition to its body.
 pub(crate) const PARTIAL_REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
@@ -43,8 +44,12 @@ pub(crate) const ALLOWANCE_BYTES_MAX: usize = 8 << 20;
 const BURST_SHARES: usize = 3;
 /// A client is distant if a large request has taken this long to arrive.
 const DISTANT: Duration = Duration::from_millis(20);
-/// A request is slow if less than a quarter of it arrives in this time.
+/// The smallest step, and how many times what has arrived a step may reach while memory is idle.
+const PROBE_BYTES: usize = 16 << 10;
+const IDLE_GROWTH: usize = 4;
+/// A step keeps its reservation for a quarter of this. An upload is slow once so many steps in a row have taken longer.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const LATE_STEPS_MAX: u8 = 2;
 /// A request has stalled if it takes so many checks for [`PROGRESS_BYTES`].
 const STALL_CHECKS: u32 = 20;
 const PROGRESS_BYTES: usize = 8 * 1024;
@@ -55,12 +60,13 @@ pub(crate) struct PartialRequests {
     /// Requests without a reservation. Their weight is their size in bytes.
     waiting: Arc<EvictionQueue>,
     share_bytes: usize,
-    /// The free memory for grants, and for admitted requests. Each has `pool_bytes` in all.
+    /// The free memory for steps, for whole slow uploads in a crowd, and for admitted requests. Each has `pool_bytes`.
     arriving: Arc<Semaphore>,
+    slow: Arc<Semaphore>,
     admitted: Arc<Semaphore>,
     pool_bytes: usize,
-    /// The size of all large grants, with or without a reservation.
-    granted_bytes: Arc<AtomicUsize>,
+    /// Held by the request whose step is next.
+    stepping: Arc<Mutex<()>>,
     /// See `http2/advance.rs`. They are so few that all they let in has room to wait.
     pub advances: Arc<Semaphore>,
     /// Held by the connection that is read in a crowd.
@@ -88,9 +94,10 @@ impl PartialRequests {
             waiting: EvictionQueue::with(is_too_much),
             share_bytes,
             arriving: Arc::new(Semaphore::new(pool_bytes)),
+            slow: Arc::new(Semaphore::new(pool_bytes)),
             admitted: Arc::new(Semaphore::new(pool_bytes)),
             pool_bytes,
-            granted_bytes: Arc::default(),
+            stepping: Arc::default(),
             advances: Arc::new(Semaphore::new(pool_bytes / 2 / ALLOWANCE_BYTES_MAX)),
             reading: Arc::default(),
             check_interval: CHECK_INTERVAL,
@@ -137,14 +144,14 @@ impl PartialRequests {
         bytes.min(self.pool_bytes).try_into().unwrap_or(u32::MAX)
     }
 
-    fn granted_bytes(&self) -> usize {
-        self.granted_bytes.load(Ordering::Relaxed)
+    fn is_idle(&self) -> bool {
+        !self.is_crowded() && self.arriving.available_permits() > self.pool_bytes / 2
     }
 
     /// A connection's allowance for requests of `bytes`. It is a part of what is left, so some stays for the next one.
     fn allowance(&self, bytes: usize) -> usize {
         let parts = if bytes > UNASKED_BYTES_MAX { 3 } else { 48 };
-        (self.pool_bytes.saturating_sub(self.granted_bytes()) / parts).clamp(ALLOWANCE_BYTES_MIN, ALLOWANCE_BYTES_MAX)
+        (self.arriving.available_permits() / parts).clamp(ALLOWANCE_BYTES_MIN, ALLOWANCE_BYTES_MAX)
     }
 }
 
@@ -180,12 +187,22 @@ struct Grant {
     all: Rc<PartialRequests>,
     connection: Rc<ConnectionRequests>,
     bytes: usize,
-    memory: Option<OwnedSemaphorePermit>,
+    /// How much of it the client may have sent at the end of this step.
+    allowed_bytes: usize,
+    memory: Option<StepMemory>,
+    late_steps: u8,
     given_at: Instant,
-    /// The timer of the next check, and the size of the request at the last one.
-    check: Option<(Pin<Box<Sleep>>, usize)>,
+    check: Option<Pin<Box<Sleep>>>,
     /// When the request was last seen to make progress, its size then, and that of the connection's waiting requests.
     progress: (Instant, usize, usize),
+}
+
+/// The reservation of a large request.
+struct StepMemory {
+    _permit: OwnedSemaphorePermit,
+    is_for_whole_body: bool,
+    /// Whether it is taken back if the step is late.
+    is_brief: bool,
 }
 
 impl Grant {
@@ -195,41 +212,62 @@ impl Grant {
         while queue.granted_bytes.get() > all.allowance(bytes).saturating_sub(bytes) {
             queue.returned.notified().await;
         }
-        let mut memory = None;
-        if bytes > UNASKED_BYTES_MAX {
-            memory = Some(all.reserve(&all.arriving, bytes).await);
-            // Otherwise slow requests, which have no reservation, would pile up while the disk stalls.
-            all.catch_up().await;
-            all.granted_bytes.fetch_add(bytes, Ordering::Relaxed);
-        }
         queue.granted_bytes.update(|granted| granted + bytes);
         drop(first);
-        let now = Instant::now();
-        Self { all, connection, bytes, memory, given_at: now, check: None, progress: (now, 0, 0) }
+        let (now, (allowed_bytes, memory, late_steps, check)) = (Instant::now(), Default::default());
+        Self { all, connection, bytes, allowed_bytes, memory, late_steps, given_at: now, check, progress: (now, 0, 0) }
+    }
+
+    /// Waits for the next step of a request of which `received` bytes have arrived.
+    async fn step(mut self, received: usize) -> Self {
+        let (all, base, was_prompt) = (self.all.clone(), received.max(UNASKED_BYTES_MAX), self.memory.is_some());
+        self.late_steps = if was_prompt || self.allowed_bytes == 0 { 0 } else { self.late_steps.saturating_add(1) };
+        self.memory.take_if(|memory| !memory.is_for_whole_body);
+        self.allowed_bytes = if self.is_large() { self.bytes.min(2 * base) } else { self.bytes };
+        // In a crowd, steps alone would fill the memory with halves of requests. So some get room to complete.
+        if self.late_steps >= LATE_STEPS_MAX {
+            let mut turn = pin!(all.reserve(&all.slow, self.bytes));
+            while self.memory.is_none() && all.is_crowded() {
+                let Ok(_permit) = timeout(all.check_interval, &mut turn).await else { continue };
+                self.memory = Some(StepMemory { _permit, is_for_whole_body: true, is_brief: false });
+                self.allowed_bytes = self.bytes;
+            }
+        }
+        if self.is_large() && self.memory.is_none() {
+            let _first = all.stepping.lock().await;
+            if all.is_idle() || !was_prompt {
+                self.allowed_bytes =
+                    self.bytes.min(if all.is_idle() { IDLE_GROWTH * base } else { base + PROBE_BYTES });
+            }
+            let is_for_whole_body = was_prompt && all.is_crowded();
+            let _permit =
+                all.reserve(&all.arriving, if is_for_whole_body { self.bytes } else { self.allowed_bytes }).await;
+            self.memory = Some(StepMemory { _permit, is_for_whole_body, is_brief: true });
+        }
+        if self.is_large() {
+            // Otherwise requests without a reservation would pile up while the disk stalls.
+            all.catch_up().await;
+            (self.check, self.progress.0) = (Some(Box::pin(sleep(all.check_interval / 4))), Instant::now());
+        }
+        self
     }
 
     fn is_large(&self) -> bool {
         self.bytes > UNASKED_BYTES_MAX
     }
 
-    /// Whether other requests wait for this allowance, or get much less because of all grants.
+    /// Whether other requests wait for this allowance, or may wait for memory.
     fn is_contended(&self) -> bool {
-        self.connection.queue(self.bytes).first.try_lock().is_err()
-            || self.all.granted_bytes() > self.all.pool_bytes / 2
+        self.connection.queue(self.bytes).first.try_lock().is_err() || !self.all.is_idle()
     }
 
-    /// Takes the reservation from a slow request. Ready if the request has stalled and is in the way of others.
+    /// Takes the reservation from a late step. Ready if the request has stalled and is in the way of others.
     fn poll_stalled(&mut self, received: usize, of_others: usize, cx: &mut Context<'_>) -> Poll<()> {
         let interval = self.all.check_interval;
-        loop {
-            let (timer, before) = self.check.get_or_insert_with(|| (Box::pin(sleep(interval)), received));
+        while let Some(timer) = &mut self.check {
             ready!(timer.as_mut().poll(cx));
-            // Further slow requests are let in only while all of them have room to complete.
-            let has_room = self.all.granted_bytes() <= (BURST_SHARES - 1) * self.all.share_bytes;
-            if received <= *before + if has_room { self.bytes / 4 } else { 0 } {
-                self.memory = None;
-            }
-            self.check = None;
+            timer.as_mut().reset(Instant::now() + interval);
+            self.memory.take_if(|memory| memory.is_brief);
             // A slow link may be busy with the beginnings of the connection's other requests.
             let (at, own, others) = self.progress;
             if received >= own + PROGRESS_BYTES || of_others >= others + PROGRESS_BYTES {
@@ -238,14 +276,12 @@ impl Grant {
                 return Poll::Ready(());
             }
         }
+        Poll::Pending
     }
 }
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        if self.is_large() {
-            self.all.granted_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        }
         let queue = self.connection.queue(self.bytes);
         queue.granted_bytes.update(|granted| granted - self.bytes);
         queue.returned.notify_waiters();
@@ -300,7 +336,7 @@ impl PartialRequest {
         }
     }
 
-    /// Whether memory is reserved for the whole body.
+    /// Whether memory is reserved for all that the client may send.
     pub fn has_memory(&self) -> bool {
         self.grant.as_ref().is_some_and(|grant| grant.memory.is_some())
     }
@@ -311,14 +347,20 @@ impl PartialRequest {
         (grant.given_at.elapsed() >= DISTANT && !grant.is_contended()).then_some(&self.all.advances)
     }
 
-    /// Waits until the client may send a body of `bytes`. Returns true once, when the window has to be opened for it.
-    /// While this is pending, call [`Self::poll_wait`], too.
-    pub fn poll_grant(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<bool> {
-        let (Some((connection, _)), None) = (&self.connection, &self.grant) else { return Poll::Ready(false) };
-        let asks = self.asks.get_or_insert_with(|| Box::pin(Grant::wait(self.all.clone(), connection.clone(), bytes)));
-        self.grant = Some(ready!(asks.as_mut().poll(cx)));
+    /// Waits until the client may send more of a body of `bytes`, of which `received` have arrived. If the window has to
+    /// be opened, returns how much of the body may have arrived then. While this is pending, call [`Self::poll_wait`], too.
+    pub fn poll_grant(&mut self, received: usize, bytes: usize, cx: &mut Context<'_>) -> Poll<Option<usize>> {
+        let has_step = self.grant.as_ref().is_some_and(|it| received < it.allowed_bytes || it.allowed_bytes == bytes);
+        let Some((connection, _)) = self.connection.as_ref().filter(|_| !has_step) else { return Poll::Ready(None) };
+        let asks = self.asks.get_or_insert_with(|| match self.grant.take() {
+            Some(grant) => Box::pin(grant.step(received)),
+            None => {
+                Box::pin(Grant::wait(self.all.clone(), connection.clone(), bytes).then(move |it| it.step(received)))
+            }
+        });
+        let grant = ready!(asks.as_mut().poll(cx));
         self.asks = None;
-        Poll::Ready(true)
+        Poll::Ready(Some(self.grant.insert(grant).allowed_bytes))
     }
 
     /// Notes that the message is complete. A call then needs no grant any more, and a stream counts no memory.
@@ -333,8 +375,7 @@ impl PartialRequest {
     /// Returns the error for the client if the request is refused for the sake of others, and is pending otherwise.
     pub fn poll_wait(&mut self, bytes: usize, cx: &mut Context<'_>) -> Poll<Error> {
         let of_others = self.connection.as_ref().map_or(0, |(connection, own)| connection.bytes() - own);
-        let large = self.grant.as_mut().filter(|grant| grant.is_large());
-        if large.is_none_or(|grant| grant.poll_stalled(bytes, of_others, cx).is_pending()) {
+        if self.grant.as_mut().is_none_or(|grant| grant.poll_stalled(bytes, of_others, cx).is_pending()) {
             ready!(self.poll_evicted(bytes, cx));
         }
         Poll::Ready(if self.asks.is_some() { Error::TooManyRequests } else { Error::BodyStalled })
@@ -386,8 +427,13 @@ mod tests {
         requests
     }
 
+    /// The end of the step that a request gets now, if it gets one.
+    fn step(request: &mut PartialRequest, received: usize, bytes: usize) -> Option<usize> {
+        unconstrained(poll_fn(|cx| request.poll_grant(received, bytes, cx))).now_or_never().flatten()
+    }
+
     fn is_granted(request: &mut PartialRequest, bytes: usize) -> bool {
-        unconstrained(poll_fn(|cx| request.poll_grant(bytes, cx))).now_or_never().is_some()
+        step(request, 0, bytes).is_some()
     }
 
     fn refusal(request: &mut PartialRequest, bytes: usize) -> Option<Error> {
@@ -401,8 +447,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_allowance_goes_to_the_oldest_requests() {
+    #[tokio::test]
+    async fn an_allowance_goes_to_the_oldest_requests() {
         let all = limits();
         let [mut first, mut second, mut third, mut ordinary] = requests(&all);
         assert!(is_granted(&mut first, 4 * MB) && !is_granted(&mut second, 4 * MB) && !is_granted(&mut third, MB));
@@ -412,28 +458,41 @@ mod tests {
         assert!(is_granted(&mut second, 4 * MB) && is_granted(&mut third, MB), "before the first is answered");
     }
 
-    #[test]
-    fn connections_take_turns_at_the_memory_for_large_requests() {
-        let all = limits();
-        let ([mut first, mut second], [mut other]) = (requests(&all), requests(&all));
-        assert_eq!([&mut first, &mut second, &mut other].map(|it| is_granted(it, 30 * MB)), [true, false, false]);
-        drop(first);
-        assert!(!is_granted(&mut second, 30 * MB) && is_granted(&mut other, 30 * MB));
-        drop(other);
-        assert!(is_granted(&mut second, 30 * MB));
+    /// Uploads of 3 MB on connections of their own, whose clients send all that they may once in each round, and late.
+    async fn trickle(slow: &mut [(PartialRequest, usize)], rounds: usize) {
+        for _ in 0..rounds {
+            for (request, received) in &mut *slow {
+                assert!(refusal(request, *received).is_none());
+                *received = step(request, *received, 3 * MB).unwrap_or(*received);
+            }
+            sleep(INTERVAL).await;
+        }
     }
 
-    #[tokio::test]
-    async fn slow_requests_are_let_in_while_they_have_room_to_complete() {
-        let all = limits();
-        let mut slow: Vec<_> = (0..200).flat_map(|_| requests::<1>(&all)).collect();
-        for second in 0..10 {
-            for request in &mut slow {
-                assert!(!is_granted(request, MB) || refusal(request, second * MB / 10).is_none());
+    #[tokio::test(start_paused = true)]
+    async fn slow_uploads_hold_what_they_have_sent_and_delay_no_fast_one() {
+        for (count, rounds) in [(24, 2), (800, 12)] {
+            let all = limits();
+            let mut slow: Vec<_> = (0..count).flat_map(|_| requests::<1>(&all)).map(|it| (it, 70_000)).collect();
+            trickle(&mut slow, rounds).await;
+            slow.iter_mut().for_each(|(request, received)| assert!(refusal(request, *received).is_none()));
+            assert!(all.bytes() <= slow.iter().map(|(_, received)| received).sum());
+            let ([mut fast], mut received) = (requests(&all), UNASKED_BYTES_MAX);
+            while received < 2 * MB {
+                received = step(&mut fast, received, 2 * MB).expect("it does not wait");
             }
-            sleep(2 * INTERVAL).await;
         }
-        assert!((2 * all.share_bytes..3 * all.share_bytes).contains(&all.granted_bytes()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_of_slow_uploads_completes_in_turns() {
+        let all = limits();
+        let mut slow: Vec<_> = (0..300).flat_map(|_| requests::<1>(&all)).map(|it| (it, 70_000)).collect();
+        for _ in 0..1000 {
+            trickle(&mut slow, 1).await;
+            slow.retain(|(_, received)| *received < 3 * MB);
+        }
+        assert_eq!(slow.len(), 0);
     }
 
     #[tokio::test]

@@ -16,7 +16,6 @@ use super::grpc::compression::Inflater;
 use super::grpc::kept_keys::SpareBuffers;
 use super::http::console::ConsoleOptions;
 use super::http2;
-use super::listen::eviction::EvictionQueue;
 use super::listen::handshake::HandshakeQueue;
 use super::listen::rejections::RejectionLog;
 use super::listen::tls::Tls;
@@ -24,6 +23,7 @@ use super::partial_requests::PartialRequests;
 use crate::options::TransportOptions;
 use crate::preemption::Preemption;
 use crate::traces::Tracer;
+use daymark_core::eviction::EvictionQueue;
 
 /// The options of all net threads.
 #[derive(Clone, Debug)]

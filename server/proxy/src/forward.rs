@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_client::config::Tls;
-use daymark_core::backlog::Caller;
+use daymark_core::context::Deadline;
 use daymark_core::error::{Code, Error};
 use daymark_core::messages;
 use daymark_core::request::{Context, Reply, Request};
@@ -100,7 +100,7 @@ impl Forwarder {
 
     /// The tenant of a caller.
     pub async fn select(&self, context: &Context) -> Result<Arc<Entry>, Error> {
-        let route = context.route.as_ref().ok_or(Error::NoSuchTenant)?;
+        let route = context.caller.route.as_ref().ok_or(Error::NoSuchTenant)?;
         let entry = match self.table.select(route) {
             Some(entry) => entry,
             None => Box::pin(self.table.look_up(route)).await?,
@@ -120,7 +120,7 @@ impl Forwarder {
             _ => rpc.writes() == Writes::Nothing,
         };
         let attempt = async |Attempt { link, mut headers }| {
-            let deadline = Caller::current().and_then(|caller| caller.deadline);
+            let deadline = if let Deadline::At(deadline) = context.deadline { Some(deadline) } else { None };
             headers.extend(deadline.map(timeout_header));
             let received = async {
                 let (_upload, mut download) = link.call(rpc, headers, Some(message.clone())).await?;
@@ -129,7 +129,7 @@ impl Forwarder {
                 download.next(&self.answers).await.map(|_| response)
             };
             match received.await {
-                Ok(response) => self.reply_of(rpc, response).ok_or(Failure::Broken),
+                Ok(response) => reply_of(context, rpc, response).ok_or(Failure::Broken),
                 // The member has got an estimate of the deadline, which may be early. etcd's client repeats even a write
                 // that ends with this code while its own time runs. So the proxy's own timer has to end the call.
                 Err(Failure::Status(error)) if error.code() == Code::DeadlineExceeded && deadline.is_some() => {
@@ -146,15 +146,6 @@ impl Forwarder {
         // One connection too many is closed, but it gets this answer: a write has been applied.
         let _ = session::count(context, &entry);
         Ok(reply)
-    }
-
-    /// A long response with pairs is passed on as it is. Decoded and encoded again, it would take twice the memory.
-    fn reply_of(&self, rpc: Rpc, response: Bytes) -> Option<Reply> {
-        if response.len() <= PIECE_BYTES || !matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
-            return Reply::decode(rpc, response)?.ok();
-        }
-        let body = LongMessage::default().after(self.answers.kept.count(response.len()).attach(response));
-        Some(Reply::Long(Box::new(LongReply { outline: Reply::decode(rpc, Bytes::new())?.ok()?, body })))
     }
 
     /// Makes attempts until a store serves `call`. Returns the result, and the record by which it was routed.
@@ -211,7 +202,7 @@ impl Forwarder {
     ) -> Result<T, Error> {
         let cell = self.cell(target.cell).await.ok_or(Error::CellUnreachable)?;
         let mut last = Error::CellUnreachable;
-        for (member, link) in cell.members_for(context.peer) {
+        for (member, link) in cell.members_for(context.caller.peer) {
             let failure = match attempt(Attempt { link, headers: headers(context, target)? }).await {
                 Ok(served) => return Ok(served),
                 Err(failure) => failure,
@@ -258,20 +249,21 @@ impl Forwarder {
 
 /// The headers that tell a member who calls, and how.
 fn headers(context: &Context, Target { name, store, .. }: Target<'_>) -> Result<HeaderMap, Error> {
-    let client_name = context.route.as_ref().and_then(|route| route.client_name.as_deref());
-    let is_user = context.certificate_name.is_some();
-    let mut headers = cell::headers(&Forwarded { tenant: name, store, peer: context.peer, client_name, is_user })?;
-    if let Some(token) = &context.token {
+    let client_name = context.caller.route.as_ref().and_then(|route| route.client_name.as_deref());
+    let is_user = context.caller.certificate_name.is_some();
+    let mut headers =
+        cell::headers(&Forwarded { tenant: name, store, peer: context.caller.peer, client_name, is_user })?;
+    if let Some(token) = &context.caller.token {
         let value = HeaderValue::from_maybe_shared(token.clone()).ok().filter(|_| token.len() <= TOKEN_BYTES_MAX);
         let mut value = value.ok_or(Error::InvalidAuthToken)?;
         // In the table of a connection that all tenants share, the size of a header could reveal another one.
         value.set_sensitive(true);
         headers.insert(const { HeaderName::from_static("token") }, value);
     }
-    if context.requires_leader {
+    if context.caller.requires_leader {
         headers.insert(const { HeaderName::from_static("hasleader") }, HeaderValue::from_static("true"));
     }
-    if let Some(version) = &context.client_api_version {
+    if let Some(version) = &context.caller.client_api_version {
         let version = version.as_ref().map_err(|_| Error::InvalidClientApiVersion)?;
         let value = HeaderValue::from_str(version).ok().filter(|_| version.len() <= 64);
         headers.extend(value.map(|value| (const { HeaderName::from_static("client-api-version") }, value)));
@@ -290,4 +282,13 @@ fn timeout_header(deadline: std::time::Instant) -> (HeaderName, HeaderValue) {
     // It differs from call to call, and would push the other headers out of the connection's table.
     value.set_sensitive(true);
     (const { HeaderName::from_static("grpc-timeout") }, value)
+}
+
+/// A long response with pairs is passed on as it is. Decoded and encoded again, it would take twice the memory.
+fn reply_of(context: &Context, rpc: Rpc, response: Bytes) -> Option<Reply> {
+    if response.len() <= PIECE_BYTES || !matches!(rpc, Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn) {
+        return Reply::decode(rpc, response)?.ok();
+    }
+    let body = LongMessage::default().after(context.caller.responses().count(response.len()).attach(response));
+    Some(Reply::Long(Box::new(LongReply { outline: Reply::decode(rpc, Bytes::new())?.ok()?, body })))
 }

@@ -88,7 +88,7 @@ impl Proxy {
 
     /// A client that takes its endpoints from the member list must stay at the proxy, and in its tenant.
     fn urls_for(&self, context: &Context) -> Vec<String> {
-        let host = context.route.as_ref().and_then(|route| route.host.as_deref());
+        let host = context.caller.route.as_ref().and_then(|route| route.host.as_deref());
         let with_host = |url: &String| {
             let ((scheme, _), (_, port)) = url.split_once("://").zip(url.rsplit_once(':'))?;
             host.filter(|_| scheme.starts_with("http")).map(|host| format!("{scheme}://{host}:{port}"))
@@ -132,17 +132,27 @@ fn leases_of(request: &Request) -> BTreeSet<i64> {
     ids
 }
 
-impl Handler for Proxy {
-    /// Requests that wait for a cell that is down, or for their tenant's rate, must not hold up those of other tenants.
-    const REQUEST_MEMORY_HOLD_MAX: Option<Duration> = Some(Duration::from_secs(1));
+/// Requests that wait for a cell that is down, or for their tenant's rate, must not hold up those of other tenants. After
+/// this time, only the tenant's account bounds them.
+const REQUEST_MEMORY_HOLD_MAX: Duration = Duration::from_secs(1);
 
+impl Handler for Proxy {
     fn call<'a>(
         self: &'a Rc<Self>,
         context: &'a Context,
         request: Request,
     ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
         // Each connection keeps the memory of its calls, so this future has to be small.
-        Box::pin(self.answer(context, request))
+        Box::pin(async move {
+            let mut answer = std::pin::pin!(self.answer(context, request));
+            if context.request_memory.strong_count() > 0 {
+                if let Ok(reply) = tokio::time::timeout(REQUEST_MEMORY_HOLD_MAX, &mut answer).await {
+                    return reply;
+                }
+                context.release_request();
+            }
+            answer.await
+        })
     }
 
     async fn watch(self: &Rc<Self>, context: Context, requests: RequestStream<pb::WatchRequest>, sink: Sink) {
@@ -189,9 +199,9 @@ impl Handler for Proxy {
     }
 
     fn client(&self, context: &Context) -> Client {
-        let entry = context.route.as_ref().and_then(|route| self.forwarder.table.select(route));
+        let entry = context.caller.route.as_ref().and_then(|route| self.forwarder.table.select(route));
         let user = entry.map(|entry| format!("{TENANT_PREFIX}{}", entry.name).into()).unwrap_or_default();
-        Client { peer: context.peer, user, is_tenant: true }
+        Client { peer: context.caller.peer, user, is_tenant: true }
     }
 
     /// The cells count, for `daymark top`.

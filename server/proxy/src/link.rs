@@ -309,7 +309,7 @@ impl Download {
 
     /// The next message; `None` once the member has ended the call without an error. A long one counts in `answers`
     /// until the next call of this method.
-    pub async fn next(&mut self, answers: &ResponseMemory) -> Result<Option<Bytes>, Failure> {
+    pub async fn next(&mut self, answers: &Arc<ResponseMemory>) -> Result<Option<Bytes>, Failure> {
         poll_fn(|cx| self.poll_next(cx, answers)).await
     }
 
@@ -317,7 +317,7 @@ impl Download {
     pub fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
-        answers: &ResponseMemory,
+        answers: &Arc<ResponseMemory>,
     ) -> Poll<Result<Option<Bytes>, Failure>> {
         self.share.take_if(|_| self.partial.is_empty());
         while !self.is_ended {
@@ -337,7 +337,7 @@ impl Download {
     }
 
     /// Returns a whole message with its prefix, or else uses up the chunk.
-    fn take_message(&mut self, answers: &ResponseMemory) -> Result<Option<Bytes>, Error> {
+    fn take_message(&mut self, answers: &Arc<ResponseMemory>) -> Result<Option<Bytes>, Error> {
         if let Some(length) = framed_length(&self.chunk).filter(|it| self.partial.is_empty() && *it <= self.chunk.len())
         {
             return Ok(Some(self.chunk.split_to(length)));
@@ -345,7 +345,7 @@ impl Download {
         while !self.chunk.is_empty() {
             let wanted = framed_length(&self.partial).unwrap_or(PREFIX_BYTES);
             if wanted > UNCOUNTED_BYTES_MAX && self.share.is_none() {
-                self.share.insert(answers.kept.count(0)).grow_to(wanted)?;
+                self.share.insert(answers.count(0)).grow_to(wanted)?;
                 if let Some(account) = &self.account {
                     self.reservation = Some(account.reserve(wanted).ok_or(Error::AnswersTooLarge(account.limit()))?);
                 }

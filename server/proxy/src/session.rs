@@ -29,7 +29,7 @@ pub fn check(route: &Route, entry: &Entry) -> Result<(), Error> {
 
 /// Counts the connection of a caller whom a cell has let in, once. It fails if others have taken the room meanwhile.
 pub fn count(context: &Context, entry: &Entry) -> Result<(), Error> {
-    let route = context.route.as_ref().ok_or(Error::NoSuchTenant)?;
+    let route = context.caller.route.as_ref().ok_or(Error::NoSuchTenant)?;
     let mut seat = route.seat.lock().map_err(|_| Error::Stopped)?;
     if is_of(seat.as_deref(), entry) {
         return Ok(());

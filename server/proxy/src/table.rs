@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use daymark_core::error::Error;
-use daymark_core::memory::Use;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::request::{Backlog, Route};
 use daymark_core::{limits, machine, tenant_settings};
@@ -146,7 +145,7 @@ impl Entries {
 
 impl Table {
     pub(crate) fn new(directory: Directory) -> Arc<Self> {
-        let backlog = Backlog::new(Use::ProxyBacklog.bytes());
+        let backlog = Backlog::new(limits::large_work_memory(machine::memory_bytes()).min(512 << 20) as usize);
         let (entries, is_following) = Default::default();
         // More than the transport admits at once, so that it slows down the clients of a healthy cell first.
         let requests = Resource::new((machine::memory_bytes() / 8) as usize);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use daymark_api::mvccpb;
 use daymark_core::error::Error;
 use daymark_core::lists;
-use daymark_core::response::{PIECE_BYTES, Piece, ResponseMemory};
+use daymark_core::response::{self, PIECE_BYTES, Piece, Reservation};
 use daymark_storage::mvcc::{EventOutline, Pin, Unread};
 use parking_lot::Mutex;
 
@@ -66,37 +66,44 @@ impl Draft {
         }
     }
 
-    /// Returns the fields with their values. This may wait for the disk.
-    pub fn complete(&self, pin: &Pin) -> Result<Bytes, Error> {
-        let (mut piece, mut copied, mut missing) = (Buffer::new(self.byte_len()), 0, 0);
-        let mut starts = Vec::with_capacity(self.gaps.len());
+    /// Returns `range` of the fields with their values. It reads only the values in that range, which may wait for the
+    /// disk.
+    pub fn complete(&self, pin: &Pin, range: Range<usize>) -> Result<Bytes, Error> {
+        let (mut piece, mut filled) = (Buffer::new(range.len()), 0);
+        let mut put = |at: usize, bytes: &[u8]| {
+            let (from, to) = (at.max(range.start), range.end.min(at + bytes.len()));
+            if from < to {
+                piece.bytes[from - range.start..to - range.start].copy_from_slice(&bytes[from - at..to - at]);
+                filled += to - from;
+            }
+        };
+        let (mut starts, mut copied, mut missing) = (Vec::with_capacity(self.gaps.len()), 0, 0);
         for gap in &self.gaps {
-            piece.bytes[missing..][copied..gap.at].copy_from_slice(&self.bytes[copied..gap.at]);
+            put(missing + copied, &self.bytes[copied..gap.at]);
             starts.push(missing + gap.at);
             (copied, missing) = (gap.at, missing + gap.value.len);
         }
-        piece.bytes[missing + copied..piece.len].copy_from_slice(&self.bytes[copied..]);
+        put(missing + copied, &self.bytes[copied..]);
+        let is_wanted = |it: &Unread| starts[it.place] < range.end && range.start < starts[it.place] + it.len;
         let key_of = |place: usize| &self.bytes[self.gaps[place].key.start as usize..self.gaps[place].key.end as usize];
-        pin.read_values(self.gaps.iter().map(|gap| gap.value), key_of, &mut |place, value| {
-            piece.bytes[starts[place]..][..value.len()].copy_from_slice(value);
-            missing -= value.len();
-        })?;
-        assert_eq!(missing, 0, "no gap may keep the bytes of another response");
-        Ok(Bytes::from_owner(piece))
+        let wanted = self.gaps.iter().map(|gap| gap.value).filter(is_wanted);
+        pin.read_values(wanted, key_of, &mut |place, value| put(starts[place], value))?;
+        // No gap may keep the bytes of another response.
+        if filled == range.len() { Ok(Bytes::from_owner(piece)) } else { Err(response::changed(range.len(), filled)) }
     }
 
-    /// Keeps the draft in `memory` until it is sent.
-    pub fn into_piece(mut self, pin: &Arc<Pin>, memory: &ResponseMemory) -> Piece {
+    /// Keeps the draft, and its `reservation`, until it is sent.
+    pub fn into_piece(mut self, pin: &Arc<Pin>, reservation: Option<Reservation>) -> Piece {
         self.bytes.shrink_to_fit();
         self.gaps.shrink_to_fit();
-        let (pin, reservation) = (pin.clone(), memory.kept.count(self.memory_bytes()));
-        if self.gaps.is_empty() {
-            return Piece::Ready(reservation.attach(self.bytes));
+        match (reservation, pin.clone()) {
+            (Some(reservation), _) if self.gaps.is_empty() => Piece::Ready(reservation.attach(self.bytes)),
+            (None, _) if self.gaps.is_empty() => Piece::Ready(self.bytes.into()),
+            (reservation, pin) => Piece::stored(self.byte_len(), move |range| {
+                let _counted = &reservation;
+                self.complete(&pin, range)
+            }),
         }
-        Piece::stored(self.byte_len(), move || {
-            let _counted = &reservation;
-            self.complete(&pin)
-        })
     }
 }
 

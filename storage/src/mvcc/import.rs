@@ -46,6 +46,29 @@ pub enum Imported<'a> {
     Delete,
 }
 
+/// Returns a revision that two pairs of the staged import in `scope` have, if there is one. The value cache and the
+/// separate values know a pair by its revision alone, so such an import must not be completed. Once `is_over`, it
+/// compares only the pairs that it has read.
+pub fn repeated_revision(scope: &dyn Backend, is_over: &dyn Fn() -> bool) -> Result<Option<Revision>> {
+    let mut revisions = Vec::new();
+    for family in [Family::Current, Family::Undo] {
+        let mut rows = scope.iterate_once(family, Span::ALL, Direction::Forward)?;
+        while let Some((_, row)) = rows.item().filter(|_| !is_over()) {
+            // Each put is either the newest record of its key, or the previous one in exactly one undo record.
+            let record = match family {
+                Family::Undo => layout::decode_undo(Revision::default(), row).map(|undo| undo.previous),
+                _ => layout::decode_record(row),
+            };
+            if let Some(Record::Live(meta, _)) = record {
+                revisions.push(meta.modified);
+            }
+            rows.advance()?;
+        }
+    }
+    revisions.sort_unstable();
+    Ok(revisions.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]))
+}
+
 /// An import in progress. Create it with [`Import::begin`], add the changes of keys and the rows of the server's tables
 /// (such as leases and users), and then call [`Import::finish`].
 ///

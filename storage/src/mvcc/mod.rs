@@ -64,7 +64,7 @@ pub use revision::Revision;
 pub use rewind::IsWanted;
 pub use sorted_import::SortedImport;
 pub use usage::{ENTRY_BYTES, Usage};
-pub use write::{TxnChanges, TxnOptions, UnreadValue, Waiting, WriteTxn, Writer};
+pub use write::{EventNeed, TxnChanges, TxnOptions, UnreadValue, Waiting, WriteTxn, Writer};
 
 use caches::store::StoreCaches;
 use deleted_runs::DeletedRuns;

@@ -45,6 +45,8 @@ pub struct Writer {
     overlay: Overlay,
     /// Key changes that counts have looked through since the batch began.
     counted_changes: usize,
+    /// The memory of the events of the keys that the batch deletes.
+    deleted_event_bytes: usize,
     /// The position with everything in the batch; `applied` is that of the last commit.
     latest: Position,
     committed: Position,
@@ -92,11 +94,21 @@ pub struct TxnChanges {
     pub revision: i64,
     /// One event for each change, in order; empty with [`TxnOptions::without_events`].
     pub events: Vec<Event>,
+    /// Whether some of them are missing or incomplete, see [`WriteTxn::limit_deletes`].
+    pub lacks_events: bool,
     /// Bytes of the keys and values that the transaction has put.
     pub put_bytes: u64,
     /// The events whose previous pair may lack its value, in order. See [`WriteTxn::limit_previous`].
     /// [`Writer::read_previous`] completes an event.
     pub unread: Vec<UnreadValue>,
+}
+
+/// What is needed of the event of a deleted key.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EventNeed {
+    Nothing,
+    WithoutPrevious,
+    Whole,
 }
 
 /// The value of a previous pair that a transaction has not read.
@@ -123,6 +135,10 @@ pub struct WriteTxn<'a> {
     /// See [`WriteTxn::limit_previous`].
     wants_previous: &'a dyn Fn(&[u8]) -> bool,
     previous_bytes_left: usize,
+    /// See [`WriteTxn::limit_deletes`].
+    need_of: &'a dyn Fn(&[u8]) -> EventNeed,
+    deleted_bytes_max: usize,
+    lacks_events: bool,
     last_unread: Option<Unread>,
     /// Size of the largest record that the changes have written.
     largest_record_bytes: u64,
@@ -150,6 +166,7 @@ impl Writer {
             shared,
             overlay: Overlay::default(),
             counted_changes: 0,
+            deleted_event_bytes: 0,
             latest: position,
             committed: position,
             hash,
@@ -301,6 +318,9 @@ impl Writer {
             last_unread: None,
             wants_previous: &|_| true,
             previous_bytes_left: usize::MAX,
+            need_of: &|_| EventNeed::Whole,
+            deleted_bytes_max: usize::MAX,
+            lacks_events: false,
             writer: self,
             mark,
             main,
@@ -510,7 +530,7 @@ impl Writer {
         );
         // So does this, so that the memory of a large batch is free before the backend makes its copy.
         self.overlay.finish();
-        self.counted_changes = 0;
+        (self.counted_changes, self.deleted_event_bytes) = (0, 0);
         Ok(())
     }
 
@@ -577,6 +597,12 @@ impl<'a> WriteTxn<'a> {
     pub fn limit_previous(&mut self, wants: &'a dyn Fn(&[u8]) -> bool, bytes_max: usize) {
         self.wants_previous = wants;
         self.previous_bytes_left = bytes_max;
+    }
+
+    /// Once the events of the keys that the write batch deletes take `bytes_max`, builds only what `need_of` asks for each
+    /// further key. Whoever else wants the events can read them from history.
+    pub fn limit_deletes(&mut self, need_of: &'a dyn Fn(&[u8]) -> EventNeed, bytes_max: usize) {
+        (self.need_of, self.deleted_bytes_max) = (need_of, bytes_max);
     }
 
     /// What is left of the bytes of [`WriteTxn::limit_previous`].
@@ -669,7 +695,8 @@ impl<'a> WriteTxn<'a> {
         self.change(&key, Record::Live(meta, placed), &value, previous, stored.as_deref());
         let replaced = match (previous, &stored) {
             (Record::Live(meta, value), Some(stored)) => {
-                Some(self.replaced(&key, meta, value, wants_value, |inline| stored.slice_ref(inline))?)
+                let has_event = !self.options.without_events;
+                Some(self.replaced(&key, meta, value, [wants_value, has_event], |inline| stored.slice_ref(inline))?)
             }
             _ => None,
         };
@@ -752,7 +779,8 @@ impl<'a> WriteTxn<'a> {
             }
         }
         let (revision, put_bytes) = (self.writer.latest.current_revision, self.put_bytes);
-        TxnChanges { revision, events: mem::take(&mut self.events), put_bytes, unread: mem::take(&mut self.unread) }
+        let (events, unread) = (mem::take(&mut self.events), mem::take(&mut self.unread));
+        TxnChanges { revision, events, lacks_events: self.lacks_events, put_bytes, unread }
     }
 
     fn reads_previous(&self, key: &[u8]) -> bool {
@@ -775,22 +803,35 @@ impl<'a> WriteTxn<'a> {
         let Record::Live(meta, value) = record else { return Ok(None) };
         let (key, modified) = (Bytes::copy_from_slice(key), self.next_revision());
         self.change(&key, Record::Tombstone(modified), b"", record, Some(stored));
-        let deleted = self.replaced(&key, meta, value, wants_value, own_value)?;
-        if !self.options.without_events {
+        let need = self.need_of_deleted(&key, value.inline().len());
+        let deleted = self.replaced(&key, meta, value, [wants_value, need == EventNeed::Whole], own_value)?;
+        if need != EventNeed::Nothing {
             let kv = KeyValue { key, mod_revision: modified.main, ..KeyValue::default() };
-            self.push_event(EventKind::Delete, kv, modified.sub, Some(deleted.clone()))?;
+            self.push_event(EventKind::Delete, kv, modified.sub, (need == EventNeed::Whole).then(|| deleted.clone()))?;
         }
         Ok(Some(deleted))
     }
 
-    /// The pair that the latest change has replaced, for the caller and for the next event. `own_value` takes over an
+    fn need_of_deleted(&mut self, key: &[u8], inline_len: usize) -> EventNeed {
+        if self.options.without_events {
+            return EventNeed::Nothing;
+        }
+        if self.writer.deleted_event_bytes < self.deleted_bytes_max {
+            self.writer.deleted_event_bytes += size_of::<Event>() + key.len() + inline_len;
+            return EventNeed::Whole;
+        }
+        (self.lacks_events, self.previous_bytes_left) = (true, 0);
+        (self.need_of)(key)
+    }
+
+    /// The pair that the latest change has replaced, for the caller and, with `has_event`, for the next event. `own_value` takes over an
     /// inline value. A separate one is read only if somebody needs it.
     fn replaced(
         &mut self,
         key: &Bytes,
         meta: Meta,
         value: Value<'_>,
-        wants_value: bool,
+        [wants_value, has_event]: [bool; 2],
         own_value: impl FnOnce(&[u8]) -> Bytes,
     ) -> Result<KeyValue> {
         self.last_unread = None;
@@ -798,7 +839,7 @@ impl<'a> WriteTxn<'a> {
             return Ok(meta.pair(key.clone(), own_value(inline)));
         }
         // Watchers do not get a pair that the same transaction has written.
-        let is_in_event = !self.options.without_events && meta.modified.main < self.main;
+        let is_in_event = has_event && meta.modified.main < self.main;
         let is_for_event = is_in_event && self.reads_previous(key);
         if is_for_event {
             self.previous_bytes_left = self.previous_bytes_left.saturating_sub(value.byte_len());

@@ -707,7 +707,10 @@ fn apply_txn(writer: &mut Writer, steps: &[Step], abort: bool, model: Option<&mu
         let (state, events) = shadow.finish();
         *model = state;
         let put_bytes = changes.put_bytes;
-        assert_eq!(changes, TxnChanges { revision: model.revision, events, put_bytes, unread: Vec::new() });
+        assert_eq!(
+            changes,
+            TxnChanges { lacks_events: false, revision: model.revision, events, put_bytes, unread: Vec::new() }
+        );
     }
     Some(changes)
 }

@@ -9,12 +9,13 @@
 //! |......|......|######|######|######|------|------|------|
 //! ```
 //!
-//! A piece can be read any number of times. So a window that has to give its [`ResponseMemory`] to others only forgets
-//! what it has read, and a slow client neither fails nor makes others fail.
+//! Any part of a piece can be read any number of times. So a window that gives up its memory only forgets what it has
+//! read, and a slow client neither fails nor makes others wait.
 
-mod queue;
+mod memory;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use futures_util::future::LocalBoxFuture;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use crate::error::Error;
-pub use queue::{Flow, MemoryQueue, Reservation, ResponseMemory};
+pub use memory::{Reservation, ResponseMemory};
 
 /// The size of a piece, unless one pair is larger. It stays in a core's cache between its read and its sending.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -31,12 +32,12 @@ pub const PIECE_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub enum Piece {
     Ready(Bytes),
-    Stored { len: usize, read: Arc<dyn Fn() -> Result<Bytes, Error> + Send + Sync> },
+    Stored { len: usize, read: Arc<dyn Fn(Range<usize>) -> Result<Bytes, Error> + Send + Sync> },
 }
 
 impl Piece {
-    /// A piece of `len` bytes. Each call of `read` must return the same ones.
-    pub fn stored(len: usize, read: impl Fn() -> Result<Bytes, Error> + Send + Sync + 'static) -> Self {
+    /// A piece of `len` bytes, which never change. `read` returns a range of them, and keeps no others in memory.
+    pub fn stored(len: usize, read: impl Fn(Range<usize>) -> Result<Bytes, Error> + Send + Sync + 'static) -> Self {
         Self::Stored { len, read: Arc::new(read) }
     }
 
@@ -47,38 +48,41 @@ impl Piece {
         }
     }
 
-    /// Returns the bytes. This may wait for the disk.
-    pub fn read(&self) -> Result<Bytes, Error> {
+    /// Returns the bytes in `range`. This may wait for the disk.
+    pub fn read(&self, range: Range<usize>) -> Result<Bytes, Error> {
         match self {
-            Self::Ready(bytes) => Ok(bytes.clone()),
-            Self::Stored { len, read } => match read()? {
-                bytes if bytes.len() == *len => Ok(bytes),
-                bytes => Err(Error::internal(format!("pinned data has changed from {len} to {} bytes", bytes.len()))),
+            Self::Ready(bytes) => Ok(bytes.slice(range)),
+            Self::Stored { read, .. } => match read(range.clone())? {
+                bytes if bytes.len() == range.len() => Ok(bytes),
+                bytes => Err(changed(range.len(), bytes.len())),
             },
         }
     }
+}
 
-    /// The memory that reading it takes.
-    pub(crate) fn stored_len(&self) -> usize {
-        if let Self::Stored { len, .. } = self { *len } else { 0 }
-    }
+/// The error for pinned data that has not the length that was planned.
+pub fn changed(planned: usize, found: usize) -> Error {
+    Error::internal(format!("pinned data has changed from {planned} to {found} bytes"))
 }
 
 /// Decides where and on whose account the pieces of a message are read.
 pub trait PieceReader: Send + Sync {
-    fn flow(&self) -> Flow;
     /// Calls [`Piece::read`] without blocking the calling thread. See [`LongMessage::is_quick`].
-    fn read(self: Arc<Self>, piece: Piece, is_quick: bool) -> LocalBoxFuture<'static, Result<Bytes, Error>>;
+    fn read(self: Arc<Self>, piece: Piece, range: Range<usize>, is_quick: bool) -> PieceRead;
 }
+
+pub type PieceRead = LocalBoxFuture<'static, Result<Bytes, Error>>;
 
 /// An encoded protobuf message, with its fields in the order of their numbers.
 #[derive(Clone, Default)]
 pub struct LongMessage {
-    pub(crate) pieces: VecDeque<Piece>,
+    pub pieces: VecDeque<Piece>,
     /// The sum of the lengths of `pieces`.
     pub(crate) bytes: usize,
     /// Whether reading it takes only a few lookups, so that it need not queue behind long reads.
     pub is_quick: bool,
+    /// The memory of its pieces that no [`Reservation`] counts yet.
+    pub uncounted_bytes: usize,
     /// Without one, pieces are read on the pool of the thread.
     pub reader: Option<Arc<dyn PieceReader>>,
 }
@@ -132,24 +136,25 @@ impl LongMessage {
 
     /// Reads the whole message on this thread.
     pub fn read_blocking(&self) -> Result<Bytes, Error> {
-        Ok(self.pieces.iter().map(Piece::read).collect::<Result<Vec<_>, _>>()?.concat().into())
+        let pieces = self.pieces.iter().map(|piece| piece.read(0..piece.byte_len()));
+        Ok(pieces.collect::<Result<Vec<_>, _>>()?.concat().into())
     }
 
     /// Reads the whole message. This is for the member's own calls, which return a few pairs.
     pub async fn read_whole(self) -> Result<Bytes, Error> {
         let mut whole = Vec::with_capacity(self.bytes);
         for piece in &self.pieces {
-            whole.extend_from_slice(&self.read(piece.clone()).await?);
+            whole.extend_from_slice(&self.read(piece, 0..piece.byte_len()).await?);
         }
         Ok(whole.into())
     }
 
-    pub(crate) fn read(&self, piece: Piece) -> LocalBoxFuture<'static, Result<Bytes, Error>> {
-        match (piece, &self.reader) {
-            (Piece::Ready(bytes), _) => Box::pin(std::future::ready(Ok(bytes))),
-            (piece, Some(reader)) => reader.clone().read(piece, self.is_quick),
+    pub(crate) fn read(&self, piece: &Piece, range: Range<usize>) -> PieceRead {
+        match (piece.clone(), &self.reader) {
+            (Piece::Ready(bytes), _) => Box::pin(std::future::ready(Ok(bytes.slice(range)))),
+            (piece, Some(reader)) => reader.clone().read(piece, range, self.is_quick),
             (piece, None) => Box::pin(async {
-                crate::threads::spawn_blocking(move || piece.read()).await.map_err(|_| Error::Stopped)?
+                crate::threads::spawn_blocking(move || piece.read(range)).await.map_err(|_| Error::Stopped)?
             }),
         }
     }

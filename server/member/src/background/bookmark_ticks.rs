@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use daymark_core::command::{BookmarkTick, Kind};
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::machine;
 use daymark_raft::Handle;
@@ -41,7 +42,7 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
         }
         let (applied, quota_bytes) = (Some(published.applied_index()), published.quota_bytes(quota_bytes));
         if read_at != applied {
-            (due, has_garbage, new_quota) = match listing(published, pool).await {
+            (due, has_garbage, new_quota) = match listing(published, pool, Payer::default()).await {
                 Ok(None) => (None, false, 0),
                 Ok(Some(listing)) => {
                     let is_new =
@@ -64,17 +65,17 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
 }
 
 /// Reads all bookmarks from storage, on `pool`. Returns `None` if no bookmark was ever created.
-pub async fn listing(published: &Published, pool: &Pool) -> Result<Option<Listing>, Error> {
+pub async fn listing(published: &Published, pool: &Pool, payer: Payer) -> Result<Option<Listing>, Error> {
     let keyspace = published.keyspace.clone();
     let last_id = match at_once(|| keyspace.meta(rows::LAST_ID)) {
         Some(last_id) => last_id?,
         None => {
             let keyspace = keyspace.clone();
-            pool.run_cold(move || Ok(keyspace.meta(rows::LAST_ID)?)).await?
+            pool.run_cold(payer.clone(), move || Ok(keyspace.meta(rows::LAST_ID)?)).await?
         }
     };
     if last_id.is_none() {
         return Ok(None);
     }
-    pool.run(move |_| Ok(Some(Listing::read(&keyspace.pin().tables()?)?))).await
+    pool.run(payer, move |_| Ok(Some(Listing::read(&keyspace.pin().tables()?)?))).await
 }

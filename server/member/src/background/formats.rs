@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_core::command::{FormatStep, Kind};
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::request::Context;
 use daymark_raft::Handle;
 use daymark_state::published::members::MemberList;
 use daymark_state::published::{DiskSpace, Published};
@@ -124,7 +126,7 @@ impl Formats<'_> {
         let mut has_inline_values = is_leader && keyspace.usage().large_inline_values > 0;
         if !has_inline_values && !search.is_done && keyspace.largest_record_bytes() >= SEPARATE_VALUE_BYTES_MIN as u64 {
             let keyspace = keyspace.clone();
-            has_inline_values = !self.pool.run(move |_| Ok(are_all_separate(&keyspace)?)).await?;
+            has_inline_values = !self.pool.run(Payer::default(), move |_| Ok(are_all_separate(&keyspace)?)).await?;
             search.is_done = !has_inline_values;
         }
         let uses = [(has_inline_values, FORMAT_LARGE_VALUES), (format >= FORMAT_BOOKMARKS, FORMAT_BOOKMARK_BOUND)];
@@ -133,7 +135,7 @@ impl Formats<'_> {
             return Ok(limits::UPKEEP_INTERVAL);
         }
         if version > format {
-            self.reader.read_barrier().await?;
+            self.reader.read_barrier(&Context::default()).await?;
             let known = raise_to(version, self.published, self.raft, self.proposer, self.election).await?;
             return Ok(if known < version { ASK_AGAIN_PAUSE } else { STEP_PAUSE });
         }
@@ -142,13 +144,14 @@ impl Formats<'_> {
             return Ok(ASK_AGAIN_PAUSE);
         }
         let (from, searched) = (search.next_key.clone(), keyspace.clone());
-        let (large_keys, next) = self.pool.run(move |_| Ok(searched.large_inline_keys(&from, STEP_BYTES)?)).await?;
+        let (large_keys, next) =
+            self.pool.run(Payer::default(), move |_| Ok(searched.large_inline_keys(&from, STEP_BYTES)?)).await?;
         if !large_keys.is_empty() {
             self.proposer.propose_own(Kind::Format, &FormatStep { version, large_keys }).await?;
         }
         self.published.activity.note();
         if next.is_none() {
-            self.pool.run(move |_| Ok(note_all_separate(&keyspace)?)).await?;
+            self.pool.run(Payer::default(), move |_| Ok(note_all_separate(&keyspace)?)).await?;
         }
         search.next_key = next.unwrap_or_default();
         Ok(STEP_PAUSE)

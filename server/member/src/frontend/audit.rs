@@ -140,24 +140,25 @@ impl Frontend {
             Request::Compact(compact) => compact_revision = Some(compact.revision),
             Request::LeaseRevoke(revoke) => {
                 let (keyspace, id) = (self.shared.published.keyspace.clone(), revoke.id);
-                let (few, first) = self.reader.rows(move |keyspace| keys_of(keyspace, id, LEASE_KEYS_MIN)).await?;
+                let (few, first) =
+                    self.reader.rows(context, move |keyspace| keys_of(keyspace, id, LEASE_KEYS_MIN)).await?;
                 if few < LEASE_KEYS_MIN {
-                    return self.leases.revoke(identity, *revoke).await;
+                    return self.leases.revoke(context, identity, *revoke).await;
                 }
                 // A full pool is no reason to refuse the call.
-                let all = self.pool.run(move |_| keys_of(&keyspace, id, u64::MAX)).await;
+                let all = self.pool.run(context.payer(), move |_| keys_of(&keyspace, id, u64::MAX)).await;
                 (ranges[0], lease) = (Some(first), Some((id, all.map_or(few, |(count, _)| count))));
             }
             _ => {}
         }
-        let of_certificate = || context.certificate_name.as_deref().map(text::name);
+        let of_certificate = || context.caller.certificate_name.as_deref().map(text::name);
         let user = identity.as_ref().map(|who| text::name(&who.user)).or_else(of_certificate);
         let (shared, method) = (&*self.shared, request.rpc().name());
         let mut audit = Audit { shared, context, user, method, ranges, lease, compact_revision, has_ended: false };
         let mut result = match *request {
-            Request::Compact(compact) => self.kv.compact(identity, compact).await,
-            Request::LeaseRevoke(revoke) => self.leases.revoke(identity, revoke).await,
-            write => self.kv.write(identity, Box::new(write)).await,
+            Request::Compact(compact) => self.kv.compact(context, identity, compact).await,
+            Request::LeaseRevoke(revoke) => self.leases.revoke(context, identity, revoke).await,
+            write => self.kv.write(context, identity, Box::new(write)).await,
         };
         audit.end(&mut result);
         result
@@ -196,7 +197,7 @@ impl Audit<'_> {
         let Some(left_out) = self.shared.work.audit.take(class, Instant::now()) else { return };
         let published = &self.shared.published;
         let tenant = published.tenant.as_ref().map(|tenant| tenant.record().name.clone());
-        let (remote, range) = (address_text(self.context.peer), self.ranges.iter().flatten().next());
+        let (remote, range) = (address_text(self.context.caller.peer), self.ranges.iter().flatten().next());
         tracing::info!(
             user = self.user,
             remote,

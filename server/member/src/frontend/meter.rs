@@ -67,7 +67,11 @@ impl Frontend {
     #[cold]
     pub(super) fn count_if_unknown(&self, context: &Context, client: Client) {
         let table = self.shared.published.auth.load();
-        if !table.is_enabled() || client.is_tenant || context.token.is_some() || table.user(&client.user).is_some() {
+        if !table.is_enabled()
+            || client.is_tenant
+            || context.caller.token.is_some()
+            || table.user(&client.user).is_some()
+        {
             return;
         }
         let reason = match client.user.is_empty() {
@@ -79,7 +83,13 @@ impl Frontend {
 
     /// Counts a caller who has failed to authenticate as `user`.
     pub fn count_rejected_login(&self, context: &Context, user: &str, reason: &str) {
-        self.shared.work.top.admission.reject(Stage::Login, context.peer, user, reason, Instant::now().into_std());
+        self.shared.work.top.admission.reject(
+            Stage::Login,
+            context.caller.peer,
+            user,
+            reason,
+            Instant::now().into_std(),
+        );
     }
 
     /// Notes in `sink` who reads it. That is looked up now, because a stream may outlive its token.

@@ -4,6 +4,7 @@
 //! [`Frontend`] handles the client requests of one thread, and its services answer other members, too.
 
 use daymark_core::error::Error;
+use daymark_core::request::Context;
 use daymark_state::published::DiskSpace;
 use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
 use prost::Message;
@@ -15,9 +16,10 @@ impl Frontend {
     /// Answers a request of another member. `report` returns this member's status report as JSON. The other members
     /// show the report in their web consoles.
     pub async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
+        let context = &Context::default();
         let answer = match request {
             PeerRequest::LeaseRenew { id } => self.leases.renew(None, id).await,
-            PeerRequest::LeaseTimeToLive { id } => self.leases.remaining(id).await,
+            PeerRequest::LeaseTimeToLive { id } => self.leases.remaining(context, id).await,
             PeerRequest::Change { caller, change } => {
                 self.cluster.lead_change(caller.as_ref(), &change).await.map(PeerReply::Changed)
             }
@@ -41,11 +43,11 @@ impl Frontend {
             }
             PeerRequest::HasMember { id } => {
                 let has = |()| PeerReply::HasMember(self.shared.published.members.load().get(id).is_some());
-                self.reader.read_barrier().await.map(has)
+                self.reader.read_barrier(context).await.map(has)
             }
             PeerRequest::CheckDelete(deleted) => {
-                self.reader.read_barrier().await?;
-                self.deletes.reserve_for(deleted).await.map(|_| PeerReply::DeleteFits)
+                self.reader.read_barrier(context).await?;
+                self.deletes.reserve_for(context, deleted).await.map(|_| PeerReply::DeleteFits)
             }
             PeerRequest::Consumers => Ok(PeerReply::Consumers(self.shared.published.consumers.list())),
             // The router answers these.

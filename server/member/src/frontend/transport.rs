@@ -60,7 +60,7 @@ impl Handler for Frontend {
                     let stats = this.engine.borrow().stats();
                     tenant.set_watchers(this.thread, stats.watchers, stats.behind);
                     let of_clients = tenant.watchers()[0].saturating_sub(tenant.host_watchers.load(Ordering::Relaxed));
-                    if context.is_host {
+                    if context.caller.is_host {
                         of_host.1.set(of_host.1.get() + 1);
                         tenant.host_watchers.fetch_add(1, Ordering::Relaxed);
                     } else if of_clients >= tenant.setting(|settings| tenancy::limit(settings.max_watchers)) {
@@ -90,7 +90,7 @@ impl Handler for Frontend {
             let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
             self.access.with_token_in_use(&context, watching).await
         };
-        self.finish(self.while_served(served, context.requires_leader).await, &sink);
+        self.finish(self.while_served(served, context.caller.requires_leader).await, &sink);
     }
 
     async fn lease_keep_alive(
@@ -106,7 +106,7 @@ impl Handler for Frontend {
             let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
             self.leases.keep_alive_stream(&context, requests, &sink).await
         };
-        self.finish(self.while_served(served, context.requires_leader).await, &sink);
+        self.finish(self.while_served(served, context.caller.requires_leader).await, &sink);
     }
 
     async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {

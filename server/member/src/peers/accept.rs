@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use daymark_core::eviction::EvictionQueue;
 use daymark_core::limits;
 use daymark_net::listen::accept::Accepted;
-use daymark_net::listen::eviction::EvictionQueue;
 use daymark_net::listen::handshake::{HANDSHAKE_TIMEOUT, HandshakeThread, took_too_long};
 use daymark_net::listen::listener::{
     AcceptedSocket, BoundListener, Listener, Role, Security, TLS_HANDSHAKE, first_byte,

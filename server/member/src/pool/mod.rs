@@ -6,25 +6,17 @@ pub mod long_work;
 pub mod pieces;
 mod turns;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
-use daymark_core::backlog::Caller;
+use daymark_core::context::{Context, Payer};
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_storage::backend::readers;
 use daymark_storage::mvcc::IsWanted;
-use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
-use tokio::task::futures::TaskLocalFuture;
 
 use turns::{Stage, Turns};
-
-tokio::task_local! {
-    static PAYER: Payer;
-}
 
 /// Limits how many blocking threads the reads of one net thread use at a time. Clones share the limit.
 #[derive(Clone)]
@@ -34,37 +26,6 @@ pub struct Pool {
     cold_turns: Arc<Turns>,
     /// The id of the store whose reads these are.
     store: u64,
-}
-
-/// The client whose call causes long reads.
-#[derive(Clone, Default)]
-pub struct Payer {
-    /// The address of its connection.
-    pub connection: Option<SocketAddr>,
-    /// Set if a rate holds it back.
-    pub account: Option<Arc<dyn Account>>,
-    /// Whether it is the host in a tenant, for whom the bounds outside the tenants hold.
-    pub is_host: bool,
-}
-
-/// What long reads cost a client with a rate.
-pub trait Account: Send + Sync {
-    /// Waits until the client has paid for its earlier long reads. Call the result with the time that this one took.
-    fn begin_long_read(self: Arc<Self>) -> BoxFuture<'static, Box<dyn FnOnce(Duration) + Send>>;
-    /// Charges the time of a read that has not waited.
-    fn charge(&self, took: Duration);
-}
-
-impl Payer {
-    /// Runs `call` with this payer.
-    pub fn pays_for<F: Future>(self, call: F) -> TaskLocalFuture<Self, F> {
-        PAYER.scope(self, call)
-    }
-
-    /// The payer of the call that is being polled. The member's own work has the default.
-    pub fn current() -> Self {
-        PAYER.try_with(Self::clone).unwrap_or_default()
-    }
 }
 
 /// Lets work on another thread check whether its caller is still waiting for the result.
@@ -128,27 +89,27 @@ impl Pool {
         Self { store: id, ..self.clone() }
     }
 
-    /// Fails with `TooManyRequests` if a read of the current caller would wait until its deadline.
-    pub fn admit(&self) -> Result<(), Error> {
-        self.admit_to(&self.turns)
+    /// Fails with `TooManyRequests` if a read of this call would wait until its deadline.
+    pub fn admit(&self, context: &Context) -> Result<(), Error> {
+        self.admit_to(&self.turns, context)
     }
 
-    fn admit_to(&self, turns: &Turns) -> Result<(), Error> {
-        let Some(Caller { deadline: Some(deadline) }) = Caller::current() else { return Ok(()) };
-        turns.admit((self.store, Payer::current().connection), deadline.saturating_duration_since(Instant::now()))
+    fn admit_to(&self, turns: &Turns, context: &Context) -> Result<(), Error> {
+        context.deadline.time_left().map_or(Ok(()), |left| turns.admit((self.store, context.caller.peer), left))
     }
 
     /// As [`Pool::admit`], for [`Pool::run_cold`].
-    pub fn admit_cold(&self) -> Result<(), Error> {
-        self.admit_to(&self.cold_turns)
+    pub fn admit_cold(&self, context: &Context) -> Result<(), Error> {
+        self.admit_to(&self.cold_turns, context)
     }
 
     /// Runs a short `read` that has to wait for the disk, side by side with others.
     pub async fn run_cold<T: Send + 'static>(
         &self,
+        payer: Payer,
         read: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = self.cold_turns.take((self.store, Payer::current().connection)).await;
+        let turn = self.cold_turns.take((self.store, payer.connection)).await;
         let (done, result) = oneshot::channel();
         readers::spawn(move || {
             let result = read();
@@ -163,28 +124,31 @@ impl Pool {
     /// dropped. Its disk reads have a low priority.
     pub async fn run<T: Send + 'static>(
         &self,
+        payer: Payer,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.run_for_write(|caller| readers::in_bulk(|| work(caller))).await
+        self.run_for_write(payer, |caller| readers::in_bulk(|| work(caller))).await
     }
 
     /// As [`Pool::run`], but at normal priority, because a write waits for the result.
     pub async fn run_for_write<T: Send + 'static>(
         &self,
+        payer: Payer,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.run_at(Stage::New, work).await
+        self.run_at(payer, Stage::New, work).await
     }
 
     async fn run_at<T: Send + 'static>(
         &self,
+        payer: Payer,
         stage: Stage,
         work: impl FnOnce(&CancelCheck) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let Payer { connection, account, .. } = Payer::current();
+        let Payer { connection, account } = payer;
         let pay = match (account, stage) {
             (Some(account), Stage::New) => Some(account.begin_long_read().await),
-            // A response holds a window, for which other tenants may wait. So it delays only its client's next read.
+            // A response keeps history on the disk until it is sent. So it delays only its client's next read.
             (Some(account), Stage::Sending) => Some(Box::new(move |took| account.charge(took)) as _),
             (None, _) => None,
         };
@@ -209,8 +173,9 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
+    use daymark_core::context::Account;
     use futures_util::FutureExt;
-    use futures_util::future::join_all;
+    use futures_util::future::{BoxFuture, join_all};
 
     use super::*;
 
@@ -232,7 +197,7 @@ mod tests {
         }
         let account = Arc::new(Indebted(false.into()));
         let payer = Payer { account: Some(account.clone()), ..Payer::default() };
-        on_runtime(payer.pays_for(async { Pool::default().run_at(Stage::Sending, |_| Ok(())).await.expect("read") }));
+        on_runtime(async { Pool::default().run_at(payer, Stage::Sending, |_| Ok(())).await.expect("read") });
         assert!(account.0.load(Ordering::Relaxed));
     }
 
@@ -245,11 +210,11 @@ mod tests {
             let mut running: Vec<_> = (0..limits::POOL_READS_MAX)
                 .map(|_| {
                     let held = held.clone();
-                    Box::pin(pool.run(move |_| held.lock().recv().map_err(|_| Error::Stopped)))
+                    Box::pin(pool.run(Payer::default(), move |_| held.lock().recv().map_err(|_| Error::Stopped)))
                 })
                 .collect();
             assert!(running.iter_mut().all(|work| work.now_or_never().is_none()));
-            let mut waiting: Vec<_> = (0..10_000).map(|_| Box::pin(pool.run(|_| Ok(())))).collect();
+            let mut waiting: Vec<_> = (0..10_000).map(|_| Box::pin(pool.run(Payer::default(), |_| Ok(())))).collect();
             assert!(waiting.iter_mut().all(|work| work.now_or_never().is_none()));
             running.iter().for_each(|_| release.send(()).expect("held"));
             assert!(join_all(running).await.iter().all(Result::is_ok));
@@ -263,7 +228,7 @@ mod tests {
             let pool = Pool::default();
             let (told, ended) = mpsc::channel();
             let (tell_begun, begun) = mpsc::channel();
-            let mut work = Box::pin(pool.run(move |caller| {
+            let mut work = Box::pin(pool.run(Payer::default(), move |caller| {
                 tell_begun.send(()).expect("somebody waits");
                 let deadline = std::time::Instant::now() + Duration::from_secs(20);
                 while !caller.has_gone() && std::time::Instant::now() < deadline {

@@ -1,16 +1,16 @@
 //! Reads the pieces of long responses, in the turns of the client that has asked for them.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
-use daymark_core::response::{Flow, Piece, PieceReader};
+use daymark_core::response::{Piece, PieceRead, PieceReader};
 use daymark_storage::backend::{at_once, readers};
-use futures_util::future::LocalBoxFuture;
 
+use super::Pool;
 use super::turns::Stage;
-use super::{Payer, Pool};
 
 /// The [`PieceReader`] of one call.
 pub struct PoolReader {
@@ -21,21 +21,18 @@ pub struct PoolReader {
 }
 
 impl PieceReader for PoolReader {
-    fn flow(&self) -> Flow {
-        (self.pool.store, self.payer.connection)
-    }
-
-    fn read(self: Arc<Self>, piece: Piece, is_quick: bool) -> LocalBoxFuture<'static, Result<Bytes, Error>> {
-        Box::pin(self.payer.clone().pays_for(async move {
-            let result = match is_quick.then(|| at_once(|| piece.read())) {
+    fn read(self: Arc<Self>, piece: Piece, range: Range<usize>, is_quick: bool) -> PieceRead {
+        Box::pin(async move {
+            let (payer, read) = (self.payer.clone(), move || piece.read(range.clone()));
+            let result = match is_quick.then(|| at_once(&read)) {
                 Some(Some(result)) => result,
-                Some(None) => self.pool.run_cold(move || piece.read()).await,
-                None => self.pool.run_at(Stage::Sending, move |_| readers::in_bulk(|| piece.read())).await,
+                Some(None) => self.pool.run_cold(payer, read).await,
+                None => self.pool.run_at(payer, Stage::Sending, move |_| readers::in_bulk(read)).await,
             };
             if let Err(Error::Internal(failure)) = &result {
                 (self.on_fatal)((**failure).clone());
             }
             result
-        }))
+        })
     }
 }

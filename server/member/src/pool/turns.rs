@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use daymark_core::backlog::Backlog;
 use daymark_core::error::Error;
+use daymark_core::queue_pace::QueuePace;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -44,7 +44,7 @@ struct Queue {
     /// The tickets of the running reads whose connections had read little.
     light: BTreeSet<u64>,
     /// How fast the queue moves.
-    pace: Backlog<6>,
+    pace: QueuePace<6>,
 }
 
 /// Start-time fair queuing. Each flow has a position on a virtual clock, which advances by the time that its reads take.
@@ -187,7 +187,7 @@ impl Turns {
             stores: Flows::default(),
             next_ticket: 0,
             light: BTreeSet::new(),
-            pace: Backlog::default(),
+            pace: QueuePace::default(),
         };
         Arc::new(Self(Mutex::new(queue)))
     }

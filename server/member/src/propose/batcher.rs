@@ -22,17 +22,18 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use daymark_core::backlog::{self, Backlog};
 use daymark_core::budget::{Budget, Share};
 use daymark_core::command::{self, Identity, Kind};
+use daymark_core::context::Deadline;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::memory;
-use daymark_core::presence::Presence;
+use daymark_core::queue_pace::QueuePace;
 use daymark_core::timeline::{BatchClock, Timeline};
 use daymark_raft::{BATCH_HEADER_BYTES, CommandBatch};
 use daymark_state::published::mailbox::{Answer, BatchOutcome, BatchReplies, CommandResult, Mailbox, ReplyTo};
@@ -105,7 +106,7 @@ struct Batches {
     full: VecDeque<Batch>,
     /// The pace of `full`. Full batches are alike, and each may take long: until the pace is known, four times the load
     /// adds three batches for each one that leaves.
-    backlog: Backlog<2>,
+    backlog: QueuePace<2>,
     /// The bytes of `open` and `full`.
     waiting_bytes: usize,
     /// The memory of `full`, together with that of the other net threads.
@@ -137,7 +138,7 @@ struct Batch {
     /// Space for the batch id of raft, followed by the commands. Empty if there are none.
     bytes: Vec<u8>,
     /// In the order of the commands.
-    callers: Vec<Caller>,
+    callers: Vec<Submitter>,
     /// The sum of the weights of the commands.
     weight: usize,
     /// The hashes of the keys that [`Batcher::note_rewrite`] has got.
@@ -160,7 +161,7 @@ struct InFlight {
 }
 
 /// The caller of one command.
-struct Caller {
+struct Submitter {
     answer: oneshot::Sender<Answer>,
     terms: Terms,
 }
@@ -173,18 +174,19 @@ pub struct Terms {
     pub reserved: Option<Box<dyn Any>>,
     /// From [`Batcher::admit`]. If the command reaches the head of a backlog too late for it, it is refused after all.
     pub deadline: Option<std::time::Instant>,
-    /// Set if the call goes on after its client has closed the connection.
-    pub presence: Option<Presence>,
+    /// As in the [`Context`](daymark_core::request::Context) of the call.
+    pub may_have_gone: Option<Rc<Cell<bool>>>,
+    pub trace: Option<Rc<Timeline>>,
 }
 
-impl Caller {
+impl Submitter {
     fn is_waiting(&self) -> bool {
         !self.answer.is_closed()
     }
 
     /// Whether it waits, and its client has not closed the connection either.
     fn is_present(&self) -> bool {
-        self.is_waiting() && !self.terms.presence.as_ref().is_some_and(Presence::may_have_gone)
+        self.is_waiting() && !self.terms.may_have_gone.as_ref().is_some_and(|it| it.get())
     }
 
     fn answer(self, answer: Answer) {
@@ -193,7 +195,7 @@ impl Caller {
     }
 }
 
-fn fail_all(callers: Vec<Caller>, error: &Error) {
+fn fail_all(callers: Vec<Submitter>, error: &Error) {
     callers.into_iter().for_each(|caller| caller.answer(Err(error.clone()).into()));
 }
 
@@ -206,7 +208,7 @@ impl Batch {
     }
 
     /// Removes the commands of the callers that are not wanted, and returns those callers.
-    fn retain(&mut self, is_wanted: impl Fn(&Caller) -> bool) -> Vec<Caller> {
+    fn retain(&mut self, is_wanted: impl Fn(&Submitter) -> bool) -> Vec<Submitter> {
         let wanted: Vec<bool> = self.callers.iter().map(is_wanted).collect();
         if !wanted.contains(&true) {
             return std::mem::take(self).callers;
@@ -310,11 +312,14 @@ impl Batcher {
         }
     }
 
-    /// Fails with `TooManyRequests` if the write of the current caller would wait until it times out. Otherwise returns
-    /// the caller's deadline, if it has one.
+    /// Fails with `TooManyRequests` if a write would wait until it times out. Otherwise returns [`Terms::deadline`].
     #[inline]
-    pub fn admit(&self) -> Result<Option<std::time::Instant>, Error> {
-        let Some(backlog::Caller { deadline }) = backlog::Caller::current() else { return Ok(None) };
+    pub fn admit(&self, deadline: Deadline) -> Result<Option<std::time::Instant>, Error> {
+        let deadline = match deadline {
+            Deadline::Exempt => return Ok(None),
+            Deadline::Never => None,
+            Deadline::At(deadline) => Some(deadline),
+        };
         if !self.state.borrow().full.is_empty() {
             let now = self.state.borrow().turn.unwrap_or_else(Instant::now).into_std();
             self.admit_within(deadline.map(|deadline| deadline.saturating_duration_since(now)))?;
@@ -427,11 +432,11 @@ impl Batcher {
             command::begin(&mut open.bytes);
         }
         command::append_in(&mut open.bytes, tenant, kind, identity, message);
-        if let Some(timeline) = Timeline::current() {
+        if let Some(timeline) = &terms.trace {
             timeline.write(open.clock.get_or_insert_default());
         }
         let (answer, result) = oneshot::channel();
-        open.callers.push(Caller { answer, terms });
+        open.callers.push(Submitter { answer, terms });
         open.weight += weight;
         let is_full =
             open.bytes.len() >= limits::COMMAND_BATCH_BYTES_MAX || open.callers.len() >= COMMAND_BATCH_COUNT_MAX;
@@ -497,7 +502,7 @@ impl Batcher {
         let why = if state.is_leaderless() { Error::DeadlineExceeded } else { Error::TimedOut };
         state.fail_where(|batch| is_late(batch.since), &why);
         // Raft may keep proposals until there is a leader, and drops those without a waiting caller.
-        let first_awaited = state.in_flight.iter().find(|sent| sent.batch.callers.iter().any(Caller::is_waiting));
+        let first_awaited = state.in_flight.iter().find(|sent| sent.batch.callers.iter().any(Submitter::is_waiting));
         self.mailbox.give_up_before(first_awaited.map_or(state.next_number, |batch| batch.number));
         self.notify_if_waiting(&state);
     }
@@ -548,7 +553,7 @@ impl Batches {
             indexes.next().is_some_and(|it| own.contains(&it))
         });
         let now = Instant::now().into_std();
-        let is_wanted = |caller: &Caller| caller.is_present() && caller.terms.deadline.is_none_or(|end| now < end);
+        let is_wanted = |caller: &Submitter| caller.is_present() && caller.terms.deadline.is_none_or(|end| now < end);
         fail_all(batch.retain(is_wanted), &Error::DeadlineExceeded);
         if !batch.callers.is_empty() {
             self.waiting_bytes += batch.bytes.len();
@@ -640,7 +645,7 @@ impl Batches {
 
     fn remove_abandoned(&mut self) {
         for batch in self.full.iter_mut().chain([&mut self.open]) {
-            fail_all(batch.retain(Caller::is_present), &Error::DeadlineExceeded);
+            fail_all(batch.retain(Submitter::is_present), &Error::DeadlineExceeded);
         }
         self.full.retain(|batch| !batch.callers.is_empty());
         self.waiting_bytes = self.full.iter().chain([&self.open]).map(|batch| batch.bytes.len()).sum();

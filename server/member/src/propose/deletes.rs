@@ -23,7 +23,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::memory::{self, Need, WaitingCall};
 use daymark_core::messages::all_ops;
-use daymark_core::request::Request;
+use daymark_core::request::{Context, Request};
 use daymark_state::published::Published;
 use daymark_storage::backend::at_once;
 use daymark_storage::mvcc::layout::LARGE_VALUE_BYTES_MIN;
@@ -38,7 +38,7 @@ use super::size::{Size, SizeMeter};
 use crate::config::requests::Settings;
 use crate::peers::Deleted;
 use crate::pool::long_work::LongWork;
-use crate::pool::{CancelOnDrop, Payer, Pool};
+use crate::pool::{CancelOnDrop, Pool};
 
 /// The total of all current [`Reservation`]s. All threads that serve clients share it.
 #[derive(Default)]
@@ -51,6 +51,13 @@ pub struct Reserved {
 pub struct Reservation {
     reserved: Arc<Reserved>,
     size: Size,
+}
+
+impl Reservation {
+    /// The memory of a response that lists the deleted keys.
+    pub fn listed_bytes(&self) -> usize {
+        self.size.listed as usize
+    }
 }
 
 impl Drop for Reservation {
@@ -130,7 +137,7 @@ impl Deletes {
 
     /// Returns the weight of a write, and its reservation if it needs one. Fails as [`Deletes::reserve_for`] does. Submit
     /// the write without waiting for anything else.
-    pub async fn admit(&self, request: &Request) -> Result<(usize, Option<Reservation>), Error> {
+    pub async fn admit(&self, context: &Context, request: &Request) -> Result<(usize, Option<Reservation>), Error> {
         let (mut replaced, mut rewritten) = (Vec::new(), Vec::new());
         visit_writes(request, |key, range_end, is_rewritten| {
             if is_rewritten { &mut rewritten } else { &mut replaced }.push(KeyRange::from_wire(key, range_end));
@@ -150,15 +157,15 @@ impl Deletes {
         let capacity = match (ranges, keys) {
             // The client could not write this in smaller parts.
             (0, 1) => Size::UNLIMITED,
-            (0, ..=COMMAND_BATCH_COUNT_MAX) => Size { memory: self.capacity().memory, ..Size::UNLIMITED },
-            _ => self.capacity(),
+            (0, ..=COMMAND_BATCH_COUNT_MAX) => Size { memory: self.capacity(context).memory, ..Size::UNLIMITED },
+            _ => self.capacity(context),
         };
         let again = rewritten.clone();
         let count = move |meter: &mut SizeMeter<'_>| {
             meter.add_ranges(&replaced, false)?;
             meter.add_ranges(&again, true)
         };
-        let size = self.measure(capacity, ranges + keys == 1, count).await?;
+        let size = self.measure(context, capacity, ranges + keys == 1, count).await?;
         // Unlike a worst case, this memory is really used, so it may fill only half of what an entry is allowed.
         let weight = (keys * self.key_weight_min()).max(if ranges == 0 { 2 * size.memory as usize } else { 0 });
         let reservation = match ranges > 0 || (keys > 1 && weight > weight_max) {
@@ -171,19 +178,19 @@ impl Deletes {
     /// Reserves what deleting these keys needs. Fails with `NoSpace` if the disk is too full, with `DeleteTooLarge` if
     /// the delete exceeds the memory limit, and with `TooManyRequests` if other work keeps that memory for the whole
     /// request timeout.
-    pub async fn reserve_for(&self, deleted: Deleted) -> Result<Reservation, Error> {
+    pub async fn reserve_for(&self, context: &Context, deleted: Deleted) -> Result<Reservation, Error> {
         let count = move |meter: &mut SizeMeter<'_>| match &deleted {
             Deleted::Ranges(ranges) => meter.add_ranges(ranges, false),
             Deleted::Lease(id) => meter.add_lease(*id),
         };
-        let capacity = self.capacity();
-        self.reserve(self.measure(capacity, false, count).await?, capacity).await
+        let capacity = self.capacity(context);
+        self.reserve(self.measure(context, capacity, false, count).await?, capacity).await
     }
 
     /// Reserves for the keys of the leases `ids`, if they are few, are in the cache, and fit now.
-    pub fn reserve_leases_at_once(&self, ids: &[i64]) -> Option<Reservation> {
+    pub fn reserve_leases_at_once(&self, context: &Context, ids: &[i64]) -> Option<Reservation> {
         let count = |meter: &mut SizeMeter<'_>| ids.iter().try_for_each(|id| meter.add_lease(*id));
-        let capacity = self.capacity();
+        let capacity = self.capacity(context);
         let ((), size) = at_once(|| SizeMeter::run(&self.published, capacity, None, count))?.ok()?;
         self.try_reserve(size, capacity).ok()?
     }
@@ -193,7 +200,7 @@ impl Deletes {
     ///
     /// An expiry cannot be refused. So if the keys of a lease need too much memory, it is revoked in several steps.
     pub async fn measure_expired(&self, due: LeaseExpire) -> Result<(ExpiryStep, Option<Reservation>), Error> {
-        let (published, capacity) = (self.published.clone(), self.capacity());
+        let (published, capacity) = (self.published.clone(), self.capacity(&Context::default()));
         let mut free = capacity;
         while is_short(free.deleted, capacity) {
             free.deleted /= 2;
@@ -209,6 +216,7 @@ impl Deletes {
     /// it waits for the disk side by side with other calls.
     async fn measure(
         &self,
+        context: &Context,
         capacity: Size,
         is_one_lookup: bool,
         count: impl Fn(&mut SizeMeter<'_>) -> Result<(), Error> + Clone + Send + 'static,
@@ -216,13 +224,19 @@ impl Deletes {
         let mut short = at_once(|| SizeMeter::run(&self.published, capacity, None, &count));
         if short.is_none() && is_one_lookup {
             let (published, count) = (self.published.clone(), count.clone());
-            short = Some(self.pool.run_cold(move || SizeMeter::run(&published, capacity, None, count)).await);
+            short = Some(
+                self.pool.run_cold(context.payer(), move || SizeMeter::run(&published, capacity, None, count)).await,
+            );
         }
         if let Some(Ok(((), size))) = short {
             return Ok(size);
         }
         let published = self.published.clone();
-        Ok(self.pool.run_for_write(move |caller| SizeMeter::run(&published, capacity, Some(caller), count)).await?.1)
+        Ok(self
+            .pool
+            .run_for_write(context.payer(), move |caller| SizeMeter::run(&published, capacity, Some(caller), count))
+            .await?
+            .1)
     }
 
     /// Waits until `size` fits beside the other reservations.
@@ -254,12 +268,12 @@ impl Deletes {
         Ok(Some(Reservation { reserved: self.reserved.clone(), size }))
     }
 
-    fn capacity(&self) -> Size {
+    fn capacity(&self, context: &Context) -> Size {
         // The host has to repeat in a tenant whatever its original has taken.
-        let is_host = self.published.tenant.is_some() && Payer::current().is_host;
+        let is_host = self.published.tenant.is_some() && context.caller.is_host;
         let deleted = if is_host { self.member_memory_bytes } else { self.settings.delete_memory_bytes_max };
         let memory = within_limit(self.member_memory_bytes);
-        Size { disk: self.published.spare_bytes(), memory, deleted: deleted.min(memory) }
+        Size { disk: self.published.spare_bytes(), memory, deleted: deleted.min(memory), listed: 0 }
     }
 }
 

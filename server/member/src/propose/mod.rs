@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
-use daymark_core::presence::Presence;
+use daymark_core::request::Context;
 use daymark_raft::Handle;
 use daymark_state::check;
 use daymark_state::published::Published;
@@ -85,8 +85,14 @@ impl Proposer {
 
     /// Proposes a client's request and waits for the result of applying it. `kind` says which type of request `message`
     /// is. `identity` is the authenticated user, if there is one.
-    pub async fn propose(&self, kind: Kind, identity: Option<Identity>, message: &impl Message) -> CommandResult {
-        self.answer(&mut self.submit(kind, 0, identity, message, None)?).await
+    pub async fn propose(
+        &self,
+        context: &Context,
+        kind: Kind,
+        identity: Option<Identity>,
+        message: &impl Message,
+    ) -> CommandResult {
+        self.answer(&mut self.submit(context, kind, 0, identity, message, None)?).await
     }
 
     /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
@@ -103,6 +109,7 @@ impl Proposer {
     /// is dropped when the command is done.
     pub fn submit(
         &self,
+        context: &Context,
         kind: Kind,
         weight: usize,
         identity: Option<Identity>,
@@ -112,10 +119,15 @@ impl Proposer {
         check::size(message, self.settings.max_request_bytes)?;
         // An operator's commands, such as a compaction, may be the remedy for an overload.
         let deadline = match kind {
-            Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant => self.batcher.admit()?,
+            Kind::Put | Kind::Txn | Kind::DeleteRange | Kind::LeaseGrant => self.batcher.admit(context.deadline)?,
             _ => None,
         };
-        let terms = Terms { reserved, deadline, presence: Presence::current() };
+        let terms = Terms {
+            reserved,
+            deadline,
+            may_have_gone: context.caller.may_have_gone.clone(),
+            trace: context.trace.clone(),
+        };
         self.batcher.submit_in(self.tenant, kind, weight, identity.as_ref(), message, terms)
     }
 

@@ -36,10 +36,12 @@ pub(super) struct Size {
     pub memory: u64,
     /// The part of `memory` that is not for rewritten values. A tenant has a lower limit on it.
     pub deleted: u64,
+    /// The memory of a response that lists the keys. It has no capacity here.
+    pub listed: u64,
 }
 
 impl Size {
-    pub const UNLIMITED: Self = Self { disk: u64::MAX, memory: u64::MAX, deleted: u64::MAX };
+    pub const UNLIMITED: Self = Self { disk: u64::MAX, memory: u64::MAX, deleted: u64::MAX, listed: 0 };
 
     /// A key whose record has `bytes`.
     pub const fn of_key(bytes: u64) -> Self {
@@ -54,12 +56,12 @@ impl Size {
     /// follows the flush removes the old files last.
     const fn of_copy(overhead: u64, bytes: u64) -> Self {
         let memory = overhead + 2 * bytes;
-        Self { disk: 2 * (ROW_DISK_BYTES + bytes), memory, deleted: memory }
+        Self { disk: 2 * (ROW_DISK_BYTES + bytes), memory, deleted: memory, listed: 0 }
     }
 
     /// A value that a put with `ignore_value` reads, and writes again.
     pub const fn of_rewritten(bytes: u64) -> Self {
-        Self { disk: 2 * bytes, memory: 3 * bytes, deleted: 0 }
+        Self { disk: 2 * bytes, memory: 3 * bytes, deleted: 0, listed: 0 }
     }
 
     /// The sum, if it is within `capacity`.
@@ -73,12 +75,17 @@ impl Size {
         } else if memory > capacity.memory {
             Err(Error::DeleteTooLarge(capacity.memory))
         } else {
-            Ok(Self { disk, memory, deleted })
+            Ok(Self { disk, memory, deleted, listed: self.listed })
         }
     }
 
     pub fn minus(self, other: Self) -> Self {
-        Self { disk: self.disk - other.disk, memory: self.memory - other.memory, deleted: self.deleted - other.deleted }
+        Self {
+            disk: self.disk - other.disk,
+            memory: self.memory - other.memory,
+            deleted: self.deleted - other.deleted,
+            ..self
+        }
     }
 }
 
@@ -168,6 +175,7 @@ impl SizeMeter<'_> {
                 size = size.plus(Size::of_journal_row(bytes), self.capacity)?;
             }
         }
+        size.listed += key_len + limits::PAIR_OVERHEAD_BYTES as u64;
         (self.size, self.keys) = (size, self.keys + 1);
         Ok(())
     }

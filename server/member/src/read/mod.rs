@@ -20,12 +20,10 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
-use daymark_core::backlog::Caller;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::Reply;
-use daymark_core::response::{Reservation, ResponseMemory};
-use daymark_core::timeline::Timeline;
+use daymark_core::request::{Context, Reply};
+use daymark_core::response::{PIECE_BYTES, Reservation};
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::headers::Responder;
@@ -36,15 +34,20 @@ use daymark_storage::mvcc::{Keyspace, ReadTxn};
 use tokio::time::Instant;
 
 use crate::config::requests::Settings;
-use crate::pool::{Payer, Pool};
+use crate::pool::Pool;
 use scan::{Bounds, ListRead, Read, TxnRead};
 
 /// A read barrier that takes longer is logged and counted, as in etcd.
 pub const READ_INDEX_SLOW: Duration = Duration::from_millis(500);
 /// How many times a read of the current revision is tried if a compaction removes that revision meanwhile.
 pub const READ_TRIES_MAX: usize = 8;
-/// How long a sorted list waits for memory at most.
-const SORT_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Why a read cannot end on the net thread.
+#[derive(Copy, Clone)]
+enum Obstacle {
+    NeedsDisk,
+    TakesLong,
+}
 
 /// Gives one net thread access to the member's state. A reader reads keys, waits for read barriers and builds response
 /// headers.
@@ -55,8 +58,6 @@ pub struct Reader {
     responder: Responder,
     raft: Handle,
     settings: Arc<Settings>,
-    /// The memory limit for responses, shared with the other net threads.
-    answers: Arc<ResponseMemory>,
     /// Where long reads run.
     pool: Pool,
     thread: usize,
@@ -66,39 +67,14 @@ pub struct Reader {
 
 impl Reader {
     /// The reader of net thread number `thread`.
-    pub fn new(
-        published: Arc<Published>,
-        raft: Handle,
-        settings: Arc<Settings>,
-        answers: Arc<ResponseMemory>,
-        pool: Pool,
-        thread: usize,
-    ) -> Self {
-        Self {
-            responder: published.responder(),
-            published,
-            raft,
-            settings,
-            answers,
-            pool,
-            thread,
-            waiting: Rc::default(),
-        }
+    pub fn new(published: Arc<Published>, raft: Handle, settings: Arc<Settings>, pool: Pool, thread: usize) -> Self {
+        Self { responder: published.responder(), published, raft, settings, pool, thread, waiting: Rc::default() }
     }
 
     /// Creates the reader of the tenant of `published`, on the same thread.
-    pub fn for_tenant(&self, published: Arc<Published>, answers: Arc<ResponseMemory>, pool: Pool) -> Self {
+    pub fn for_tenant(&self, published: Arc<Published>, pool: Pool) -> Self {
         let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
-        Self {
-            responder: published.responder(),
-            published,
-            raft,
-            settings,
-            answers,
-            pool,
-            thread: self.thread,
-            waiting,
-        }
+        Self { responder: published.responder(), published, raft, settings, pool, thread: self.thread, waiting }
     }
 
     /// The keyspace of this member.
@@ -130,12 +106,12 @@ impl Reader {
     /// Waits until this member has applied every write that any member acknowledged before this call. A read that
     /// follows this wait is linearizable. Fails if there is no leader, this member is blocked by its disk, or the
     /// request timeout passes.
-    pub async fn read_barrier(&self) -> Result<(), Error> {
+    pub async fn read_barrier(&self, context: &Context) -> Result<(), Error> {
         // If the leader is the only voter, it can name the read index at once.
         let index = self.raft.read_barrier_now();
         if index.is_none_or(|index| self.published.applied_index() < index) {
             // The future is boxed, so it does not enlarge the calls that need not wait.
-            Box::pin(self.wait_for_read_index()).await?;
+            Box::pin(self.wait_for_read_index(context)).await?;
         }
         // The data of a closed tenant has stayed behind the applied index.
         match &self.published.tenant {
@@ -144,8 +120,8 @@ impl Reader {
         }
     }
 
-    async fn wait_for_read_index(&self) -> Result<(), Error> {
-        let _step = Timeline::step("read_index");
+    async fn wait_for_read_index(&self, context: &Context) -> Result<(), Error> {
+        let _step = context.step("read_index");
         let confirmed = async {
             let index = self.raft.read_barrier().await?;
             self.wait_applied_unless(index, || self.raft.is_blocked_by_disk()).await;
@@ -214,9 +190,9 @@ impl Reader {
     /// Waits for a read barrier, confirms that this member was the leader throughout, and returns the Raft term. Fails
     /// with [`Error::NotPrimaryLessor`] if the member does not lead or cannot confirm its leadership. That error is
     /// etcd's answer to a lease request that only the leader can serve.
-    pub async fn confirm_leadership(&self) -> Result<u64, Error> {
+    pub async fn confirm_leadership(&self, context: &Context) -> Result<u64, Error> {
         if self.raft.read_barrier_now().is_some() {
-            self.read_barrier().await?;
+            self.read_barrier(context).await?;
             return Ok(self.raft.term());
         }
         let before = self.raft.status();
@@ -224,7 +200,7 @@ impl Reader {
             return Err(Error::NotPrimaryLessor);
         }
         // A leader that cannot confirm its leadership does not count as one.
-        self.read_barrier().await.map_err(|error| match error {
+        self.read_barrier(context).await.map_err(|error| match error {
             Error::NoLeader | Error::LeaderChanged | Error::TimedOut => Error::NotPrimaryLessor,
             error => error,
         })?;
@@ -234,7 +210,7 @@ impl Reader {
     }
 
     /// Answers a `Range`. If the request is linearizable, the caller must have waited for [`Reader::read_barrier`].
-    pub async fn range(&self, request: &pb::RangeRequest) -> Result<Reply, Error> {
+    pub async fn range(&self, context: &Context, request: &pb::RangeRequest) -> Result<Reply, Error> {
         self.at_current_revision(async |now| {
             // Clients that list keys go on to watch from the revision in the header + 1. If the header were newer than
             // the data, they would miss the changes in between.
@@ -242,8 +218,8 @@ impl Reader {
             let view = self.view_at(now, request.revision)?;
             let begin = || ListRead::new(view.clone(), request, self.pairs_bytes_max());
             let mut list = begin();
-            if let Some(is_cold) = self.advance_here(&mut list)? {
-                list = Box::pin(self.finish(list, is_cold, begin)).await?;
+            if let Some(obstacle) = advance_here(context, &mut list)? {
+                list = Box::pin(self.finish(context, list, obstacle, begin)).await?;
             }
             Ok(list.take_reply(header(current)))
         })
@@ -251,23 +227,19 @@ impl Reader {
     }
 
     /// The number of keys in the range of `request`.
-    pub async fn count(&self, request: &pb::RangeRequest) -> Result<i64, Error> {
-        match self.range(request).await?.outline() {
+    pub async fn count(&self, context: &Context, request: &pb::RangeRequest) -> Result<i64, Error> {
+        match self.range(context, request).await?.outline() {
             Reply::Range(range) => Ok(range.count),
             other => unreachable!("{other:?} is no range"),
         }
     }
 
     /// Answers a read-only transaction. As for [`Reader::range`], the caller is responsible for the read barrier.
-    pub async fn txn(&self, request: pb::TxnRequest) -> Result<Reply, Error> {
+    pub async fn txn(&self, context: &Context, request: pb::TxnRequest) -> Result<Reply, Error> {
         let (request, keyspace) = (Arc::new(request), &self.published.keyspace);
         self.at_current_revision(async |now| {
             let begin = || TxnRead::new(keyspace.clone(), now.clone(), request.clone(), self.pairs_bytes_max());
-            let mut txn = begin();
-            if let Some(is_cold) = self.advance_here(&mut txn)? {
-                txn = Box::pin(self.finish(txn, is_cold, begin)).await?;
-            }
-            Ok(txn.into_reply(&self.answers))
+            Ok(self.read(context, begin).await?.into_reply(context.caller.responses()))
         })
         .await
     }
@@ -277,40 +249,41 @@ impl Reader {
         self.settings.response_bytes_max - limits::MESSAGE_OVERHEAD_BYTES
     }
 
-    /// Advances `read` on whichever threads it needs.
-    pub async fn advance<R: Read>(&self, mut read: R) -> Result<R, Error> {
-        match self.advance_here(&mut read)? {
-            Some(is_cold) => self.advance_elsewhere(read, is_cold).await,
-            None => Ok(read),
-        }
+    /// Runs the read that `begin` makes, on whichever threads it needs.
+    pub async fn read<R: Read>(&self, context: &Context, begin: impl Fn() -> R) -> Result<R, Error> {
+        let mut read = begin();
+        let Some(obstacle) = advance_here(context, &mut read)? else { return Ok(read) };
+        Box::pin(self.finish(context, read, obstacle, begin)).await
     }
 
-    /// Advances `read` on this thread. If it is not done, returns whether that is because it needs the disk.
-    #[inline]
-    fn advance_here(&self, read: &mut impl Read) -> Result<Option<bool>, Error> {
-        match at_once(|| read.advance(&mut Bounds::new(&self.answers, None))) {
-            None => Ok(Some(true)),
-            Some(Err(Error::ReadTooLong)) => Ok(Some(false)),
-            Some(result) => result.map(|()| None),
-        }
+    /// As [`Self::read`], for a read that has begun. It fails instead of waiting for the memory of a sort.
+    pub async fn advance<R: Read>(&self, context: &Context, mut read: R) -> Result<R, Error> {
+        let Some(obstacle) = advance_here(context, &mut read)? else { return Ok(read) };
+        self.advance_elsewhere(context, read, obstacle).await
     }
 
-    async fn advance_elsewhere<R: Read>(&self, mut read: R, is_cold: bool) -> Result<R, Error> {
-        if is_cold {
-            self.pool.admit_cold()?;
-            let memory = self.answers.clone();
-            match self.pool.run_cold(move || Ok((read.advance(&mut Bounds::new(&memory, None)), read))).await? {
+    async fn advance_elsewhere<R: Read>(&self, context: &Context, mut read: R, obstacle: Obstacle) -> Result<R, Error> {
+        if let Obstacle::NeedsDisk = obstacle {
+            self.pool.admit_cold(context)?;
+            let memory = context.caller.responses().clone();
+            let advance = move || Ok((read.advance(&mut Bounds::new(&memory, None)), read));
+            match self.pool.run_cold(context.payer(), advance).await? {
                 (Err(Error::ReadTooLong), unfinished) => read = unfinished,
                 (result, read) => return result.map(|()| read),
             }
         }
-        self.pool.admit()?;
-        self.advance_on_pool(read, None).await
+        self.pool.admit(context)?;
+        self.advance_on_pool(context, read, None).await
     }
 
-    async fn advance_on_pool<R: Read>(&self, mut read: R, sort_memory: Option<Reservation>) -> Result<R, Error> {
-        let memory = self.answers.clone();
-        let advancing = self.pool.run(move |caller| {
+    async fn advance_on_pool<R: Read>(
+        &self,
+        context: &Context,
+        mut read: R,
+        sort_memory: Option<Reservation>,
+    ) -> Result<R, Error> {
+        let memory = context.caller.responses().clone();
+        let advancing = self.pool.run(context.payer(), move |caller| {
             let mut bounds = Bounds::new(&memory, Some(caller));
             bounds.sort_memory = sort_memory;
             read.advance(&mut bounds).map(|()| read)
@@ -318,31 +291,39 @@ impl Reader {
         advancing.await
     }
 
-    /// Takes over from [`Self::advance_here`]. A sort that runs out of memory must not wait with what it holds, or two
-    /// of them would wait for each other. It queues for all that it may need, and then has to `begin` again.
-    async fn finish<R: Read>(&self, read: R, is_cold: bool, begin: impl Fn() -> R) -> Result<R, Error> {
-        let refusal = match self.advance_elsewhere(read, is_cold).await {
-            Err(refusal @ Error::AnswersTooLarge(_)) => refusal,
-            result => return result,
-        };
-        // As in the other queues, a call waits for half of its time. So its client learns why it has failed.
-        let wait = time_left().map_or(SORT_WAIT_MAX, |left| SORT_WAIT_MAX.min(left / 2));
-        let (kept, flow) = (&self.answers.kept, (self.published.tenant_id(), Payer::current().connection));
-        let reservation = tokio::time::timeout(wait, kept.reserve(flow, kept.flow_bytes_max())).await;
-        self.advance_on_pool(begin(), Some(reservation.map_err(|_| refusal)?)).await
+    /// Takes over from [`advance_here`]. A sort that runs out of memory must not wait with what it holds, or two of them
+    /// would wait for each other. It waits for more than it had last time, and then has to `begin` again.
+    async fn finish<R: Read>(
+        &self,
+        context: &Context,
+        read: R,
+        obstacle: Obstacle,
+        begin: impl Fn() -> R,
+    ) -> Result<R, Error> {
+        let (mut result, mut bytes) = (
+            self.advance_elsewhere(context, read, obstacle).await,
+            PIECE_BYTES.min(context.caller.responses().bytes_max() / 8),
+        );
+        let bytes_max = context.caller.responses().call_bytes_max();
+        while matches!(result, Err(Error::AnswersTooLarge(_))) && bytes < bytes_max {
+            bytes = bytes_max.min(8 * bytes);
+            result = self.advance_on_pool(context, begin(), Some(context.reserve_response(bytes).await?)).await;
+        }
+        result
     }
 
     /// Runs a `read` of a few rows: on this thread if they are in memory, and otherwise again on one that may wait.
     /// It is never refused for overload, because it may be a step in the middle of a call.
     pub async fn rows<T: Send + 'static>(
         &self,
+        context: &Context,
         read: impl Fn(&Keyspace) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         if let Some(result) = at_once(|| read(&self.published.keyspace)) {
             return result;
         }
         let keyspace = self.published.keyspace.clone();
-        Box::pin(self.pool.run_cold(move || read(&keyspace))).await
+        Box::pin(self.pool.run_cold(context.payer(), move || read(&keyspace))).await
     }
 
     /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, this method
@@ -371,7 +352,12 @@ impl Reader {
     }
 }
 
-/// The time until the deadline of the current call, if it has one.
-pub fn time_left() -> Option<Duration> {
-    Some(Caller::current()?.deadline?.saturating_duration_since(Instant::now().into_std()))
+/// Advances `read` on this thread. Returns `None` if it is done.
+#[inline]
+fn advance_here(context: &Context, read: &mut impl Read) -> Result<Option<Obstacle>, Error> {
+    match at_once(|| read.advance(&mut Bounds::new(context.caller.responses(), None))) {
+        None => Ok(Some(Obstacle::NeedsDisk)),
+        Some(Err(Error::ReadTooLong)) => Ok(Some(Obstacle::TakesLong)),
+        Some(result) => result.map(|()| None),
+    }
 }

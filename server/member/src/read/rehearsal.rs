@@ -2,6 +2,7 @@
 //! that cover a key range or an earlier revision. Once the transaction is committed, every member must run these reads
 //! to their end while all other writes wait.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -41,6 +42,8 @@ fn is_long(range: &pb::RangeRequest) -> bool {
 /// more expensive one counts. A step is roughly one record visited, see `TXN_READ_STEPS_MAX`. It also fails if apply
 /// would need more than `memory_bytes_max` for the pairs of a range.
 ///
+/// Returns the memory that the keys of these reads take until the client has read them.
+///
 /// With `is_final`, deleted keys count no steps. This run makes the keyspace remember them, so that apply skips them.
 pub fn rehearse(
     keyspace: &Keyspace,
@@ -49,14 +52,17 @@ pub fn rehearse(
     is_final: bool,
     memory_bytes_max: usize,
     caller: &CancelCheck,
-) -> Result<(), Error> {
-    let steps = Steps { taken: Arc::default(), max: steps_max };
-    Rehearsal { keyspace, memory_bytes_max, caller, steps, is_final, puts: Puts::of(txn) }.txn(txn)
+) -> Result<usize, Error> {
+    let (steps, listed_bytes) = (Steps { taken: Arc::default(), max: steps_max }, Cell::new(0));
+    let rehearsal =
+        Rehearsal { keyspace, memory_bytes_max, listed_bytes, caller, steps, is_final, puts: Puts::of(txn) };
+    rehearsal.txn(txn).map(|()| rehearsal.listed_bytes.get())
 }
 
 struct Rehearsal<'a> {
     keyspace: &'a Keyspace,
     memory_bytes_max: usize,
+    listed_bytes: Cell<usize>,
     caller: &'a CancelCheck,
     steps: Steps,
     is_final: bool,
@@ -106,6 +112,7 @@ impl Rehearsal<'_> {
             }
             for (kv, unread) in std::mem::take(&mut scan.found).joined() {
                 memory_bytes += kv.key.len() + kv.value.len() + limits::PAIR_OVERHEAD_BYTES;
+                self.listed_bytes.update(|bytes| bytes + kv.key.len() + limits::PAIR_OVERHEAD_BYTES);
                 unread_bytes += unread.map_or(0, |value| value.len);
             }
             if memory_bytes.max(scan.sorted_bytes()) > self.memory_bytes_max {

@@ -14,7 +14,7 @@ use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::lists::PAIRS_TAG;
 use daymark_core::request::Reply;
-use daymark_core::response::{LongMessage, PIECE_BYTES, Piece, Reservation, ResponseMemory};
+use daymark_core::response::{LongMessage, PIECE_BYTES, Piece, Reservation, ResponseMemory, changed};
 use daymark_core::rpc::LongReply;
 use daymark_state::draft::{self, Draft};
 use daymark_state::query;
@@ -40,7 +40,7 @@ pub trait Read: Send + 'static {
 
 /// What a [`Read`] may do on the calling thread.
 pub struct Bounds<'a> {
-    memory: &'a ResponseMemory,
+    memory: &'a Arc<ResponseMemory>,
     /// Set on the pool, where a read goes on for as long as its caller waits. Elsewhere it has about a millisecond.
     caller: Option<&'a CancelCheck>,
     /// How many more bytes of pairs are returned with their values.
@@ -50,7 +50,7 @@ pub struct Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    pub fn new(memory: &'a ResponseMemory, caller: Option<&'a CancelCheck>) -> Self {
+    pub fn new(memory: &'a Arc<ResponseMemory>, caller: Option<&'a CancelCheck>) -> Self {
         let inline_bytes =
             if memory.is_tight() { limits::SMALL_RESPONSE_BYTES } else { limits::RANGE_INLINE_BYTES_MAX };
         Self { memory, caller, inline_bytes, sort_memory: None }
@@ -129,22 +129,27 @@ impl ListRead {
     }
 
     /// Turns the pairs that the scan has found into pieces.
-    pub fn store(&mut self, memory: &ResponseMemory) -> Result<(), Error> {
+    pub fn store(&mut self, memory: &Arc<ResponseMemory>) -> Result<(), Error> {
         let (pin, revision, tag) = (self.pin()?, self.revision(), self.tag);
         let pairs = std::mem::take(&mut self.scan.found).joined().map(|(kv, unread)| (query::pair(kv), unread));
         for (draft, [first, last]) in draft::of_pairs(tag, pairs) {
             if !self.scan.is_in_key_order() || memory.is_ample(draft.memory_bytes()) {
-                self.pieces.push(draft.into_piece(&pin, memory));
+                let reservation = memory.count(draft.memory_bytes());
+                self.pieces.push(draft.into_piece(&pin, Some(reservation)));
                 continue;
             }
-            let (pin, repeat) = (pin.clone(), self.scan.repetition(&first, &last));
-            self.pieces.push(Piece::stored(draft.byte_len(), move || {
+            let (pin, repeat, len) = (pin.clone(), self.scan.repetition(&first, &last), draft.byte_len());
+            self.pieces.push(Piece::stored(len, move |range| {
                 let (mut scan, mut view, mut draft) = (repeat(), pin.read(revision), Draft::default());
-                while !scan.is_done() {
-                    scan.step(&mut view, STEP_PAIRS_MAX, PIECE_BYTES)?;
+                while !scan.is_done() && (draft.byte_len() < range.end || range.end == len) {
+                    scan.step(&mut view, STEP_PAIRS_MAX, range.end)?;
+                    let found = std::mem::take(&mut scan.found).joined();
+                    found.for_each(|(kv, unread)| draft.put_pair(tag, &query::pair(kv), unread));
                 }
-                scan.found.joined().for_each(|(kv, unread)| draft.put_pair(tag, &query::pair(kv), unread));
-                draft.complete(&pin)
+                if scan.is_done() && draft.byte_len() != len {
+                    return Err(changed(len, draft.byte_len()));
+                }
+                draft.complete(&pin, range)
             }));
         }
         Ok(())
@@ -164,10 +169,10 @@ impl ListRead {
             self.store(bounds.memory)?;
         }
         self.scan.step(view, self.step_pairs_max, bytes_max)?;
-        if self.scan.sorted_bytes() > PIECE_BYTES {
-            let reservation = bounds.sort_memory.get_or_insert_with(|| bounds.memory.kept.count(0));
+        if self.scan.sorted_bytes() > limits::RANGE_INLINE_BYTES_MAX {
+            let reservation = bounds.sort_memory.get_or_insert_with(|| bounds.memory.count(0));
             reservation.grow_to(self.scan.sorted_bytes())?;
-            if !bounds.memory.is_ample(PIECE_BYTES) {
+            if self.scan.sorted_bytes() > PIECE_BYTES && !bounds.memory.is_ample(PIECE_BYTES) {
                 self.scan.sort_without_values();
             }
         }
@@ -227,7 +232,7 @@ impl TxnRead {
             && ranges(&self.request.success).max(ranges(&self.request.failure)) <= SHORT_TXN_RANGES_MAX
     }
 
-    pub fn into_reply(self, memory: &ResponseMemory) -> Reply {
+    pub fn into_reply(self, memory: &Arc<ResponseMemory>) -> Reply {
         let operation = |range| pb::ResponseOp { response: Some(Response::ResponseRange(range)) };
         let (responses, lists): (Vec<_>, Vec<_>) =
             self.responses.into_iter().map(|(range, pieces)| (operation(range), pieces)).unzip();
@@ -240,7 +245,7 @@ impl TxnRead {
         let mut lists = lists.into_iter();
         let mut long = LongReply::new(reply, &mut |_, kvs| {
             let short = prost::Message::encode_to_vec(&pb::RangeResponse { kvs, ..Default::default() });
-            lists.next().unwrap_or_default().after(memory.kept.count(short.len()).attach(short))
+            lists.next().unwrap_or_default().after(memory.count(short.len()).attach(short))
         });
         long.body.is_quick = is_quick;
         Reply::Long(long)

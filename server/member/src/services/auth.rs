@@ -13,7 +13,7 @@ use daymark_api::daymark::v1::ExportAuthResponse;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{AssignToken, Identity, Kind};
 use daymark_core::error::Error;
-use daymark_core::request::{Reply, Request};
+use daymark_core::request::{Context, Reply, Request};
 use daymark_state::auth::password::{Passwords, Secret};
 use daymark_state::auth::{table, token};
 use daymark_state::published::Published;
@@ -37,25 +37,27 @@ pub struct Auth {
 impl Auth {
     /// Answers any request of the Auth service. `who` is the caller, whom the front end has already authorized. `who`
     /// is `None` for a login, and while authentication is disabled.
-    pub async fn answer(&self, who: Option<Identity>, request: Request) -> Result<Reply, Error> {
+    pub async fn answer(&self, context: &Context, who: Option<Identity>, request: Request) -> Result<Reply, Error> {
         match request {
-            Request::Authenticate(request) => self.authenticate(request).await.map(Reply::Authenticate),
+            Request::Authenticate(request) => self.authenticate(context, request).await.map(Reply::Authenticate),
             Request::AuthStatus(_) => Ok(Reply::AuthStatus(self.auth_status())),
             Request::ExportAuth(_) => Ok(Reply::ExportAuth(Box::new(self.export()))),
-            Request::UserAdd(request) => self.user_add(who, request).await,
-            Request::UserChangePassword(request) => self.user_change_password(who, request).await,
-            Request::AuthEnable(request) => self.proposer.propose(Kind::AuthEnable, who, &request).await,
-            Request::AuthDisable(request) => self.proposer.propose(Kind::AuthDisable, who, &request).await,
-            Request::UserDelete(request) => self.proposer.propose(Kind::UserDelete, who, &request).await,
-            Request::UserGrantRole(request) => self.proposer.propose(Kind::UserGrantRole, who, &request).await,
-            Request::UserRevokeRole(request) => self.proposer.propose(Kind::UserRevokeRole, who, &request).await,
-            Request::RoleAdd(request) => self.proposer.propose(Kind::RoleAdd, who, &request).await,
-            Request::RoleDelete(request) => self.proposer.propose(Kind::RoleDelete, who, &request).await,
+            Request::UserAdd(request) => self.user_add(context, who, request).await,
+            Request::UserChangePassword(request) => self.user_change_password(context, who, request).await,
+            Request::AuthEnable(request) => self.proposer.propose(context, Kind::AuthEnable, who, &request).await,
+            Request::AuthDisable(request) => self.proposer.propose(context, Kind::AuthDisable, who, &request).await,
+            Request::UserDelete(request) => self.proposer.propose(context, Kind::UserDelete, who, &request).await,
+            Request::UserGrantRole(request) => self.proposer.propose(context, Kind::UserGrantRole, who, &request).await,
+            Request::UserRevokeRole(request) => {
+                self.proposer.propose(context, Kind::UserRevokeRole, who, &request).await
+            }
+            Request::RoleAdd(request) => self.proposer.propose(context, Kind::RoleAdd, who, &request).await,
+            Request::RoleDelete(request) => self.proposer.propose(context, Kind::RoleDelete, who, &request).await,
             Request::RoleGrantPermission(request) => {
-                self.proposer.propose(Kind::RoleGrantPermission, who, &request).await
+                self.proposer.propose(context, Kind::RoleGrantPermission, who, &request).await
             }
             Request::RoleRevokePermission(request) => {
-                self.proposer.propose(Kind::RoleRevokePermission, who, &request).await
+                self.proposer.propose(context, Kind::RoleRevokePermission, who, &request).await
             }
             Request::UserGet(request) => self.user_get(&request),
             Request::UserList(_) => Ok(self.user_list()),
@@ -67,7 +69,11 @@ impl Auth {
 
     /// Verifies the password, and then replicates a simple token. A signed token needs no replication. If users or
     /// rights have changed meanwhile, it starts again, because the password may have changed.
-    async fn authenticate(&self, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Error> {
+    async fn authenticate(
+        &self,
+        context: &Context,
+        request: pb::AuthenticateRequest,
+    ) -> Result<pb::AuthenticateResponse, Error> {
         let pb::AuthenticateRequest { name, password } = request;
         let password = Secret::from(password);
         for _ in 0..AUTHENTICATE_TRIES_MAX {
@@ -81,7 +87,7 @@ impl Auth {
             let response = match self.published.tokens.new_simple_letters() {
                 Some(letters) => {
                     let unix_ms = token::unix_ms(SystemTime::now());
-                    self.assign_token(AssignToken { user: name.clone(), letters, unix_ms }).await?
+                    self.assign_token(context, AssignToken { user: name.clone(), letters, unix_ms }).await?
                 }
                 None => {
                     let token = self.published.tokens.issue_jwt(&name, auth_revision, SystemTime::now())?;
@@ -116,8 +122,8 @@ impl Auth {
         Ok(Some((table.revision(), String::from_utf8_lossy(user.password_hash()).into_owned())))
     }
 
-    async fn assign_token(&self, assign: AssignToken) -> Result<pb::AuthenticateResponse, Error> {
-        match self.proposer.propose(Kind::AssignToken, None, &assign).await? {
+    async fn assign_token(&self, context: &Context, assign: AssignToken) -> Result<pb::AuthenticateResponse, Error> {
+        match self.proposer.propose(context, Kind::AssignToken, None, &assign).await? {
             Reply::Authenticate(response) => Ok(response),
             other => Err(Error::internal(format!("a login was answered with {other:?}"))),
         }
@@ -137,17 +143,23 @@ impl Auth {
     }
 
     /// As in etcd, a hash in the request is ignored: the password counts, even if it is empty.
-    async fn user_add(&self, who: Option<Identity>, mut request: pb::AuthUserAddRequest) -> Result<Reply, Error> {
+    async fn user_add(
+        &self,
+        context: &Context,
+        who: Option<Identity>,
+        mut request: pb::AuthUserAddRequest,
+    ) -> Result<Reply, Error> {
         let password = std::mem::take(&mut request.password);
         if !request.options.is_some_and(|options| options.no_password) {
             request.hashed_password = self.hash(password).await?;
         }
-        self.proposer.propose(Kind::UserAdd, who, &request).await
+        self.proposer.propose(context, Kind::UserAdd, who, &request).await
     }
 
     /// As in etcd, a hash in the request counts if there is no password.
     async fn user_change_password(
         &self,
+        context: &Context,
         who: Option<Identity>,
         mut request: pb::AuthUserChangePasswordRequest,
     ) -> Result<Reply, Error> {
@@ -155,7 +167,7 @@ impl Auth {
         if !password.is_empty() {
             request.hashed_password = self.hash(password).await?;
         }
-        self.proposer.propose(Kind::UserChangePassword, who, &request).await
+        self.proposer.propose(context, Kind::UserChangePassword, who, &request).await
     }
 
     async fn hash(&self, password: String) -> Result<String, Error> {

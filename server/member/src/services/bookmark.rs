@@ -14,7 +14,7 @@ use daymark_api::daymark::v1::{self as pb, bookmark::State};
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
-use daymark_core::request::Reply;
+use daymark_core::request::{Context, Reply};
 use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::{live, rows};
 use daymark_state::auth::authorize;
@@ -56,19 +56,24 @@ pub struct Bookmarks {
 impl Bookmarks {
     /// Creates a bookmark, or updates the existing one of that name. The first bookmark of a cluster is refused unless
     /// all members are running and support bookmarks.
-    pub async fn create(&self, identity: Option<Identity>, mut request: pb::CreateRequest) -> Result<Reply, Error> {
+    pub async fn create(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        mut request: pb::CreateRequest,
+    ) -> Result<Reply, Error> {
         let max_lag = request.max_lag.get_or_insert_default();
         if max_lag.bytes == 0 {
-            max_lag.bytes = self.default_lag_bytes(&request.name).await?;
+            max_lag.bytes = self.default_lag_bytes(context, &request.name).await?;
         }
         // A command never has a start revision. The commands that follow it move the bookmark.
         let start_revision = std::mem::take(&mut request.start_revision);
         let needs_origin = start_revision != 0 || request.id != 0 || !request.owner.is_empty();
         let mut has_origin = self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN;
         // A consumer that only resumes must not wait for a member that is down.
-        if !has_origin && (needs_origin || !self.is_live(&request.name).await?) {
-            let known = self.raise_format().await?;
-            if known < FORMAT_BOOKMARKS && !self.was_any_created().await? {
+        if !has_origin && (needs_origin || !self.is_live(context, &request.name).await?) {
+            let known = self.raise_format(context).await?;
+            if known < FORMAT_BOOKMARKS && !self.was_any_created(context).await? {
                 return Err(Error::BookmarksNotEverywhere);
             }
             has_origin = known >= FORMAT_BOOKMARK_ORIGIN;
@@ -80,13 +85,13 @@ impl Bookmarks {
         if has_random_id {
             request.id = rand::random_range(IDS);
             if request.owner.is_empty() {
-                request.owner = self.default_owner(identity.as_ref(), &request.name).await?;
+                request.owner = self.default_owner(context, identity.as_ref(), &request.name).await?;
             }
         }
-        match self.proposer.propose(Kind::BookmarkCreate, identity.clone(), &request).await? {
+        match self.proposer.propose(context, Kind::BookmarkCreate, identity.clone(), &request).await? {
             Reply::BookmarkCreate(pb::CreateResponse { bookmark: Some(bookmark), .. }) if start_revision != 0 => {
                 let is_created = has_random_id && bookmark.id == request.id;
-                self.start_at(identity, bookmark, start_revision, is_created).await.map(Reply::BookmarkCreate)
+                self.start_at(context, identity, bookmark, start_revision, is_created).await.map(Reply::BookmarkCreate)
             }
             reply => Ok(reply),
         }
@@ -94,9 +99,9 @@ impl Bookmarks {
 
     /// The owner for a request that names none. That is the caller, unless root replaces a lost bookmark: its consumer
     /// could not use the new one.
-    async fn default_owner(&self, caller: Option<&Identity>, name: &str) -> Result<String, Error> {
-        self.reader.read_barrier().await?;
-        let lost = self.record(name).await?.filter(rows::Record::is_lost);
+    async fn default_owner(&self, context: &Context, caller: Option<&Identity>, name: &str) -> Result<String, Error> {
+        self.reader.read_barrier(context).await?;
+        let lost = self.record(context, name).await?.filter(rows::Record::is_lost);
         Ok(match lost {
             Some(lost) if authorize::is_root(&self.published.auth.load(), caller) => lost.bookmark.owner,
             _ => caller.map(|caller| String::from_utf8_lossy(&caller.user).into_owned()).unwrap_or_default(),
@@ -105,9 +110,9 @@ impl Bookmarks {
 
     /// The maximum lag in bytes for a request that gives none. A higher maximum is lowered only as far as leaves the
     /// default room for new events. Otherwise a consumer would lose its backlog by restarting.
-    async fn default_lag_bytes(&self, name: &str) -> Result<i64, Error> {
-        self.reader.read_barrier().await?;
-        let existing = self.with_lag(name).await?.unwrap_or_default();
+    async fn default_lag_bytes(&self, context: &Context, name: &str) -> Result<i64, Error> {
+        self.reader.read_barrier(context).await?;
+        let existing = self.with_lag(context, name).await?.unwrap_or_default();
         let needed = existing.lag.unwrap_or_default().bytes + LAG_BYTES_DEFAULT;
         Ok(existing.max_lag.unwrap_or_default().bytes.clamp(LAG_BYTES_DEFAULT, needed))
     }
@@ -116,6 +121,7 @@ impl Bookmarks {
     /// the bookmark (`is_created`), this deletes it, so that it holds no events for nobody.
     async fn start_at(
         &self,
+        context: &Context,
         identity: Option<Identity>,
         bookmark: pb::Bookmark,
         start_revision: i64,
@@ -124,10 +130,10 @@ impl Bookmarks {
         let pb::Bookmark { name, id, lost_reason, .. } = bookmark;
         // Revision 1 is the empty store.
         let advance = pb::AdvanceRequest { name, id, revision: (start_revision - 1).max(1) };
-        match self.advance(identity.clone(), &advance).await {
+        match self.advance(context, identity.clone(), &advance).await {
             Ok(Reply::BookmarkAdvance(pb::AdvanceResponse { header, bookmark: Some(bookmark) })) => {
                 let is_ahead = bookmark.revision > advance.revision
-                    && !live(self.record(&advance.name).await?.as_ref(), advance.id)?
+                    && !live(self.record(context, &advance.name).await?.as_ref(), advance.id)?
                         .holds_events_from(advance.revision + 1);
                 if is_ahead {
                     Err(Error::BookmarkAhead)
@@ -141,12 +147,12 @@ impl Bookmarks {
                     error,
                     Error::Compacted | Error::FutureRevision | Error::BookmarkTooFarBack | Error::BookmarksHoldTooMuch
                 );
-                let record = self.record(&advance.name).await?;
+                let record = self.record(context, &advance.name).await?;
                 let is_unused =
                     live(record.as_ref(), advance.id).is_ok_and(|record| record.bookmark.state() == State::New);
                 if is_created && is_final && is_unused {
                     // If this fails, too, the first error is the one that the caller needs.
-                    let _ = self.delete(identity, &pb::DeleteRequest { name: advance.name }).await;
+                    let _ = self.delete(context, identity, &pb::DeleteRequest { name: advance.name }).await;
                 }
                 Err(error)
             }
@@ -158,18 +164,24 @@ impl Bookmarks {
     ///
     /// A consumer that has listed before it has created its bookmark names an earlier revision than that of the new
     /// bookmark. The bookmark then moves back, because the consumer would miss the events in between.
-    pub async fn advance(&self, identity: Option<Identity>, request: &pb::AdvanceRequest) -> Result<Reply, Error> {
-        if !self.was_any_created().await? {
+    pub async fn advance(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: &pb::AdvanceRequest,
+    ) -> Result<Reply, Error> {
+        if !self.was_any_created(context).await? {
             return Err(Error::BookmarkNotFound);
         }
-        match self.proposer.propose(Kind::BookmarkAdvance, identity.clone(), request).await? {
+        match self.proposer.propose(context, Kind::BookmarkAdvance, identity.clone(), request).await? {
             Reply::BookmarkAdvance(pb::AdvanceResponse { bookmark: Some(bookmark), .. })
                 if bookmark.state() == State::New && request.revision > 0 =>
             {
-                self.require_origin().await?;
-                let pb::Bookmark { name, id, .. } = self.rewind_from_history(bookmark, request.revision).await?;
+                self.require_origin(context).await?;
+                let pb::Bookmark { name, id, .. } =
+                    self.rewind_from_history(context, bookmark, request.revision).await?;
                 let advance = pb::AdvanceRequest { name, id, revision: request.revision };
-                self.proposer.propose(Kind::BookmarkAdvance, identity, &advance).await
+                self.proposer.propose(context, Kind::BookmarkAdvance, identity, &advance).await
             }
             reply => Ok(reply),
         }
@@ -177,17 +189,17 @@ impl Bookmarks {
 
     /// Moves a bookmark back, with the events of the request or with those of history. The front end has waited for the
     /// read index, and has checked that the caller is root.
-    pub async fn rewind(&self, request: pb::RewindRequest) -> Result<pb::RewindResponse, Error> {
-        let record = self.record(&request.name).await?;
+    pub async fn rewind(&self, context: &Context, request: pb::RewindRequest) -> Result<pb::RewindResponse, Error> {
+        let record = self.record(context, &request.name).await?;
         let bookmark = live(record.as_ref(), request.id)?.bookmark.clone();
         if request.revision <= 0 || (request.last_revision == 0 && !request.events.is_empty()) {
             return Err(Error::BookmarkEventsInvalid);
         }
-        self.require_origin().await?;
+        self.require_origin(context).await?;
         let (name, id) = (request.name.clone(), bookmark.id);
         let bookmark = if request.last_revision == 0 {
             let revision = request.revision.max(self.reader.keyspace().compact_revision());
-            self.rewind_from_history(bookmark, revision).await?;
+            self.rewind_from_history(context, bookmark, revision).await?;
             // This step changes nothing. Its reply has the lag, also if the bookmark has not moved.
             self.propose_step(&pb::RewindRequest { name, id, revision, ..Default::default() }).await?
         } else {
@@ -197,28 +209,33 @@ impl Bookmarks {
     }
 
     /// Deletes a bookmark.
-    pub async fn delete(&self, identity: Option<Identity>, request: &pb::DeleteRequest) -> Result<Reply, Error> {
-        if !self.was_any_created().await? {
+    pub async fn delete(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: &pb::DeleteRequest,
+    ) -> Result<Reply, Error> {
+        if !self.was_any_created(context).await? {
             return Err(Error::BookmarkNotFound);
         }
-        self.proposer.propose(Kind::BookmarkDelete, identity, request).await
+        self.proposer.propose(context, Kind::BookmarkDelete, identity, request).await
     }
 
     /// Whether a bookmark with this name exists and is not lost. The read is linearizable.
-    pub async fn is_live(&self, name: &str) -> Result<bool, Error> {
-        self.reader.read_barrier().await?;
-        Ok(live(self.record(name).await?.as_ref(), 0).is_ok())
+    pub async fn is_live(&self, context: &Context, name: &str) -> Result<bool, Error> {
+        self.reader.read_barrier(context).await?;
+        Ok(live(self.record(context, name).await?.as_ref(), 0).is_ok())
     }
 
-    pub(super) async fn record(&self, name: &str) -> Result<Option<rows::Record>, Error> {
+    pub(super) async fn record(&self, context: &Context, name: &str) -> Result<Option<rows::Record>, Error> {
         let name = name.to_owned();
-        self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await
+        self.reader.rows(context, move |keyspace| Ok(rows::record(keyspace, &name)?)).await
     }
 
     /// Reads a bookmark with its lag.
-    async fn with_lag(&self, name: &str) -> Result<Option<pb::Bookmark>, Error> {
+    async fn with_lag(&self, context: &Context, name: &str) -> Result<Option<pb::Bookmark>, Error> {
         let name = name.to_owned();
-        let read = self.reader.rows(move |keyspace| {
+        let read = self.reader.rows(context, move |keyspace| {
             let pin = keyspace.pin();
             let tables = pin.tables()?;
             let Some(record) = rows::record(&tables, &name)? else { return Ok(None) };
@@ -229,36 +246,41 @@ impl Bookmarks {
 
     /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member
     /// may not have applied the first bookmark yet.
-    async fn was_any_created(&self) -> Result<bool, Error> {
-        let has_id = || self.reader.rows(|keyspace| Ok(keyspace.meta(rows::LAST_ID)?.is_some()));
+    async fn was_any_created(&self, context: &Context) -> Result<bool, Error> {
+        let has_id = || self.reader.rows(context, |keyspace| Ok(keyspace.meta(rows::LAST_ID)?.is_some()));
         if has_id().await? {
             return Ok(true);
         }
-        self.reader.read_barrier().await?;
+        self.reader.read_barrier(context).await?;
         has_id().await
     }
 
     /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`] if all members know it. The leader would do that only after the
     /// first bookmark. Returns the newest format that may be used.
-    async fn raise_format(&self) -> Result<u32, Error> {
-        self.reader.read_barrier().await?;
+    async fn raise_format(&self, context: &Context) -> Result<u32, Error> {
+        self.reader.read_barrier(context).await?;
         let Self { published, raft, proposer, settings, .. } = self;
         formats::raise_to(FORMAT_BOOKMARK_ORIGIN, published, raft, proposer, settings.election).await
     }
 
     /// Fails unless the format is, or can be made, one in which bookmarks move back.
-    async fn require_origin(&self) -> Result<(), Error> {
-        let has_origin = self.raise_format().await? >= FORMAT_BOOKMARK_ORIGIN;
+    async fn require_origin(&self, context: &Context) -> Result<(), Error> {
+        let has_origin = self.raise_format(context).await? >= FORMAT_BOOKMARK_ORIGIN;
         if has_origin { Ok(()) } else { Err(Error::BookmarkOriginNotEverywhere) }
     }
 
     /// Returns the bookmark that the request names. If the request has no name, returns all bookmarks that the caller
     /// may use. The result is linearizable, because the front end has already waited for the read index.
-    pub async fn list(&self, caller: Option<&Identity>, request: &pb::ListRequest) -> Result<pb::ListResponse, Error> {
+    pub async fn list(
+        &self,
+        context: &Context,
+        caller: Option<&Identity>,
+        request: &pb::ListRequest,
+    ) -> Result<pb::ListResponse, Error> {
         let mut bookmarks = Vec::new();
         if request.name.is_empty() {
             bookmarks.extend(
-                listing(&self.published, &self.pool)
+                listing(&self.published, &self.pool, context.payer())
                     .await?
                     .iter()
                     .flat_map(|listing| listing.bookmarks(unix_secs() as i64)),
@@ -267,7 +289,7 @@ impl Bookmarks {
             authorize::confirm(&table, caller)?;
             bookmarks.retain(|bookmark| authorize::bookmark(&table, caller, bookmark).is_ok());
         } else {
-            let bookmark = self.with_lag(&request.name).await?.ok_or(Error::BookmarkNotFound)?;
+            let bookmark = self.with_lag(context, &request.name).await?.ok_or(Error::BookmarkNotFound)?;
             authorize::bookmark(&self.published.auth.load(), caller, &bookmark)?;
             bookmarks.push(bookmark);
         }

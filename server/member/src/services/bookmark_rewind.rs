@@ -11,7 +11,7 @@ use daymark_api::daymark::v1::{self as pb, Bookmark};
 use daymark_api::mvccpb;
 use daymark_core::command::Kind;
 use daymark_core::error::Error;
-use daymark_core::request::Reply;
+use daymark_core::request::{Context, Reply};
 use daymark_state::published::DiskSpace;
 use daymark_state::query;
 use daymark_storage::mvcc::{Event, KeyRange, Keyspace};
@@ -31,9 +31,14 @@ const STEP_BYTES_MAX: usize = 16 << 20;
 impl Bookmarks {
     /// Moves a bookmark in the state `NEW` back to `revision`, and returns it. The caller has checked the rights, and
     /// that all members know the command. After a failure the bookmark may have moved a part of the way.
-    pub(super) async fn rewind_from_history(&self, mut bookmark: Bookmark, revision: i64) -> Result<Bookmark, Error> {
+    pub(super) async fn rewind_from_history(
+        &self,
+        context: &Context,
+        mut bookmark: Bookmark,
+        revision: i64,
+    ) -> Result<Bookmark, Error> {
         // This member must have published the revision of the bookmark.
-        self.reader.read_barrier().await?;
+        self.reader.read_barrier(context).await?;
         let mut window = WINDOW_FIRST;
         while bookmark.revision > revision {
             let (after, last) = (revision.max(bookmark.revision - window), bookmark.revision);
@@ -47,7 +52,7 @@ impl Bookmarks {
                 // Checked afterwards, because events at the compact revision lack their previous pairs.
                 if revision < keyspace.compact_revision() { Err(Error::Compacted) } else { Ok(chunk) }
             };
-            let mut chunk = self.pool.run(read).await?;
+            let mut chunk = self.pool.run(context.payer(), read).await?;
             if chunk.next_revision <= last {
                 window = ((chunk.next_revision - 1 - after) * 3 / 4).max(1);
                 continue;

@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use daymark_api::daymark::v1::{self as pb, watch_request::Request as Message};
 use daymark_api::etcdserverpb::WatchResponse;
 use daymark_core::error::Error;
@@ -109,23 +110,29 @@ impl BookmarkWatches {
             revision => revision.max(1),
         };
         let is_peek = start.peek;
-        let _attached = (!is_peek).then(|| self.published.consumers.attach(bookmark.id, context.peer));
+        let _attached = (!is_peek).then(|| self.published.consumers.attach(bookmark.id, context.caller.peer));
         let range = KeyRange::from_wire(&bookmark.key, &bookmark.range_end);
         let position = Position { start: pb::WatchStart { id: bookmark.id, ..start }, range, next_revision };
         let (acknowledge, acknowledged) = watch::channel(0);
         tokio::select! {
             biased;
-            end = self.send_events(&bookmark, position, sink) => end,
+            end = self.send_events(context, &bookmark, position, sink) => end,
             error = receive(requests, &acknowledge, is_peek) => Err(error),
             error = advance(executor, context, &bookmark, acknowledged) => Err(error),
         }
     }
 
-    async fn send_events(&self, bookmark: &pb::Bookmark, mut position: Position, sink: &Sink) -> Result<(), Error> {
+    async fn send_events(
+        &self,
+        context: &Context,
+        bookmark: &pb::Bookmark,
+        mut position: Position,
+        sink: &Sink,
+    ) -> Result<(), Error> {
         let (keyspace, range) = (&*self.published.keyspace, position.range.clone());
         let backlog = share_backlog(&self.engine.borrow(), sink);
         let mut ended = self.published.bookmark_ended.subscribe();
-        self.load_small_page(&position).await?;
+        self.load_small_page(context, &position).await?;
         // A bookmark that cannot be resumed gets no first response.
         position.read(keyspace, position.next_revision - 1, 0)?;
         sink.push(encode::message(&WatchResponse { created: true, ..self.progress(position.next_revision - 1) }));
@@ -135,7 +142,7 @@ impl BookmarkWatches {
             if sink.is_closed() {
                 return Ok(());
             }
-            self.load_small_page(&position).await?;
+            self.load_small_page(context, &position).await?;
             let watcher = BookmarkWatcher::start(&self.engine, sink, &range, bookmark.prev_kv);
             let page = position.read(keyspace, watcher.after, SMALL_PAGE_BYTES)?;
             self.send(page, &mut position, sink, &backlog);
@@ -155,7 +162,7 @@ impl BookmarkWatches {
                     biased;
                     _ = ended.changed() => {
                         let name = bookmark.name.clone();
-                        let record = self.reader.rows(move |keyspace| Ok(rows::record(keyspace, &name)?)).await?;
+                        let record = self.reader.rows(context, move |keyspace| Ok(rows::record(keyspace, &name)?)).await?;
                         live(record.as_ref(), bookmark.id)?;
                     }
                     behind = watcher.fall_behind() => match behind {
@@ -170,7 +177,7 @@ impl BookmarkWatches {
 
     /// Brings into the cache what [`Position::read`] needs for a small page. This thread has to read that page without
     /// yielding, and should not wait for the disk then.
-    async fn load_small_page(&self, position: &Position) -> Result<(), Error> {
+    async fn load_small_page(&self, context: &Context, position: &Position) -> Result<(), Error> {
         let (name, next_revision) = (position.start.name.clone(), position.next_revision);
         let load = move |keyspace: &Keyspace| {
             keyspace.meta(layout::POSITION_KEY)?;
@@ -180,7 +187,7 @@ impl BookmarkWatches {
             }
             Ok(())
         };
-        self.reader.rows(load).await
+        self.reader.rows(context, load).await
     }
 
     /// Sends pages until one has reached the revision that was current when it was read, or the call has ended.
@@ -274,13 +281,18 @@ impl Position {
         }
         let piece = |span: EventSpan| {
             let (tables, positions) = (tables.clone(), [(revision, span.first_sub), (revision, span.last_sub + 1)]);
-            Piece::stored(span.bytes, move || {
+            Piece::stored(span.bytes, move |range| {
                 let mut events = Vec::with_capacity(span.bytes);
                 rows::for_each_event(tables.borrow_dependent(), journal, positions, |row| {
                     events.extend_from_slice(row.event);
                     ControlFlow::Continue(())
                 })?;
-                Ok(events.into())
+                // A part must not keep the memory of the whole.
+                Ok(events
+                    .get(range.clone())
+                    .filter(|_| range.len() < span.bytes)
+                    .map(Bytes::copy_from_slice)
+                    .unwrap_or_else(|| events.into()))
             })
         };
         Ok((page, spans.into_iter().map(piece).collect()))

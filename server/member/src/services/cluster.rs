@@ -14,7 +14,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{Identity, Kind, MemberPeerUrls};
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::Reply;
+use daymark_core::request::{Context, Reply};
 use daymark_core::values::parse_url;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
@@ -49,9 +49,13 @@ pub struct Cluster {
 
 impl Cluster {
     /// Lists the members. The list may be stale unless the request is linearizable.
-    pub async fn member_list(&self, request: &pb::MemberListRequest) -> Result<pb::MemberListResponse, Error> {
+    pub async fn member_list(
+        &self,
+        context: &Context,
+        request: &pb::MemberListRequest,
+    ) -> Result<pb::MemberListResponse, Error> {
         if request.linearizable {
-            self.reader.read_barrier().await?;
+            self.reader.read_barrier(context).await?;
         }
         let members = self.published.members.load().members.clone();
         // As in etcd, the headers of this service have no revision.
@@ -93,6 +97,7 @@ impl Cluster {
     /// are bounded.
     pub async fn member_update(
         &self,
+        context: &Context,
         identity: Option<Identity>,
         request: pb::MemberUpdateRequest,
     ) -> Result<Reply, Error> {
@@ -102,7 +107,9 @@ impl Cluster {
             return Err(Error::MemberUrlsInvalid);
         }
         let peer_urls = peer_urls.iter().map(|url| normalize(url)).collect();
-        self.proposer.propose(Kind::MemberUpdate, identity, &MemberPeerUrls { id: request.id, peer_urls }).await
+        self.proposer
+            .propose(context, Kind::MemberUpdate, identity, &MemberPeerUrls { id: request.id, peer_urls })
+            .await
     }
 
     /// Waits a moment for the change to appear in this member's list, after the leader's answer was lost. Returns

@@ -8,6 +8,7 @@ use daymark_api::daymark::v1 as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::messages::member_name;
+use daymark_core::request::Context;
 use daymark_state::apply::state::bookmarks::{live, rows::EventId};
 use daymark_state::auth::authorize;
 use futures_util::future::join_all;
@@ -23,10 +24,11 @@ impl Bookmarks {
     /// Answers `Consumers.Check`.
     pub async fn check_position(
         &self,
+        context: &Context,
         caller: Option<&Identity>,
         request: &pb::CheckPositionRequest,
     ) -> Result<pb::CheckPositionResponse, Error> {
-        let record = self.record(&request.name).await?.ok_or(Error::BookmarkNotFound)?;
+        let record = self.record(context, &request.name).await?.ok_or(Error::BookmarkNotFound)?;
         authorize::bookmark(&self.published.auth.load(), caller, &record.bookmark)?;
         let handled = EventId { revision: request.revision, number: request.number };
         let verdict = live(Some(&record), request.id)?.verdict(handled).into();
@@ -36,10 +38,11 @@ impl Bookmarks {
     /// Answers `Consumers.List`.
     pub async fn list_consumers(
         &self,
+        context: &Context,
         caller: Option<&Identity>,
         request: pb::ListConsumersRequest,
     ) -> Result<pb::ListConsumersResponse, Error> {
-        let visible = self.list(caller, &pb::ListRequest { name: request.name }).await?;
+        let visible = self.list(context, caller, &pb::ListRequest { name: request.name }).await?;
         let ids: HashSet<_> = visible.bookmarks.iter().map(|bookmark| bookmark.id).collect();
         let mut response = pb::ListConsumersResponse { header: visible.header, ..Default::default() };
         if ids.is_empty() {

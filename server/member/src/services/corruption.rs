@@ -18,8 +18,10 @@ use std::time::Duration;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_core::command::Kind;
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::limits;
+use daymark_core::request::Context;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
@@ -57,7 +59,9 @@ impl Maintenance {
         let hashed = match source {
             HashSource::Kept => {
                 let keyspace = keyspace.clone();
-                self.pool.run(move |caller| Ok(keyspace.hash(revision, &|| caller.has_gone())?)).await?
+                self.pool
+                    .run(Payer::default(), move |caller| Ok(keyspace.hash(revision, &|| caller.has_gone())?))
+                    .await?
             }
             HashSource::Records => {
                 let (keyspace, gone) = (keyspace.clone(), Arc::new(AtomicBool::new(false)));
@@ -253,7 +257,7 @@ impl Cluster for CheckedCluster {
     }
 
     async fn barrier(&self) -> Result<(), Error> {
-        self.0.reader.read_barrier().await
+        self.0.reader.read_barrier(&Context::default()).await
     }
 
     async fn raise(&self, member_id: u64) -> Result<(), Error> {

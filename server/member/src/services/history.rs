@@ -2,6 +2,7 @@
 
 use daymark_api::daymark::v1;
 use daymark_core::error::Error;
+use daymark_core::request::Context;
 use daymark_storage::mvcc::times::{self, Moment};
 
 use super::kv::Kv;
@@ -11,9 +12,9 @@ const REVISIONS_MAX: usize = 1000;
 
 impl Kv {
     /// Answers `Times`. The front end has waited for a read barrier if the request needs one.
-    pub async fn times(&self, request: v1::TimesRequest) -> Result<v1::TimesResponse, Error> {
+    pub async fn times(&self, context: &Context, request: v1::TimesRequest) -> Result<v1::TimesResponse, Error> {
         let (keyspace, header) = (self.published.keyspace.clone(), self.reader.current_header());
-        let answer = self.pool.run(move |caller| {
+        let answer = self.pool.run(context.payer(), move |caller| {
             let revisions = request.revisions.iter().take(REVISIONS_MAX);
             let unix_seconds =
                 revisions.map(|revision| times::time_of(&keyspace, *revision)).collect::<Result<_, _>>()?;

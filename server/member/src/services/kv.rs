@@ -7,16 +7,17 @@
 //! writes wait for them. Second, a large delete must fit into memory and on the disk. Applying a delete copies the
 //! small deleted values into the stored history of old revisions, in one RocksDB write batch.
 
+use std::any::Any;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use daymark_api::etcdserverpb as pb;
+use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::{Reply, Request};
-use daymark_core::response::ResponseMemory;
-use daymark_core::timeline::Timeline;
+use daymark_core::messages::all_ops;
+use daymark_core::request::{Context, Reply, Request};
 use daymark_state::published::Published;
 use daymark_storage::StorageError;
 use daymark_storage::backend::at_once;
@@ -24,11 +25,11 @@ use daymark_storage::mvcc::Keyspace;
 
 use crate::access::Access;
 use crate::pool::CancelOnDrop;
+use crate::pool::Pool;
 use crate::pool::long_work::LongWork;
-use crate::pool::{Payer, Pool};
 use crate::propose::Proposer;
-use crate::propose::deletes::Deletes;
-use crate::read::{Reader, rehearsal, time_left};
+use crate::propose::deletes::{Deletes, Reservation};
+use crate::read::{Reader, rehearsal};
 
 /// Records that the ranges and historical reads of a writing transaction may visit, which takes about a second.
 /// The member counts these records before it proposes the transaction, because all other writes wait while apply runs
@@ -48,7 +49,6 @@ const KEPT_REQUEST_BYTES_MAX: usize = 32 << 10;
 pub struct Kv {
     pub reader: Rc<Reader>,
     pub published: Arc<Published>,
-    pub answers: Arc<ResponseMemory>,
     pub pool: Pool,
     pub proposer: Rc<Proposer>,
     /// Checks after a read that the permissions which allowed the read have not changed meanwhile.
@@ -63,41 +63,52 @@ impl Kv {
     /// Answers a `Range`. If the request is linearizable, the front end has already waited for a read barrier
     /// (ReadIndex). Fails with [`Error::OldAuthRevision`] if users or permissions have changed since `caller` was
     /// authorized, because the data may then be newer than the permissions that allowed the read.
-    pub async fn range(&self, caller: Option<Identity>, request: &pb::RangeRequest) -> Result<Reply, Error> {
-        let _step = Timeline::step("read");
-        let reply = self.reader.range(request).await?;
+    pub async fn range(
+        &self,
+        context: &Context,
+        caller: Option<Identity>,
+        request: &pb::RangeRequest,
+    ) -> Result<Reply, Error> {
+        let _step = context.step("read");
+        let reply = self.reader.range(context, request).await?;
         self.access.confirm(caller.as_ref())?;
         Ok(reply)
     }
 
     /// Answers a transaction that only reads. The read barrier and `caller` are handled as in [`Kv::range`].
-    pub async fn read_only_txn(&self, caller: Option<Identity>, request: pb::TxnRequest) -> Result<Reply, Error> {
-        let _step = Timeline::step("read");
-        let reply = self.reader.txn(request).await?;
+    pub async fn read_only_txn(
+        &self,
+        context: &Context,
+        caller: Option<Identity>,
+        request: pb::TxnRequest,
+    ) -> Result<Reply, Error> {
+        let _step = context.step("read");
+        let reply = self.reader.txn(context, request).await?;
         self.access.confirm(caller.as_ref())?;
         Ok(reply)
     }
 
     /// Replicates a `Put`, a `DeleteRange` or a transaction that writes, and returns the reply once this member has
     /// applied the write. Panics for any other request.
-    pub async fn write(&self, identity: Option<Identity>, request: Box<Request>) -> Result<Reply, Error> {
+    pub async fn write(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: Box<Request>,
+    ) -> Result<Reply, Error> {
         let has_long_reads = matches!(&*request, Request::Txn(txn) if rehearsal::has_long_reads(txn));
-        if let (true, Request::Txn(txn)) = (has_long_reads, &*request) {
-            Box::pin(self.check_reads(txn)).await?;
+        if self.proposer.batcher.delays(|| context.deadline.time_left()) {
+            Box::pin(self.proposer.batcher.wait_for_room(context.deadline.time_left())).await;
         }
-        if self.proposer.batcher.delays(time_left) {
-            Box::pin(self.proposer.batcher.wait_for_room(time_left())).await;
-        }
-        let (weight, reserved) = match self.deletes.usual_weight(&request) {
+        let (weight, reserved) = match self.deletes.usual_weight(&request).filter(|_| !has_long_reads) {
             Some(weight) => (weight, None),
-            None => Box::pin(self.deletes.admit(&request)).await?,
+            None => Box::pin(self.reserve(context, &request)).await?,
         };
-        let reserved = reserved.map(|reservation| Box::new(reservation) as _);
         // Only small requests are kept, and only a range or many keys make a reply oversized.
         let is_kept = match &*request {
             Request::DeleteRange(delete) => delete.prev_kv && !delete.range_end.is_empty(),
             Request::Txn(txn) => {
-                (has_long_reads || reserved.is_some() || txn.success.len() + txn.failure.len() > FEW_OPS)
+                (reserved.is_some() || txn.success.len() + txn.failure.len() > FEW_OPS)
                     && request.encoded_len() <= KEPT_REQUEST_BYTES_MAX
             }
             _ => false,
@@ -105,24 +116,52 @@ impl Kv {
         let kept = is_kept.then(|| Box::new((identity.clone(), Request::clone(&request))));
         // This drops the request before it waits for the answer, because the batch has a copy of its bytes.
         let submitted = match *request {
-            Request::Put(put) => self.proposer.submit(Kind::Put, weight, identity, &put, reserved),
+            Request::Put(put) => self.proposer.submit(context, Kind::Put, weight, identity, &put, reserved),
             Request::DeleteRange(delete) => {
-                self.proposer.submit(Kind::DeleteRange, weight, identity, &delete, reserved)
+                self.proposer.submit(context, Kind::DeleteRange, weight, identity, &delete, reserved)
             }
-            Request::Txn(txn) => self.proposer.submit(Kind::Txn, weight, identity, &txn, reserved),
+            Request::Txn(txn) => self.proposer.submit(context, Kind::Txn, weight, identity, &txn, reserved),
             other => unreachable!("{other:?} writes no keys"),
         };
         let kept = match (self.proposer.answer(&mut submitted?).await, kept) {
             (Err(Error::AnswerTooLarge(_)), Some(kept)) => kept,
             (result, _) => return result,
         };
-        Box::pin(self.write_oversized(kept.0, kept.1)).await
+        Box::pin(self.write_oversized(context, kept.0, kept.1)).await
+    }
+
+    /// Measures a write that may need much memory or return many pairs. Returns its weight, and what is reserved for it.
+    /// A response cannot be refused once its write is applied, so this is where it waits for room.
+    async fn reserve(&self, context: &Context, request: &Request) -> Result<(usize, Option<Box<dyn Any>>), Error> {
+        let (memory, mut awaited) = (context.caller.responses(), None);
+        let lists_deleted = |op: &Op| matches!(op, Op::RequestDeleteRange(delete) if delete.prev_kv);
+        let (txn, lists_deleted) = match request {
+            Request::Txn(txn) => {
+                (Some(txn).filter(|txn| rehearsal::has_long_reads(txn)), all_ops(txn).any(lists_deleted))
+            }
+            request => (None, matches!(request, Request::DeleteRange(delete) if delete.prev_kv)),
+        };
+        loop {
+            let read_bytes = if let Some(txn) = txn { self.check_reads(context, txn).await? } else { 0 };
+            let (weight, deleted) = match self.deletes.usual_weight(request) {
+                Some(weight) => (weight, None),
+                None => self.deletes.admit(context, request).await?,
+            };
+            let bytes = read_bytes + deleted.as_ref().filter(|_| lists_deleted).map_or(0, Reservation::listed_bytes);
+            if awaited.is_some() || bytes == 0 || memory.has_room(bytes) {
+                let is_measured = txn.is_some() || deleted.is_some();
+                return Ok((weight, is_measured.then(|| Box::new((deleted, memory.count(bytes))) as _)));
+            }
+            // Nothing is held while the client reads, and the measurements are old afterwards.
+            drop(deleted);
+            awaited = Some(context.reserve_response(bytes).await?);
+        }
     }
 
     /// Refuses a transaction whose reads take too long. Every member runs these reads when it applies the transaction,
     /// while all other writes wait. So they are tried here first: on the net thread if they are short, as most are,
-    /// otherwise on the pool.
-    async fn check_reads(&self, txn: &pb::TxnRequest) -> Result<(), Error> {
+    /// otherwise on the pool. Returns the memory of their keys in the response.
+    async fn check_reads(&self, context: &Context, txn: &pb::TxnRequest) -> Result<usize, Error> {
         let (_waits, caller) = CancelOnDrop::begin();
         let steps_max = limits::RANGE_INLINE_STEPS_MAX;
         let short = move |keyspace: &Keyspace, txn: &pb::TxnRequest| {
@@ -132,25 +171,32 @@ impl Kv {
             Some(result) => result,
             None => {
                 let (keyspace, txn) = (self.published.keyspace.clone(), txn.clone());
-                Box::pin(self.pool.run_cold(move || short(&keyspace, &txn))).await
+                Box::pin(self.pool.run_cold(context.payer(), move || short(&keyspace, &txn))).await
             }
         };
         if rehearsed.is_ok() {
-            return Ok(());
+            return rehearsed;
         }
-        let (keyspace, bytes_max) = (self.published.keyspace.clone(), self.answers.kept.bytes_max());
-        let is_guest = self.published.tenant.is_some() && !Payer::current().is_host;
+        let (keyspace, bytes_max) = (self.published.keyspace.clone(), context.caller.responses().bytes_max());
+        let is_guest = self.published.tenant.is_some() && !context.caller.is_host;
         let steps_max = if is_guest { TENANT_TXN_READ_STEPS_MAX } else { TXN_READ_STEPS_MAX };
         let txn = txn.clone();
         self.pool
-            .run_for_write(move |caller| rehearsal::rehearse(&keyspace, &txn, steps_max, true, bytes_max, caller))
+            .run_for_write(context.payer(), move |caller| {
+                rehearsal::rehearse(&keyspace, &txn, steps_max, true, bytes_max, caller)
+            })
             .await
     }
 
     /// Replicates a compaction. If the request sets `physical`, this method also waits until the compacted history is
     /// removed from the disk.
-    pub async fn compact(&self, identity: Option<Identity>, request: pb::CompactionRequest) -> Result<Reply, Error> {
-        let result = self.proposer.propose(Kind::Compact, identity, &request).await;
+    pub async fn compact(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: pb::CompactionRequest,
+    ) -> Result<Reply, Error> {
+        let result = self.proposer.propose(context, Kind::Compact, identity, &request).await;
         // As in etcd, this includes a revision that was compacted before: its history may still be on the disk.
         if request.physical && matches!(result, Ok(_) | Err(Error::Compacted)) {
             let keyspace = self.published.keyspace.clone();

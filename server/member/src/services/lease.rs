@@ -94,12 +94,17 @@ impl Leases {
     /// Grants a lease. Chooses a random id if the request has none, and raises a TTL that is below the minimum. Both
     /// steps happen before the grant is proposed to Raft, because applying the grant must not depend on random numbers
     /// or settings.
-    pub async fn grant(&self, identity: Option<Identity>, mut request: pb::LeaseGrantRequest) -> Result<Reply, Error> {
+    pub async fn grant(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        mut request: pb::LeaseGrantRequest,
+    ) -> Result<Reply, Error> {
         while request.id == 0 {
             request.id = (rand::random::<u64>() >> 1) as i64;
         }
         request.ttl = request.ttl.max(self.settings.lease_ttl_secs_min());
-        let reply = self.proposer.propose(Kind::LeaseGrant, identity, &request).await?;
+        let reply = self.proposer.propose(context, Kind::LeaseGrant, identity, &request).await?;
         // The TTL starts now and not at the next check of the lessor.
         let status = self.raft.status();
         self.lessor.look(status.is_leader.then_some(status.term))?;
@@ -107,35 +112,42 @@ impl Leases {
     }
 
     /// Ends a lease and deletes its keys, if there is enough disk space and memory for it.
-    pub async fn revoke(&self, identity: Option<Identity>, request: pb::LeaseRevokeRequest) -> Result<Reply, Error> {
-        let reserved = match self.deletes.reserve_leases_at_once(&[request.id]) {
+    pub async fn revoke(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<Reply, Error> {
+        let reserved = match self.deletes.reserve_leases_at_once(context, &[request.id]) {
             Some(reservation) => reservation,
             None => {
                 // Apply also checks the permission, but only after all keys were read here and space was reserved for
                 // them.
                 if identity.is_some() {
-                    self.reader.read_barrier().await?;
-                    self.access.permit_renewal(identity.as_ref(), request.id).await?;
+                    self.reader.read_barrier(context).await?;
+                    self.access.permit_renewal(context, identity.as_ref(), request.id).await?;
                 }
-                Box::pin(self.deletes.reserve_for(Deleted::Lease(request.id))).await?
+                Box::pin(self.deletes.reserve_for(context, Deleted::Lease(request.id))).await?
             }
         };
-        let mut submitted = self.proposer.submit(Kind::LeaseRevoke, 0, identity, &request, Some(Box::new(reserved)))?;
+        let mut submitted =
+            self.proposer.submit(context, Kind::LeaseRevoke, 0, identity, &request, Some(Box::new(reserved)))?;
         self.proposer.answer(&mut submitted).await
     }
 
     /// Answers `LeaseTimeToLive` with the remaining time according to the leader. The TTL is -1 for an unknown lease.
     pub async fn time_to_live(
         &self,
+        context: &Context,
         caller: Option<&Identity>,
         request: &pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let question = PeerRequest::LeaseTimeToLive { id: request.id };
-        let answer = self.by_leader(question, async || self.remaining(request.id).await).await?;
+        let answer = self.by_leader(question, async || self.remaining(context, request.id).await).await?;
         let PeerReply::LeaseTime { ttl_secs, granted_secs } = answer else { return Err(answer.unexpected()) };
         // The keys are read on this member, because they may not fit into one message between members.
         let keys = match request.keys && ttl_secs >= 0 {
-            true => self.access.readable_keys(caller, request.id).await?,
+            true => self.access.readable_keys(context, caller, request.id).await?,
             false => Vec::new(),
         };
         let header = self.reader.current_header();
@@ -144,8 +156,8 @@ impl Leases {
 
     /// The leader's part of [`Leases::time_to_live`]: returns [`PeerReply::LeaseTime`] for lease `id`, with a TTL of -1
     /// if the lease does not exist. Fails if this member is not the leader.
-    pub async fn remaining(&self, id: i64) -> Result<PeerReply, Error> {
-        let term = self.reader.confirm_leadership().await?;
+    pub async fn remaining(&self, context: &Context, id: i64) -> Result<PeerReply, Error> {
+        let term = self.reader.confirm_leadership(context).await?;
         Ok(match self.lessor.remaining(id, term)? {
             Some(left) => PeerReply::LeaseTime { ttl_secs: left.remaining_secs, granted_secs: left.granted_secs },
             None => PeerReply::LeaseTime { ttl_secs: -1, granted_secs: 0 },
@@ -153,11 +165,11 @@ impl Leases {
     }
 
     /// Answers `LeaseLeases` with the ids of all leases that this member knows.
-    pub async fn list(&self, caller: Option<&Identity>) -> Result<pb::LeaseLeasesResponse, Error> {
-        self.access.permit_list_of_leases(caller).await?;
+    pub async fn list(&self, context: &Context, caller: Option<&Identity>) -> Result<pb::LeaseLeasesResponse, Error> {
+        self.access.permit_list_of_leases(context, caller).await?;
         // This runs on the pool, because there may be a million leases to sort.
         let lessor = self.lessor.clone();
-        let ids = self.pool.run(move |_| Ok(lessor.list()?)).await?;
+        let ids = self.pool.run(context.payer(), move |_| Ok(lessor.list()?)).await?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header: self.reader.current_header(), leases })
     }
@@ -234,7 +246,7 @@ impl Leases {
     async fn permit_keep_alive(&self, context: Option<&Context>, id: i64) -> Result<(), Error> {
         let Some(context) = context else { return Ok(()) };
         let caller = self.access.admit_stream(context, Streaming::LeaseKeepAlive).await?;
-        self.access.permit_renewal(caller.as_ref(), id).await
+        self.access.permit_renewal(context, caller.as_ref(), id).await
     }
 
     /// The leader's part of [`Leases::keep_alive`]: renews lease `id` and returns [`PeerReply::LeaseRenewed`].
@@ -258,7 +270,7 @@ impl Leases {
                 return self.answer_renewal(id, term, renewal).await;
             }
         }
-        let term = self.reader.confirm_leadership().await?;
+        let term = self.reader.confirm_leadership(context.unwrap_or(&Context::default())).await?;
         self.permit_keep_alive(context, id).await?;
         let renewal = self.lessor.renew(id, term)?;
         self.answer_renewal(id, term, renewal).await
@@ -362,7 +374,7 @@ impl Leases {
     /// Ends leases, as far as there is enough disk space and memory for deleting their keys. Returns those that have to
     /// wait for disk space. Many keys take several commands, so other commands can be applied in between.
     async fn expire(&self, mut expire: LeaseExpire) -> Proposed {
-        if let Some(_reserved) = self.deletes.reserve_leases_at_once(&expire.ids) {
+        if let Some(_reserved) = self.deletes.reserve_leases_at_once(&Context::default(), &expire.ids) {
             return self.proposer.propose_own(Kind::LeaseExpire, &expire).await.map(|_| Vec::new());
         }
         let mut without_space = Vec::new();

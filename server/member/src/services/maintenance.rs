@@ -11,7 +11,7 @@ use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_api::etcdserverpb::downgrade_request::DowngradeAction;
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
-use daymark_core::request::Reply;
+use daymark_core::request::{Context, Reply};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_raft::Handle;
 use daymark_state::apply::state::{alarms, bookmarks};
@@ -79,11 +79,16 @@ impl Maintenance {
 
     /// Lists, activates or deactivates alarms. Changes go through Raft; listing is a linearizable read. `identity` is
     /// the authorized caller, or `None` while authentication is disabled.
-    pub async fn alarm(&self, identity: Option<Identity>, request: pb::AlarmRequest) -> Result<Reply, Error> {
+    pub async fn alarm(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: pb::AlarmRequest,
+    ) -> Result<Reply, Error> {
         if request.action != AlarmAction::Get as i32 {
-            return self.proposer.propose(Kind::Alarm, identity, &request).await;
+            return self.proposer.propose(context, Kind::Alarm, identity, &request).await;
         }
-        self.reader.read_barrier().await?;
+        self.reader.read_barrier(context).await?;
         let alarms = alarms::select(&self.published.alarms.load(), request.alarm);
         Ok(Reply::Alarm(pb::AlarmResponse { header: self.reader.current_header(), alarms }))
     }
@@ -121,13 +126,15 @@ impl Maintenance {
 
     /// Answers `Hash` with a checksum of all stored data except the history of keys. Each call reads all the data that
     /// the checksum covers.
-    pub async fn hash_all(&self) -> Result<pb::HashResponse, Error> {
+    pub async fn hash_all(&self, context: &Context) -> Result<pb::HashResponse, Error> {
         let begun = Instant::now();
         let revision = self.reader.keyspace().current_revision();
         let keyspace = self.published.keyspace.clone();
         let hashed = self
             .pool
-            .run(move |caller| Ok(keyspace.hash_everything(bookmarks::rows::replicated_len, &|| caller.has_gone())?))
+            .run(context.payer(), move |caller| {
+                Ok(keyspace.hash_everything(bookmarks::rows::replicated_len, &|| caller.has_gone())?)
+            })
             .await?;
         self.published.durations.hash.lock().observe_duration(begun.elapsed());
         Ok(pb::HashResponse { header: header(revision), hash: hashed.ok_or(Error::Canceled)? })
@@ -135,11 +142,12 @@ impl Maintenance {
 
     /// Answers `HashKV` with the hash of the keys at a revision. Every write keeps the current hash up to date, so this
     /// reads only what has changed since that revision.
-    pub async fn hash_kv(&self, request: &pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
+    pub async fn hash_kv(&self, context: &Context, request: &pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
         let begun = Instant::now();
         let revision = request.revision;
         let keyspace = self.published.keyspace.clone();
-        let hashed = self.pool.run(move |caller| Ok(keyspace.hash(revision, &|| caller.has_gone())?)).await?;
+        let hashed =
+            self.pool.run(context.payer(), move |caller| Ok(keyspace.hash(revision, &|| caller.has_gone())?)).await?;
         let hashed = hashed.ok_or(Error::Canceled)?;
         self.published.durations.hash_rev.lock().observe_duration(begun.elapsed());
         Ok(pb::HashKvResponse {
@@ -169,12 +177,16 @@ impl Maintenance {
 
     /// Answers `Downgrade`. Validates the target version as etcd does, but refuses to enable a downgrade, because no
     /// earlier version of Daymark can read the data that this version stores.
-    pub async fn downgrade(&self, request: &pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Error> {
+    pub async fn downgrade(
+        &self,
+        context: &Context,
+        request: &pb::DowngradeRequest,
+    ) -> Result<pb::DowngradeResponse, Error> {
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownAction)?;
         let (cluster_major, cluster_minor) = major_minor(CLUSTER_VERSION).ok_or(Error::ClusterVersionUnavailable)?;
         if action != DowngradeAction::Cancel {
             let target = major_minor(&request.version).ok_or(Error::WrongDowngradeVersionFormat)?;
-            self.reader.read_barrier().await?;
+            self.reader.read_barrier(context).await?;
             if (target.0, target.1 + 1) != (cluster_major, cluster_minor) {
                 return Err(Error::InvalidDowngradeTargetVersion);
             }

@@ -6,9 +6,10 @@
 
 use daymark_api::etcdserverpb::{self as pb, request_op::Request as Op, response_op::Response};
 use daymark_core::command::Identity;
+use daymark_core::context::Deadline;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::{Reply, Request};
+use daymark_core::request::{Context, Reply, Request};
 use daymark_core::response::LongMessage;
 use daymark_core::rpc::LongReply;
 use daymark_storage::mvcc::{KeyRange, Pin};
@@ -59,7 +60,12 @@ fn take_lists(ops: &mut [pb::RequestOp]) -> Option<Vec<Option<LaterList>>> {
 
 impl Kv {
     /// Serves `request`, which apply has refused for the size of its reply, or fails with that refusal.
-    pub(super) async fn write_oversized(&self, identity: Option<Identity>, request: Request) -> Result<Reply, Error> {
+    pub(super) async fn write_oversized(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: Request,
+    ) -> Result<Reply, Error> {
         let is_txn = matches!(request, Request::Txn(_));
         let mut txn = match request {
             Request::Txn(txn) => txn,
@@ -74,7 +80,7 @@ impl Kv {
         for branch in &branches {
             let mut bytes = 0;
             for list in branch.iter().flatten() {
-                bytes += match self.reader.range(&list.request).await {
+                bytes += match self.reader.range(context, &list.request).await {
                     // Apply refuses these if it takes this branch.
                     Err(Error::Compacted | Error::FutureRevision) => 0,
                     reply => reply?.encoded_len(),
@@ -85,11 +91,11 @@ impl Kv {
             }
         }
         let pin = self.published.keyspace.pin();
-        let Reply::Txn(mut txn) = self.write(identity, Box::new(Request::Txn(txn))).await? else {
+        let Reply::Txn(mut txn) = self.write(context, identity, Box::new(Request::Txn(txn))).await? else {
             unreachable!("it returns no pairs")
         };
         let branch = &branches[usize::from(txn.succeeded)];
-        let mut lists = match self.list_pairs(&pin, branch, &mut txn).await {
+        let mut lists = match self.list_pairs(context, &pin, branch, &mut txn).await {
             Ok(lists) => lists.into_iter(),
             Err(error @ Error::Internal(_)) => return Err(error),
             Err(_) => return Err(Error::AnswerLost),
@@ -104,6 +110,7 @@ impl Kv {
     /// Returns the pairs of each operation of the applied `txn`. `pin` is older than that.
     async fn list_pairs(
         &self,
+        context: &Context,
         pin: &Pin,
         branch: &[Option<LaterList>],
         txn: &mut pb::TxnResponse,
@@ -123,12 +130,15 @@ impl Kv {
             };
             let revision =
                 if request.revision > 0 { request.revision } else { after - i64::from(*is_before && has_written) };
-            let mut read = ListRead::new(pin.read(revision), request, self.reader.pairs_bytes_max());
-            if let Some(Response::ResponseDeleteRange(_)) = op.response {
-                read.tag = DELETED_TAG;
-            }
-            read = self.reader.advance(read).await?;
-            read.store(&self.answers)?;
+            let is_delete = matches!(op.response, Some(Response::ResponseDeleteRange(_)));
+            let begin = || {
+                let mut read = ListRead::new(pin.read(revision), request, self.reader.pairs_bytes_max());
+                read.tag = if is_delete { DELETED_TAG } else { read.tag };
+                read
+            };
+            // The write is applied, so no queue may shed this.
+            let mut read = self.reader.read(&Context { deadline: Deadline::Exempt, ..context.clone() }, begin).await?;
+            read.store(context.caller.responses())?;
             if let Some(Response::ResponseRange(range)) = &mut op.response {
                 range.more = read.scan.more;
             }

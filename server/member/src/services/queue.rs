@@ -22,7 +22,7 @@ use daymark_api::etcdserverpb::watch_create_request::FilterType;
 use daymark_api::mvccpb;
 use daymark_core::error::Error;
 use daymark_core::memory::Use;
-use daymark_core::request::{Context, Reply, Request};
+use daymark_core::request::{Caller, Context, Reply, Request};
 use daymark_state::watch::Engine;
 use daymark_storage::backend::at_once;
 use futures_util::future::LocalBoxFuture;
@@ -187,8 +187,12 @@ impl Withdrawal {
 
     fn begin(&mut self) -> Option<JoinHandle<()>> {
         let (queues, place) = (self.queues.upgrade()?, self.candidate.take()?);
-        // The caller that required a leader has gone.
-        let context = Context { requires_leader: false, ..std::mem::take(&mut self.context) };
+        // The caller has gone, and with it its deadline and its need for a leader.
+        let context = Context::from(Caller {
+            requires_leader: false,
+            may_have_gone: None,
+            ..Caller::clone(&self.context.caller)
+        });
         Some(tokio::task::spawn_local(withdraw(queues, context, place)))
     }
 }
@@ -200,15 +204,17 @@ impl Drop for Withdrawal {
 }
 
 async fn withdraw(queues: Rc<Queues>, context: Context, (candidate, mod_revision): (Candidate, i64)) {
-    let token_bytes = context.token.as_ref().map_or(0, Bytes::len);
+    let token_bytes = context.caller.token.as_ref().map_or(0, Bytes::len);
     let bytes = WITHDRAWAL_BYTES + candidate.prefix.len() + candidate.key.len() + token_bytes;
     let room = queues.withdrawals.try_acquire_many(bytes as u32);
     let result = async {
         // The candidate before it may leave at the same time, so this repeats with the next one.
         loop {
             let key = candidate.key.clone();
-            let own =
-                queues.reader.rows(move |keyspace| Ok(keyspace.read_current(|view| view.get_head(&key))?)).await?;
+            let own = queues
+                .reader
+                .rows(&context, move |keyspace| Ok(keyspace.read_current(|view| view.get_head(&key))?))
+                .await?;
             let own = own.filter(|kv| kv.mod_revision == mod_revision).map(|kv| kv.create_revision);
             let Some(create_revision) = own else { break };
             let ask = async || queues.last_ahead(&context, &candidate.prefix, create_revision, 0).await;
@@ -254,7 +260,7 @@ async fn ask_until_answered<T>(
 fn is_temporary(context: &Context, error: &Error) -> bool {
     // Users or roles have changed during the request. Without a token, the next request has the new auth revision.
     if matches!(error, Error::OldAuthRevision) {
-        return context.token.is_none();
+        return context.caller.token.is_none();
     }
     matches!(
         error,
@@ -346,7 +352,7 @@ impl Queues {
             Ok(caller) => caller,
             Err(_) => {
                 // The permission may have been granted through another member.
-                self.reader.read_barrier().await?;
+                self.reader.read_barrier(context).await?;
                 self.access.admit(context, &queue).await?
             }
         };
@@ -440,7 +446,7 @@ impl Queues {
         loop {
             match self.try_to_wait(context, candidate, entered, revision).await {
                 // The caller wants to know this at once.
-                Err(Error::NoLeader) if context.requires_leader => return Err(Error::NoLeader),
+                Err(Error::NoLeader) if context.caller.requires_leader => return Err(Error::NoLeader),
                 Err(error) if is_temporary(&entered.user, &error) => {}
                 turn => return turn,
             }
@@ -632,7 +638,8 @@ mod tests {
 
     #[test]
     fn an_old_auth_revision_is_final_only_with_a_token() {
-        let with_token = Context { token: Some("signed".into()), ..Context::default() };
+        let with_token =
+            Context::from(daymark_core::request::Caller { token: Some("signed".into()), ..Default::default() });
         assert!(!is_temporary(&with_token, &Error::OldAuthRevision));
         assert!(is_temporary(&Context::default(), &Error::OldAuthRevision));
     }

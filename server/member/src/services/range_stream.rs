@@ -9,7 +9,7 @@
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
-use daymark_core::request::{Reply, Sink};
+use daymark_core::request::{Context, Reply, Sink};
 use daymark_core::response::PIECE_BYTES;
 use daymark_state::scan::STEP_PAIRS_MAX;
 use prost::Message;
@@ -31,16 +31,17 @@ impl Kv {
     /// [`Error::OldAuthRevision`] if users or permissions change before the last response is sent.
     pub async fn range_stream(
         &self,
+        context: &Context,
         caller: Option<Identity>,
         request: pb::RangeRequest,
         sink: &Sink,
     ) -> Result<(), Error> {
-        let (mut list, header) = self.begin_stream(&request).await?;
+        let (mut list, header) = self.begin_stream(context, &request).await?;
         loop {
             self.access.confirm(caller.as_ref())?;
             match list.pieces.split_first() {
                 Some(pairs) => sink.push_long(pairs.into_field(1)),
-                None => self.push(list.take_reply(Some(header)), sink),
+                None => self.push(context, list.take_reply(Some(header)), sink),
             }
             // This also limits how long the last response keeps its pin in the queue.
             sink.wait_for_reader().await;
@@ -53,24 +54,28 @@ impl Kv {
             }
             if list.pieces.is_empty() {
                 (list.step_pairs_max, list.pause_bytes) = (STEP_PAIRS_MAX, list.scan.bytes + PLANNED_BYTES);
-                list = self.reader.advance(list).await?;
+                list = self.reader.advance(context, list).await?;
             }
         }
     }
 
-    fn push(&self, reply: Reply, sink: &Sink) {
+    fn push(&self, context: &Context, reply: Reply, sink: &Sink) {
         match reply {
             Reply::Long(long) => sink.push_long(long.into_message().into_field(1)),
             Reply::Range(range) => {
                 let message = pb::RangeStreamResponse { range_response: Some(range) }.encode_to_vec();
-                sink.push(smallvec![self.answers.kept.count(message.len()).attach(message)]);
+                sink.push(smallvec![context.caller.responses().count(message.len()).attach(message)]);
             }
             other => unreachable!("{other:?} is no range"),
         }
     }
 
     /// Reads the first response. The header has the revision that is current now.
-    async fn begin_stream(&self, request: &pb::RangeRequest) -> Result<(ListRead, pb::ResponseHeader), Error> {
+    async fn begin_stream(
+        &self,
+        context: &Context,
+        request: &pb::RangeRequest,
+    ) -> Result<(ListRead, pb::ResponseHeader), Error> {
         self.reader
             .at_current_revision(async |now| {
                 let header = self.reader.full_header(now.revision());
@@ -78,9 +83,9 @@ impl Kv {
                 let by_key = pb::RangeRequest { sort_target: 0, ..request.clone() };
                 let mut list = ListRead::new(view.clone(), &by_key, usize::MAX);
                 (list.step_pairs_max, list.pause_bytes) = (STREAM_FIRST_PAIRS, 1);
-                list = self.reader.advance(list).await?;
+                list = self.reader.advance(context, list).await?;
                 if request.sort_target != 0 && list.scan.is_done() && !list.scan.more {
-                    list = self.reader.advance(ListRead::new(view, request, usize::MAX)).await?;
+                    list = self.reader.advance(context, ListRead::new(view, request, usize::MAX)).await?;
                 }
                 Ok((list, header))
             })

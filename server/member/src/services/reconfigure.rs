@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
+use daymark_core::request::Context;
 use daymark_raft::{ChangeError, MemberChange};
 use daymark_state::auth::authorize;
 use daymark_state::published::members::{MemberList, Role};
@@ -201,7 +202,7 @@ impl Cluster {
         let deadline = Instant::now() + self.settings.request_timeout();
         loop {
             // From here on, the list and the rights include everything that was acknowledged before.
-            self.reader.confirm_leadership().await.map_err(|error| match error {
+            self.reader.confirm_leadership(&Context::default()).await.map_err(|error| match error {
                 Error::NotPrimaryLessor => Error::NotLeader,
                 error => error,
             })?;

@@ -5,6 +5,7 @@
 use daymark_api::daymark::v1;
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
+use daymark_core::request::Context;
 use daymark_state::published::members::{MemberList, Role};
 
 use super::cluster::{Cluster, addition};
@@ -37,9 +38,13 @@ impl Cluster {
     }
 
     /// Lists the members. The list may be stale unless the request is linearizable.
-    pub async fn replica_list(&self, request: &v1::ListReplicasRequest) -> Result<v1::ReplicasResponse, Error> {
+    pub async fn replica_list(
+        &self,
+        context: &Context,
+        request: &v1::ListReplicasRequest,
+    ) -> Result<v1::ReplicasResponse, Error> {
         if request.linearizable {
-            self.reader.read_barrier().await?;
+            self.reader.read_barrier(context).await?;
         }
         Ok(response(&self.published.members.load(), None))
     }

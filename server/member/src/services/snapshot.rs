@@ -110,7 +110,7 @@ impl Maintenance {
         let (begun, (pieces, made)) = (Instant::now(), mpsc::channel(1));
         let is_guest = self.published.tenant.is_some() && !is_host;
         let turns = if is_guest { &self.snapshots.of_tenants } else { &self.snapshots.of_host };
-        let memory_bytes = Use::SnapshotSort.bytes() / if is_guest { 4 } else { 1 };
+        let memory_bytes = Use::JobBuffer.bytes() / if is_guest { 4 } else { 1 };
         let maker =
             SnapshotMaker { published: self.published.clone(), place: self.snapshots.clone(), memory_bytes, pieces };
         let preparing = async {

@@ -300,7 +300,7 @@ mod tests {
             assert!(matches!(end, NextMessage::End(Err(Error::Malformed(_)))));
 
             let (sink, (_sender, stream)) = (Sink::new(1000), requests());
-            let context = Context { requires_leader: true, ..Context::default() };
+            let context = Context::from(daymark_core::request::Caller { requires_leader: true, ..Default::default() });
             let mut call = pin!(serve(engine.clone(), context, stream, sink.clone()));
             assert!(!runs(&mut call).await);
             engine.borrow_mut().cut_leaderless();

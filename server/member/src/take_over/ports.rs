@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use daymark_core::eviction::EvictionQueue;
 use daymark_core::limits;
 use daymark_core::metrics::admission::STATUS_MARK;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::version::VERSION;
 use daymark_diagnostics::health::survey::TAKING_OVER;
-use daymark_net::listen::eviction::EvictionQueue;
 use daymark_net::listen::listener::{AcceptedSocket, BoundListener, Role, Security, TLS_HANDSHAKE, bind};
 use daymark_net::listen::tls::Tls;
 use daymark_raft::{MemberInfo, PeerStream};

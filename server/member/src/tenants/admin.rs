@@ -9,10 +9,12 @@ use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::fence_request::Action;
 use daymark_core::command::{Identity, Kind, TenantChange, TenantCommand};
 use daymark_core::error::Error;
-use daymark_core::request::{Awareness, Context, Reply, Request};
+use daymark_core::request::{Context, Reply, Request};
 use daymark_core::subject::address_text;
 use daymark_core::{machine, tenant_settings, text};
 use daymark_state::published::tenancy::{is_unfinished, settings};
+use daymark_storage::backend::scope::Scope;
+use daymark_storage::mvcc::import::repeated_revision;
 use daymark_storage::mvcc::layout::{FORMAT_FENCES, FORMAT_TENANTS};
 use futures_util::future::join_all;
 use prost::Message;
@@ -23,6 +25,8 @@ use super::{Tenants, whole};
 use crate::background::formats;
 use crate::frontend::Frontend;
 use crate::peers::{PeerReply, PeerRequest, ask_member};
+use crate::pool::CancelCheck;
+use crate::propose::batcher::Terms;
 
 /// Leaves room for more writes than a store will ever see.
 const REVISION_MAX: i64 = 1 << 61;
@@ -48,7 +52,7 @@ pub(super) struct Actor {
     pub text: String,
     /// Whether the Kamaji mode makes the change.
     pub kamaji: bool,
-    pub aware: Awareness,
+    pub context: Context,
 }
 
 /// The service `Tenants` on one net thread.
@@ -79,15 +83,16 @@ impl Admin {
                 Reply::TenantBranch(respond(v1::TenantResponse { tenant, ..Default::default() }))
             }
             Request::TenantList(it) => {
-                Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..self.list(*it).await? }))
+                Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..self.list(context, *it).await? }))
             }
             Request::TenantProxies(_) => {
                 let proxies = self.tenants.proxies.lock().list(Instant::now());
                 Reply::TenantProxies(Box::new(v1::ProxiesResponse { header, proxies }))
             }
-            Request::TenantAuthStatus(_) => {
-                Reply::TenantAuthStatus(v1::TenantAuthStatusResponse { header, tenants: self.auth_statuses().await? })
-            }
+            Request::TenantAuthStatus(_) => Reply::TenantAuthStatus(v1::TenantAuthStatusResponse {
+                header,
+                tenants: self.auth_statuses(context).await?,
+            }),
             _ => return Err(Error::NotInTenant),
         })
     }
@@ -112,7 +117,7 @@ impl Admin {
         Ok(v1::TenantResponse { header: None, tenant: Some(tenant), revision: published.keyspace.current_revision() })
     }
 
-    async fn list(&self, request: v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, Error> {
+    async fn list(&self, context: &Context, request: v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, Error> {
         let (mut loads, mut members_missing) = (Vec::new(), Vec::new());
         if request.all_members {
             for (id, answer) in self.ask_others(&PeerRequest::TenantLoad, LOAD_WAIT).await {
@@ -126,7 +131,7 @@ impl Admin {
             }
         }
         let tenants = self.tenants.clone();
-        let list = self.zero.pool.run(move |_| {
+        let list = self.zero.pool.run(context.payer(), move |_| {
             // One tenant is worth opening. If that fails because it is gone, it is not listed.
             let slot = tenants.registry.index().by_name.get(&request.name).cloned();
             slot.map(|slot| slot.open());
@@ -135,9 +140,9 @@ impl Admin {
         Ok(v1::ListTenantsResponse { members_missing, ..list.await? })
     }
 
-    async fn auth_statuses(&self) -> Result<Vec<v1::TenantAuth>, Error> {
+    async fn auth_statuses(&self, context: &Context) -> Result<Vec<v1::TenantAuth>, Error> {
         let tenants = self.tenants.clone();
-        let statuses = self.zero.pool.run(move |_| {
+        let statuses = self.zero.pool.run(context.payer(), move |_| {
             let opened = tenants.registry.all().into_iter().filter_map(|slot| {
                 let table = slot.opened()?.auth.load();
                 Some(v1::TenantAuth {
@@ -157,15 +162,41 @@ impl Admin {
         let user = if user.is_empty() { "anonymous".into() } else { text::name(user) };
         Actor {
             identity,
-            text: format!("{user} at {}", address_text(context.peer)),
+            text: format!("{user} at {}", address_text(context.caller.peer)),
             kamaji: false,
-            aware: context.aware,
+            context: context.clone(),
         }
     }
 
     /// Validates and replicates a change, and returns the tenant.
     pub(super) async fn change(&self, actor: &Actor, change: TenantChange) -> Result<v1::Tenant, Error> {
         self.propose(actor, change).await?.tenant.ok_or(Error::TimedOut)
+    }
+
+    /// Fails if two pairs of the unfinished tenant `id` cannot be told apart. Apply cannot check that, because members of
+    /// 0.6.0 would decide otherwise. It does check that no part was added since.
+    async fn check_filled(&self, context: &Context, id: u64) -> Result<(), Error> {
+        if self.tenants.registry.get(id).is_none_or(|slot| !slot.tenancy.record().filling) {
+            return Ok(());
+        }
+        let scope = Scope::new(self.zero.shared.published.keyspace.backend(), id);
+        // A search that outlasts each call would keep a large tenant from ever being finished.
+        let end = context.deadline.time_left().map(|left| Instant::now() + left / 2);
+        let search = move |caller: &CancelCheck| {
+            let is_over = || end.is_some_and(|end| Instant::now() > end);
+            let found = repeated_revision(&*scope, &|| caller.has_gone() || is_over())?;
+            if found.is_none() && is_over() {
+                tracing::warn!(
+                    id,
+                    "the call's deadline allowed checking only some pairs of a new tenant for equal revisions"
+                );
+            }
+            Ok(found)
+        };
+        let Some(at) = self.zero.pool.run_for_write(context.payer(), search).await? else { return Ok(()) };
+        let why =
+            format!("two pairs have mod_revision {} and sub {}: number the pairs of one revision", at.main, at.sub);
+        Err(Error::TenantInvalid(why))
     }
 
     async fn propose(&self, actor: &Actor, mut change: TenantChange) -> Result<v1::TenantResponse, Error> {
@@ -180,12 +211,13 @@ impl Admin {
         validate(&mut change, &defaults.unwrap_or_default())?;
         let has_fences = self.prepare_format(&change).await? >= FORMAT_FENCES;
         // All other calls have passed a barrier.
-        if matches!(&change, TenantChange::Fill(part) if part.finish) {
-            self.zero.reader.read_barrier().await?;
+        if let TenantChange::Fill(part @ v1::FillTenantRequest { finish: true, .. }) = &change {
+            self.zero.reader.read_barrier(&actor.context).await?;
+            self.check_filled(&actor.context, part.id).await?;
         }
         let subject = whole::subject(&self.tenants.registry, &change);
         if let Some(subject) = &subject {
-            whole::check_change(actor.aware, subject, &change)?;
+            whole::check_change(actor.context.caller.aware, subject, &change)?;
         }
         if !has_fences && (needs_fences(&change) || subject.is_some_and(|it| releases_name(&it, &change))) {
             return Err(Error::FencesNotEverywhere);
@@ -203,8 +235,9 @@ impl Admin {
         let unix_secs = machine::unix_secs() as i64;
         let command = TenantCommand { actor: actor.text.clone(), unix_secs, kamaji, epoch, change: Some(change) };
         // The transport bounds the size. A part may be larger than a write, so that every pair fits into one.
+        let terms = Terms { trace: actor.context.trace.clone(), ..Terms::default() };
         let mut submitted =
-            self.zero.proposer.batcher.submit(Kind::Tenants, 0, actor.identity.as_ref(), &command, None)?;
+            self.zero.proposer.batcher.submit_in(0, Kind::Tenants, 0, actor.identity.as_ref(), &command, terms)?;
         let Reply::TenantUpdate(response) = self.zero.proposer.answer(&mut submitted).await? else {
             return Err(Error::TimedOut);
         };

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use daymark_api::daymark::v1;
 use daymark_api::mvccpb;
 use daymark_core::command::TenantChange;
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_state::apply::state::{auth, lease};
 use daymark_state::published::DiskSpace;
@@ -40,7 +41,7 @@ impl Admin {
         let slot = self.tenants.registry.index().by_name.get(&request.name).cloned().ok_or(Error::TenantNotFound)?;
         let keyspace = self.tenants.host(slot.clone()).await?.shared.published.keyspace.clone();
         let pin = keyspace.pin();
-        super::whole::check_branch(actor.aware, &slot.tenancy.record())?;
+        super::whole::check_branch(actor.context.caller.aware, &slot.tenancy.record())?;
         let revision = keyspace.read(request.revision)?.revision();
         let inherited = || v1::TenantSettings {
             client_names: Vec::new(),
@@ -77,7 +78,7 @@ impl Admin {
     async fn copy(&self, actor: &Actor, mut copy: v1::Tenant, original: Arc<Original>) -> Result<v1::Tenant, Error> {
         let read = |from: Bytes| {
             let original = original.clone();
-            self.zero.pool.run(move |_| original.pairs_from(from))
+            self.zero.pool.run(Payer::default(), move |_| original.pairs_from(from))
         };
         let (mut pairs, mut next) = read(Bytes::new()).await?;
         // Those of the revision itself are history of the copy, which comes last and in its own order.
@@ -107,7 +108,7 @@ impl Admin {
             parts.last_mut().expect("there is one").changes.push(change);
         }
         attached.remove(&0);
-        parts.extend(self.zero.pool.run(move |_| original.tables(attached)).await?);
+        parts.extend(self.zero.pool.run(Payer::default(), move |_| original.tables(attached)).await?);
         for part in parts {
             copy = self.fill(actor, &copy, part).await?;
         }

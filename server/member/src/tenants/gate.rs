@@ -4,22 +4,24 @@
 //! Each connection has a `Seat`, and pays for itself. Each [`Lane`] has the whole rate, so that neither a large list
 //! nor a flood of calls keeps a tenant from its health checks and its leases.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
+use daymark_core::context::{Account, Context, Route};
 use daymark_core::error::Error;
 use daymark_core::memory::Use;
-use daymark_core::request::Route;
 use daymark_state::published::tenancy::{self, Tenancy};
 use futures_util::future::BoxFuture;
+use futures_util::poll;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::shares::{CLOSED, Position, Shares};
-use crate::pool::Account;
 
 /// So many bytes of requests, responses or events cost the member about as much as one small request.
 const REQUEST_BYTES: f64 = (16 << 10) as f64;
@@ -158,7 +160,7 @@ impl Seat {
     }
 
     /// Counts a call, and waits until the rate lets it in. Fails if that would take too long, or hold too much memory.
-    pub async fn pass_call(&self, written_bytes: Option<usize>) -> Result<(), Error> {
+    pub async fn pass_call(&self, context: &Context, written_bytes: Option<usize>) -> Result<(), Error> {
         let events = |debts: &mut Debts, rate: f64| {
             let taken = if written_bytes.is_some() { debts.events.min(rate * EVENTS_OF_WRITE_SECS_MAX) } else { 0.0 };
             debts.events -= taken;
@@ -167,7 +169,14 @@ impl Seat {
         let large = written_bytes.filter(|bytes| *bytes > MEDIUM_REQUEST_BYTES_MAX);
         let room = large.map(|bytes| WaitingWrite::admit(&self.gate, bytes));
         let wait_secs_max = if matches!(room, Some(None)) { 0.0 } else { WAIT_SECS_MAX };
-        self.pass(Lane::Calls, 1.0 + self.with_debts(events).unwrap_or(0.0), wait_secs_max).await
+        let mut passing = pin!(self.pass(Lane::Calls, 1.0 + self.with_debts(events).unwrap_or(0.0), wait_secs_max));
+        let passed = poll!(&mut passing);
+        // Other tenants must not wait for the memory of calls that wait for a rate, which bounds their number. A read may
+        // wait for it later.
+        if large.is_none() && (passed.is_pending() || (written_bytes.is_none() && self.has_rate())) {
+            context.release_request();
+        }
+        if let Poll::Ready(result) = passed { result } else { passing.await }
     }
 
     /// As [`Seat::pass_call`], for a message of a stream. Each stream has only one waiting, so none is refused.
@@ -212,7 +221,6 @@ impl Seat {
             }
             let secs = secs.clamp(0.001, LOOK_SECS_MAX);
             *self.held.lock() = Some(Instant::now());
-            daymark_net::handler::note_throttled();
             tokio::time::sleep(Duration::from_secs_f64(secs)).await;
             self.gate.waited_micros.fetch_add((secs * 1e6) as u64, Ordering::Relaxed);
             secs_left -= secs;
@@ -393,19 +401,30 @@ mod tests {
 
     #[tokio::test]
     async fn a_burst_passes_then_calls_wait_then_fail() {
-        let seat = gate(2).new_seat(false, true).1;
-        let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(None))).collect();
+        let (seat, context) = (gate(2).new_seat(false, true).1, &Context::default());
+        let mut calls: Vec<_> = (0..20).map(|_| Box::pin(seat.pass_call(context, None))).collect();
         let answers: Vec<_> = calls.iter_mut().map(|call| call.now_or_never().map(|it| it.is_ok())).collect();
         assert_eq!([answers[1], answers[8], answers[19]], [Some(true), None, Some(false)]);
     }
 
     #[tokio::test]
+    async fn a_write_that_waits_for_its_rate_releases_its_request() {
+        let (seat, pool) = (gate(2).new_seat(false, true).1, Arc::new(Semaphore::new(1)));
+        let held = [(); 4].map(|()| {
+            let memory = std::rc::Rc::new(std::cell::Cell::new(pool.clone().try_acquire_owned().ok()));
+            let context = Context { request_memory: std::rc::Rc::downgrade(&memory), ..Context::default() };
+            (seat.pass_call(&context, Some(5000)).now_or_never().is_some(), pool.available_permits())
+        });
+        assert_eq!([held[0], held[3]], [(true, 0), (false, 1)]);
+    }
+
+    #[tokio::test]
     async fn waiting_writes_leave_memory_to_other_tenants() {
         let [busy, quiet] = [(); 2].map(|()| gate(2).new_seat(false, true).1);
-        let bytes = Some(Use::Requests.bytes() / 8);
-        let mut calls: Vec<_> = (0..8).map(|_| Box::pin(busy.pass_call(bytes))).collect();
+        let (bytes, context) = (Some(Use::Requests.bytes() / 8), &Context::default());
+        let mut calls: Vec<_> = (0..8).map(|_| Box::pin(busy.pass_call(context, bytes))).collect();
         assert_eq!(calls.iter_mut().map(FutureExt::now_or_never).filter(Option::is_none).count(), 2);
-        assert_eq!(quiet.pass_call(bytes).now_or_never(), Some(Ok(())));
+        assert_eq!(quiet.pass_call(context, bytes).now_or_never(), Some(Ok(())));
         drop(calls);
         assert_eq!(busy.gate.waiting_bytes.load(Ordering::Relaxed), 0);
     }
@@ -420,7 +439,7 @@ mod tests {
             bill.charge_bytes(bytes);
         };
         list(&lister, 1100 << 14).await;
-        assert_eq!(lister.pass_call(Some(1)).now_or_never(), Some(Ok(())));
+        assert_eq!(lister.pass_call(&Context::default(), Some(1)).now_or_never(), Some(Ok(())));
         assert_eq!(list(&other, 0).now_or_never(), Some(()));
         assert_eq!(list(&lister, 0).now_or_never(), None);
     }

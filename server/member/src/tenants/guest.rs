@@ -112,13 +112,13 @@ impl Guest {
             Some(bytes) => Some(self.turn_to_write(bytes).await?),
             None => None,
         };
-        let _users = match request.rpc().writes() == Writes::Users && !context.is_host {
+        let _users = match request.rpc().writes() == Writes::Users && !context.caller.is_host {
             true => Some(Box::pin(self.turn_to_change_users(&request)).await?),
             false => None,
         };
         match self.frontend.call(context, request).await {
             Ok(Reply::MemberList(mut list)) => {
-                if let Some(host) = context.route.as_ref().and_then(|route| route.host.as_deref()) {
+                if let Some(host) = context.caller.route.as_ref().and_then(|route| route.host.as_deref()) {
                     list.members
                         .iter_mut()
                         .flat_map(|member| &mut member.client_ur_ls)

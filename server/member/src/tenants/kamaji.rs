@@ -52,11 +52,11 @@ impl Kamaji<'_> {
         }
         // A member that lacks the grant would let the first write of a control plane into tenant zero.
         self.0.zero.check_context(context)?;
-        self.0.zero.reader.read_barrier().await?;
+        self.0.zero.reader.read_barrier(context).await?;
         match is_revoked() {
             Some(true) => Err(Error::PermissionDenied),
             Some(false) => Ok(()),
-            None if self.has_lost_tenant(user).await? => Err(Error::NoSuchTenant),
+            None if self.has_lost_tenant(context, user).await? => Err(Error::NoSuchTenant),
             None => self.bind(context, user).await,
         }
     }
@@ -70,7 +70,7 @@ impl Kamaji<'_> {
             Request::Put(put) => name_of(&put.key, b""),
             Request::UserGrantRole(grant) => {
                 let user = grant.user.clone();
-                self.check_second_grant(grant).await?;
+                self.check_second_grant(context, grant).await?;
                 let reply = zero.call(context, request).await?;
                 // Kamaji could not repeat the call. The user's first call makes up for a failure.
                 if let Err(error) = self.bind(context, &user).await {
@@ -87,7 +87,7 @@ impl Kamaji<'_> {
         };
         let Some(name) = name.map(str::to_owned) else { return zero.call(context, request).await };
         if self.slot(&name).is_none() {
-            zero.reader.read_barrier().await?;
+            zero.reader.read_barrier(context).await?;
             if matches!(request, Request::Put(_)) {
                 self.create(context, &name, Vec::new()).await?;
             }
@@ -104,17 +104,17 @@ impl Kamaji<'_> {
     /// Whether `user` has had a tenant that somebody has deleted, as after its move. A new one would be an empty store
     /// under a running control plane, and so would be its prefix outside the tenants. Only Kamaji's next grant or
     /// migration makes one.
-    async fn has_lost_tenant(self, user: &str) -> Result<bool, Error> {
+    async fn has_lost_tenant(self, context: &Context, user: &str) -> Result<bool, Error> {
         let was_client = self.0.tenants.registry.index().clients.contains_key(user);
         let Some(name) = self.granted(user).filter(|name| was_client && self.slot(name).is_none()) else {
             return Ok(false);
         };
-        Ok(self.0.zero.reader.count(&count_of(&name)).await? == 0)
+        Ok(self.0.zero.reader.count(context, &count_of(&name)).await? == 0)
     }
 
     /// Refuses to grant a second prefix to a user that has a tenant. Its certificate reaches only one.
-    async fn check_second_grant(self, grant: &pb::AuthUserGrantRoleRequest) -> Result<(), Error> {
-        self.0.zero.reader.read_barrier().await?;
+    async fn check_second_grant(self, context: &Context, grant: &pb::AuthUserGrantRoleRequest) -> Result<(), Error> {
+        self.0.zero.reader.read_barrier(context).await?;
         let table = self.0.zero.shared.published.auth.load();
         let rights = table.role(grant.role.as_bytes()).into_iter().flat_map(|role| &role.key_permission);
         let mut names = rights.filter_map(whole_prefix);
@@ -166,7 +166,7 @@ impl Kamaji<'_> {
     /// Creates the tenant `name`, unless it exists or its prefix has keys in tenant zero.
     async fn create(self, context: &Context, name: &str, client_names: Vec<String>) -> Result<(), Error> {
         let is_taken = self.0.tenants.registry.index().by_name.contains_key(name);
-        if is_taken || self.0.zero.reader.count(&count_of(name)).await? > 0 {
+        if is_taken || self.0.zero.reader.count(context, &count_of(name)).await? > 0 {
             return Ok(());
         }
         let defaults = self.0.tenants.registry.index().defaults.clone().unwrap_or_default();
@@ -197,7 +197,7 @@ impl Kamaji<'_> {
 
     /// Takes `user` from its tenants, and deletes those that have neither keys nor other clients.
     async fn unbind(self, context: &Context, user: &str) -> Result<(), Error> {
-        self.0.zero.reader.read_barrier().await?;
+        self.0.zero.reader.read_barrier(context).await?;
         for tenant in self.tenants_of(user) {
             let Some(slot) = self.slot(&tenant.name) else { continue };
             let is_last = settings(&tenant).client_names.len() == 1 && !settings(&tenant).protected;

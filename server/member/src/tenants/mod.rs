@@ -130,7 +130,7 @@ impl Tenants {
             raft: self.zero.raft.clone(),
             settings: self.settings.clone(),
             passwords: self.zero.passwords.clone(),
-            answers: self.zero.answers.clone(),
+            answers: self.zero.answers.of_tenant(),
             snapshots: self.zero.snapshots.clone(),
             work: SharedWork { reserved: Arc::default(), ..self.work.clone() },
             on_fatal: self.zero.on_fatal.clone(),

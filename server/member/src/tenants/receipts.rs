@@ -9,13 +9,18 @@ use daymark_api::daymark::v1::fence::State;
 use daymark_api::daymark::v1::fence_request::Action;
 use daymark_core::command::TenantChange;
 use daymark_core::error::Error;
+use daymark_core::request::Context;
 use daymark_state::published::tenancy::{self, departures, fence_state};
 
 use super::admin::{Actor, Admin};
 
 /// Answers a proxy's own call of `Fence`. `id` is the cluster id of a tenant, and `key` its name.
-pub(super) async fn answer(admin: &Admin, request: v1::FenceRequest) -> Result<v1::TenantResponse, Error> {
-    admin.zero.reader.read_barrier().await?;
+pub(super) async fn answer(
+    admin: &Admin,
+    context: &Context,
+    request: v1::FenceRequest,
+) -> Result<v1::TenantResponse, Error> {
+    admin.zero.reader.read_barrier(context).await?;
     let slot = str::from_utf8(&request.key).ok().and_then(|it| admin.tenants.registry.index().by_name.get(it).cloned());
     let is_meant =
         |record: &v1::Tenant| tenancy::cluster_id(admin.zero.shared.published.cluster_id, record) == request.id;

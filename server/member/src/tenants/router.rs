@@ -33,7 +33,6 @@ use crate::access;
 use crate::frontend::{Frontend, meter};
 use crate::peers::serve::{self, Question};
 use crate::peers::{PeerReply, PeerRequest};
-use crate::pool::Payer;
 
 /// The interval at which all guests of a thread are looked at. Those with work have timers of their own.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -110,7 +109,7 @@ impl Router {
         };
         let find = || self.tenants.registry.get(id).filter(|slot| !slot.tenancy.record().filling);
         if find().is_none() {
-            self.zero.reader.read_barrier().await?;
+            self.zero.reader.read_barrier(&Context::default()).await?;
         }
         let guest = self.guest(find().ok_or(Error::TenantChanged)?).await?;
         guest.frontend.answer_member(*request, report).await
@@ -142,7 +141,7 @@ impl Router {
     #[inline]
     fn is_plain(&self, context: &Context) -> bool {
         let Tenants { registry, options, .. } = &*self.tenants;
-        context.route.as_ref().is_none_or(|route| route.name.is_none() && !registry.is_used() && !options.kamaji)
+        context.caller.route.as_ref().is_none_or(|route| route.name.is_none() && !registry.is_used() && !options.kamaji)
     }
 
     /// Answers a login, and counts it if its credentials are refused. A login for a tenant counts under that tenant.
@@ -153,7 +152,7 @@ impl Router {
             false => self.log_in(context, login).await,
         };
         if let Err(error @ (Error::AuthenticationFailed | Error::NoPasswordUser)) = &answer {
-            let tenant = context.route.as_ref().and_then(|route| {
+            let tenant = context.caller.route.as_ref().and_then(|route| {
                 let is_bound = route.client_name.as_ref().is_some_and(|name| self.is_bound(name));
                 route.name.as_deref().or(is_bound.then_some(""))
             });
@@ -167,7 +166,12 @@ impl Router {
         if let Request::Authenticate(login) = request {
             return Box::pin(self.counted_login(context, login)).await;
         }
-        if context.route.as_ref().is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE)) {
+        if context
+            .caller
+            .route
+            .as_ref()
+            .is_some_and(|it| it.forwarded_to.is_some() && it.name.as_deref() == Some(PROBE))
+        {
             return Box::pin(self.answer_proxy(context, request)).await;
         }
         match self.select(context).await? {
@@ -185,9 +189,11 @@ impl Router {
         self.zero.check_stream_context(context)?;
         match request {
             Request::MemberList(_) => {
-                self.zero.reader.read_barrier().await.map(|_| Reply::MemberList(Default::default()))
+                self.zero.reader.read_barrier(context).await.map(|_| Reply::MemberList(Default::default()))
             }
-            Request::TenantFence(it) => Ok(Reply::TenantFence(Box::new(receipts::answer(&self.admin, *it).await?))),
+            Request::TenantFence(it) => {
+                Ok(Reply::TenantFence(Box::new(receipts::answer(&self.admin, context, *it).await?)))
+            }
             Request::TenantProxies(it) => {
                 self.tenants.proxies.lock().record(*it, tokio::time::Instant::now());
                 Ok(Reply::TenantProxies(Box::default()))
@@ -206,19 +212,19 @@ impl Router {
         serve: impl AsyncFnOnce(&Rc<Frontend>, Context, Option<Arc<Seat>>),
     ) {
         let served = async {
-            let Some(Selected { guest, context, seat, mut access }) = self.select(&context).await? else {
+            let Some(Selected { guest, mut context, seat, mut access }) = self.select(&context).await? else {
                 serve(&self.zero, context, None).await;
                 return Ok(());
             };
-            let (seat, mut payer) = ((!context.is_host).then_some(seat), payer_of(&context));
+            let seat = (!context.caller.is_host).then_some(seat);
             let _counted = seat.as_ref().map(|_| guest.open_stream()).transpose()?;
             let serving = async {
                 if let Some(seat) = seat.clone() {
                     seat.pass_message(lane).await;
-                    payer.account = seat.has_rate().then(|| Bill::new(seat.clone()) as _);
+                    context.account = seat.has_rate().then(|| Bill::new(seat.clone()) as _);
                     sink.set_meter(Rc::new(move |bytes, is_live| seat.charge_events(bytes, is_live)));
                 }
-                payer.pays_for(serve(&guest.frontend, context, seat)).await;
+                serve(&guest.frontend, context, seat).await;
             };
             tokio::select! {
                 biased;
@@ -233,7 +239,7 @@ impl Router {
 
     /// The tenant that a call has ended in, or has asked for in vain.
     fn tenant_of(context: &Context) -> Option<String> {
-        let route = context.route.as_ref()?;
+        let route = context.caller.route.as_ref()?;
         let seated = gate::seat_of(route).map(|seat| seat.gate.tenancy.record().name.clone());
         seated.or_else(|| route.name.as_ref().map(|_| String::new()))
     }
@@ -244,7 +250,7 @@ impl Selected {
     pub async fn call(mut self, request: Request) -> Result<Reply, Error> {
         let bill = self.seat.has_rate().then(|| Bill::new(self.seat.clone()));
         let written_bytes = bill.as_ref().and_then(|_| guest::written_bytes(&request));
-        self.seat.pass_call(written_bytes).await?;
+        self.seat.pass_call(&self.context, written_bytes).await?;
         // The caller may have waited for seconds.
         if self.access.has_changed().unwrap_or(true) {
             return Err(Error::TenantChanged);
@@ -252,13 +258,13 @@ impl Selected {
         let tenancy = &self.guest.hosted.slot.tenancy;
         let splits = tenancy.splits();
         whole::check_request(&self.context, tenancy, &request)?;
-        let payer = Payer { account: bill.clone().map(|bill| bill as _), ..payer_of(&self.context) };
+        self.context.account = bill.clone().map(|bill| bill as _);
         let reads_keys =
             matches!(request, Request::Range(_) | Request::Txn(_)) && guest::written_bytes(&request).is_none();
         let answer = match request.waits_for_others() {
-            false => payer.pays_for(self.guest.call(&self.context, request)).await,
+            false => self.guest.call(&self.context, request).await,
             true => tokio::select! {
-                answer = Box::pin(payer.pays_for(self.guest.call(&self.context, request))) => answer,
+                answer = Box::pin(self.guest.call(&self.context, request)) => answer,
                 _ = self.access.changed() => Err(Error::TenantChanged),
             },
         };
@@ -270,11 +276,6 @@ impl Selected {
         let has_changed = || self.access.has_changed().unwrap_or(true) || tenancy.splits() != splits;
         if reads_keys && has_changed() { Err(Error::TenantChanged) } else { answer }
     }
-}
-
-/// The caller of `context`, without a rate.
-fn payer_of(context: &Context) -> Payer {
-    Payer { connection: context.peer, account: None, is_host: context.is_host }
 }
 
 /// Makes each message of a stream wait for the rate in `lane`. One that `reads_history` also waits until its connection
@@ -409,7 +410,7 @@ impl Handler for Router {
 
     #[inline]
     fn count(&self, call: &Served<'_>) {
-        let seat = || gate::seat_of(call.context.route.as_ref()?);
+        let seat = || gate::seat_of(call.context.caller.route.as_ref()?);
         // A call that has waited for the rate of its tenant is not late through a fault of the cluster.
         if (call.is_slow || call.trouble.is_some()) && seat().is_some_and(|seat| seat.was_held_within(call.took)) {
             let trouble = Some((v1::trouble::Outcome::Limited, call.trouble.map_or("", |(_, text)| text)));

@@ -58,7 +58,7 @@ enum Found {
 impl Router {
     /// Returns the tenant of a call; `None` for tenant zero.
     pub(super) async fn select(&self, context: &Context) -> Result<Option<Selected>, Error> {
-        let Some(route) = &context.route else { return Ok(None) };
+        let Some(route) = &context.caller.route else { return Ok(None) };
         if let Some(user) =
             route.client_name.as_deref().filter(|_| self.tenants.options.kamaji && route.forwarded_to.is_none())
         {
@@ -80,7 +80,7 @@ impl Router {
 
     async fn select_after_barrier(&self, context: &Context, route: &Route) -> Result<Option<Selected>, Error> {
         self.zero.check_context(context)?;
-        self.zero.reader.read_barrier().await?;
+        self.zero.reader.read_barrier(context).await?;
         let selected = self.select_now(context, route).await;
         // A connection that names its tenant in a header may have others, too.
         if matches!(selected, Err(Error::Moved)) && (route.name.is_none() || route.host.is_some()) {
@@ -95,7 +95,7 @@ impl Router {
         check_fence(&slot, false, false)?;
         let (access, guest) = (slot.tenancy.follow_access(), self.guest(slot).await?);
         let seat = guest.hosted.gate.new_seat(true, false).1;
-        Ok(Selected { guest, context: as_root(context), seat, access })
+        Ok(Selected { guest, context: as_root(context, true), seat, access })
     }
 
     /// Whether the caller shows a token or a certificate of a user with the role root in tenant zero.
@@ -115,9 +115,9 @@ impl Router {
     pub(super) async fn log_in(&self, context: &Context, login: pb::AuthenticateRequest) -> Result<Reply, Error> {
         let name = login.name.clone();
         let request = Request::Authenticate(login);
-        let Some(route) = &context.route else { return self.zero.call(context, request).await };
+        let Some(route) = &context.caller.route else { return self.zero.call(context, request).await };
         self.zero.check_context(context)?;
-        self.zero.reader.read_barrier().await?;
+        self.zero.reader.read_barrier(context).await?;
         let (slot, is_bound) = match self.find(route) {
             Found::Zero => return self.zero.call(context, request).await,
             Found::Bound(slot) => (slot, true),
@@ -175,14 +175,15 @@ impl Router {
         let (is_open_to_all, is_operator) = (!self.zero.access.auth_enabled(), !is_bound && self.is_operator(context));
         let inside = if is_operator {
             // The host may read what a move or a split has left behind. Through a proxy it would take that for current.
-            Context { is_host: !is_forwarded, ..as_root(context) }
+            as_root(context, !is_forwarded)
         } else {
             // Anybody with a certificate of the same authority could have the name of one of the tenant's users.
-            let certificate_name = context.certificate_name.clone().filter(|_| is_bound);
+            let certificate_name = context.caller.certificate_name.clone().filter(|_| is_bound);
             // Without authentication anybody may administer the tenants, so the claim is enough.
-            Context { certificate_name, is_host: route.claims_host && is_open_to_all && !is_bound, ..context.clone() }
+            let is_host = route.claims_host && is_open_to_all && !is_bound;
+            context.with_caller(|caller| (caller.certificate_name, caller.is_host) = (certificate_name, is_host))
         };
-        let is_let_in = inside.is_host
+        let is_let_in = inside.caller.is_host
             || is_operator
             || is_bound
             || settings.open
@@ -191,11 +192,12 @@ impl Router {
         if !is_let_in {
             return Err(self.refusal(context));
         }
-        if settings.suspended && !inside.is_host {
+        if settings.suspended && !inside.caller.is_host {
             return Err(Error::TenantSuspended);
         }
-        check_fence(&guest.hosted.slot, inside.reads_remains(), inside.is_host && route.claims_host)?;
-        let seat = guest.hosted.gate.seat(route, inside.is_host)?;
+        check_fence(&guest.hosted.slot, inside.caller.reads_remains(), inside.caller.is_host && route.claims_host)?;
+        let seat = guest.hosted.gate.seat(route, inside.caller.is_host)?;
+        route.responses.get_or_init(|| guest.hosted.shared.answers.of_connection());
         Ok(Some(Selected { guest, context: inside, seat, access }))
     }
 
@@ -240,14 +242,17 @@ impl Router {
     /// because only then does it log in again.
     fn refusal(&self, context: &Context) -> Error {
         let access = &self.zero.access;
-        let has_bad_token = context.token.is_some() && access.auth_enabled() && access.known_caller(context).is_none();
+        let has_bad_token =
+            context.caller.token.is_some() && access.auth_enabled() && access.known_caller(context).is_none();
         if has_bad_token { Error::InvalidAuthToken } else { Error::NoSuchTenant }
     }
 }
 
 /// The caller of `context`, who is root of tenant zero, as a tenant sees it.
-fn as_root(context: &Context) -> Context {
-    Context { token: None, certificate_name: Some(ROOT.into()), is_host: true, ..context.clone() }
+fn as_root(context: &Context, is_host: bool) -> Context {
+    context.with_caller(|caller| {
+        (caller.token, caller.certificate_name, caller.is_host) = (None, Some(ROOT.into()), is_host)
+    })
 }
 
 /// The host may read a tenant that has moved, if it asks for that. Only its tools enter one that is arriving.

@@ -60,16 +60,19 @@ pub(super) fn check_branch(aware: Awareness, original: &v1::Tenant) -> Result<()
 /// Fails if `request` needs keys or tables that `tenancy` does not have, because of a split.
 pub(super) fn check_request(context: &Context, tenancy: &Tenancy, request: &Request) -> Result<(), Error> {
     // The host may ask each store for the times of its own revisions.
-    let needs_whole = parts::needs_whole_tenant(request.rpc()) && !(context.is_host && request.rpc() == Rpc::Times);
+    let needs_whole =
+        parts::needs_whole_tenant(request.rpc()) && !(context.caller.is_host && request.rpc() == Rpc::Times);
     let mut is_elsewhere = needs_whole && is_split(&tenancy.record());
     if tenancy.splits() > 0 {
         parts::visit_ranges(request, &mut |range| is_elsewhere |= tenancy.check_range(range).is_err());
     }
     // A proxy sends a part only its own keys.
-    if context.route.as_ref().is_none_or(|route| route.forwarded_to.is_none()) && puts_outside_part(tenancy, request) {
-        return context.check_split_off().or(Err(Error::TenantSplit));
+    if context.caller.route.as_ref().is_none_or(|route| route.forwarded_to.is_none())
+        && puts_outside_part(tenancy, request)
+    {
+        return context.caller.check_split_off().or(Err(Error::TenantSplit));
     }
-    if is_elsewhere { context.check_split_off() } else { Ok(()) }
+    if is_elsewhere { context.caller.check_split_off() } else { Ok(()) }
 }
 
 /// Whether `request` would give a part a key that neither a proxy nor a snapshot of the whole tenant looks for there.

@@ -4,24 +4,22 @@
 //! responses, and the transport sends them. The call also enforces the deadline, updates the metrics, and logs slow
 //! requests.
 
-use std::future::poll_fn;
-use std::pin::pin;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use daymark_core::backlog::Caller;
+use daymark_core::context::Deadline;
 use daymark_core::error::{Code, Error};
 use daymark_core::limits;
 use daymark_core::messages;
-use daymark_core::request::{Context, NextMessage, Reply, Request, Sink};
+use daymark_core::request::{Caller, Context, NextMessage, Reply, Request, Sink};
 use daymark_core::response::{LongMessage, ResponseMemory};
 use daymark_core::rpc::{Lifetime, Rpc, RpcKind};
 use daymark_core::subject::{self, Subject, address_text};
 use daymark_core::text;
-use daymark_core::timeline::Timeline;
 use daymark_core::window::Window;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::LocalBoxStream;
@@ -32,8 +30,7 @@ use super::framing::{self, PREFIX_BYTES};
 use super::kept_keys::KeptKeys;
 use super::status::Status;
 use super::{health, methods, txn_size};
-use crate::handler::{Handler, IS_THROTTLED, Served};
-use crate::http2::STREAM_WINDOW_BYTES;
+use crate::handler::{Handler, Served};
 use crate::partial_requests::Received;
 use crate::thread::NetThread;
 use crate::traces::{EndedCall, Trace};
@@ -51,7 +48,7 @@ pub(crate) type MessageStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 pub(crate) struct Call<D: Handler> {
     thread: Rc<NetThread<D>>,
     rpc: Rpc,
-    context: Rc<Context>,
+    context: Context,
     started: Instant,
     /// The caller has certainly given up by then. Nothing else ends a call that has begun: etcd's Go client repeats a
     /// call that ends with `DeadlineExceeded` while its own time runs, and would so write twice.
@@ -87,13 +84,13 @@ impl<D: Handler> Drop for Call<D> {
 }
 
 impl<D: Handler> Call<D> {
-    /// Creates a call of the method `rpc` and counts it as started. `context` describes the client. `timeout` is the
+    /// Creates a call of the method `rpc` and counts it as started. `timeout` is the
     /// timeout that the client has set, if any. The call's deadline is `started` plus `timeout`. `thread` is the state
     /// of the thread that serves the connection. `trace` is set if the call is traced.
     pub fn open(
         thread: &Rc<NetThread<D>>,
         rpc: Rpc,
-        context: Rc<Context>,
+        caller: Rc<Caller>,
         timeout: Option<Duration>,
         started: Instant,
         trace: Option<Box<Trace>>,
@@ -102,8 +99,16 @@ impl<D: Handler> Call<D> {
         if let Some(preemption) = &thread.preemption {
             preemption.count_call(started);
         }
-        let version = context.client_api_version.as_ref().and_then(|version| version.as_deref().ok());
+        let version = caller.client_api_version.as_ref().and_then(|version| version.as_deref().ok());
         thread.counters.client_request(rpc.kind(), version);
+        let timeline = trace.as_ref().map(|trace| trace.timeline.clone());
+        let context = Context {
+            caller,
+            deadline: Deadline::Exempt,
+            trace: timeline,
+            account: None,
+            request_memory: Default::default(),
+        };
         Self {
             thread: thread.clone(),
             rpc,
@@ -122,9 +127,8 @@ impl<D: Handler> Call<D> {
         }
     }
 
-    /// The member's limit on the memory of responses that are being built or wait to be sent.
-    pub fn response_memory(&self) -> &Arc<ResponseMemory> {
-        &self.thread.options.answers
+    pub fn caller(&self) -> &Rc<Caller> {
+        &self.context.caller
     }
 
     fn count_end(&mut self, code: u8) {
@@ -159,11 +163,6 @@ impl<D: Handler> Call<D> {
     fn subject(&self) -> Subject {
         let (key, range_end) = self.keys.range();
         Subject::copy_of(key, range_end)
-    }
-
-    /// The timeline of a call that is traced. It must be the current one while the handler works on the call.
-    fn timeline(&self) -> Option<Rc<Timeline>> {
-        self.trace.as_ref().map(|trace| trace.timeline.clone())
     }
 
     fn count_sent(&self, bytes: usize) {
@@ -210,14 +209,10 @@ impl<D: Handler> Call<D> {
         message: impl Future<Output = Result<Received, Error>>,
     ) -> impl Future<Output = Result<Bytes, Status>> {
         async move {
-            let (deadline, caller) = (self.deadline, Caller { deadline: self.expected_deadline() });
+            self.context.deadline = self.expected_deadline().map_or(Deadline::Never, Deadline::At);
             let result = {
-                let timeline = self.timeline();
-                let mut answer = pin!(self.answer(message));
-                let answer = poll_fn(move |cx| {
-                    let _current = (timeline.as_ref().map(Timeline::enter), caller.enter());
-                    answer.as_mut().poll(cx)
-                });
+                let deadline = self.deadline;
+                let answer = std::pin::pin!(self.answer(message));
                 match deadline {
                     Some(deadline) => timeout_at(deadline.into(), answer).await,
                     None => Ok(answer.await),
@@ -281,7 +276,7 @@ impl<D: Handler> Call<D> {
         let (options, rpc) = (&self.thread.options, self.rpc);
         let error = failure.map_or("", |status| &*status.text);
         // These run only if their line is logged.
-        let remote = || address_text(self.context.peer);
+        let remote = || address_text(self.context.caller.peer);
         let user = || text::name(self.thread.handler.client(&self.context).user);
         if self.only_reads() && took > options.warning_apply {
             self.thread.counters.slow_reads.add(1);
@@ -320,17 +315,17 @@ impl<D: Handler> Call<D> {
                 false => health::answer(self.rpc, message),
             };
         }
+        // A request keeps its memory reservation until it is answered, unless it releases that to wait.
+        let memory = memory.map(|memory| Rc::new(Cell::new(Some(memory))));
+        memory.iter().for_each(|memory| self.context.request_memory = Rc::downgrade(memory));
+        if !self.caller().responses().has_room(0) {
+            Box::pin(self.context.reserve_response(0)).await?;
+        }
         let request = self.request(message)?;
-        // A request keeps its memory reservation until it is answered, unless it may wait for days, as a request
-        // for a lock does.
-        let mut memory = memory.filter(|_| !self.waits_for_others);
         let call = self.thread.handler.call(&self.context, request);
         let reply = if self.waits_for_others {
+            self.context.release_request();
             until_stopped(&self.thread, Box::pin(call)).await?
-        } else if D::REQUEST_MEMORY_HOLD_MAX.is_some() && memory.is_some() {
-            Box::pin(release_if_slow::<D>(memory.take(), call)).await?
-        } else if memory.is_some() && self.request_bytes <= STREAM_WINDOW_BYTES {
-            Box::pin(release_if_throttled(memory.take(), call)).await?
         } else {
             call.await?
         };
@@ -353,14 +348,18 @@ impl<D: Handler> Call<D> {
     /// Waits until the beginning of `message` has been read, and returns its prefix.
     async fn begin_long(&mut self, message: LongMessage) -> Result<Bytes, Error> {
         check_sendable(message.byte_len(), limits::RESPONSE_BYTES_MAX)?;
-        // Even their plans would exhaust the memory if there were no end to unread responses.
-        let memory = self.response_memory();
-        if memory.is_overdrawn() && daymark_core::memory::is_short(0) {
-            return Err(Error::AnswersTooLarge(memory.kept.bytes_max()).of_unsent_response(self.only_reads()));
+        // A flood of lists may have begun before the first had a response. Even their plans could exhaust the memory.
+        let memory = self.caller().responses();
+        if self.only_reads()
+            && memory.used() > memory.bytes_max()
+            && !memory.has_room(0)
+            && daymark_core::memory::is_short(0)
+        {
+            return Err(Error::AnswersTooLarge(memory.bytes_max()));
         }
         let mut prefix = Vec::new();
         framing::put_prefix(&mut prefix, message.byte_len());
-        let window = Window::open(message, self.response_memory(), None);
+        let window = Window::open(message, memory, None);
         window.next(0).await.map_err(|error| error.of_unsent_response(self.only_reads()))?;
         self.rest = Some(window);
         Ok(prefix.into())
@@ -411,7 +410,7 @@ impl<D: Handler> Call<D> {
             Rpc::Watch | Rpc::BookmarkWatch | Rpc::RangeStream | Rpc::Snapshot => limits::STREAM_QUEUE_BYTES_MAX,
             _ => SMALL_ANSWERS_QUEUE_BYTES_MAX,
         });
-        let context = Context::clone(&self.context);
+        let context = self.context.clone();
         let service = methods::serve_stream(&self.thread.handler, rpc, context, Box::pin(messages), sink.clone());
         let Some(service) = service else { return Err(self.refuse(methods::not_served(rpc))) };
         let (deadline, mut stopping, ended) = (self.deadline, self.thread.stopping.clone(), sink.clone());
@@ -469,7 +468,6 @@ impl<D: Handler> StreamingCall<D> {
     /// Lets the service run, so that it reads requests and queues responses. This also ends the call when its deadline
     /// passes, or when the member stops and the call is [`Lifetime::Endless`].
     pub fn poll_service(&mut self, cx: &mut task::Context<'_>) {
-        let _current = self.call.timeline().as_ref().map(Timeline::enter);
         if self.service.as_mut().is_some_and(|service| service.poll_unpin(cx).is_ready()) {
             self.service = None;
         }
@@ -503,9 +501,9 @@ impl<D: Handler> StreamingCall<D> {
         &self.sink
     }
 
-    /// See [`Call::response_memory`].
+    /// See [`Caller::responses`].
     pub fn response_memory(&self) -> &Arc<ResponseMemory> {
-        self.call.response_memory()
+        self.call.caller().responses()
     }
 
     /// Begins to send one of its long messages.
@@ -532,33 +530,6 @@ async fn until_stopped<D>(
         answer = call => answer,
         _ = stopping.wait_for(|stop| *stop) => Err(Error::Stopped),
     }
-}
-
-/// Awaits `call`, and drops `memory` after [`Handler::REQUEST_MEMORY_HOLD_MAX`].
-async fn release_if_slow<D: Handler>(
-    memory: impl Sized,
-    call: impl Future<Output = Result<Reply, Error>>,
-) -> Result<Reply, Error> {
-    let mut call = pin!(call);
-    if let Ok(reply) = tokio::time::timeout(D::REQUEST_MEMORY_HOLD_MAX.unwrap_or(Duration::MAX), &mut call).await {
-        return reply;
-    }
-    drop(memory);
-    call.await
-}
-
-/// Awaits `call`, and drops `memory` once the handler has called [`note_throttled`](crate::handler::note_throttled).
-async fn release_if_throttled<T>(mut memory: Option<impl Sized>, call: impl Future<Output = T>) -> T {
-    let mut call = pin!(call);
-    poll_fn(|cx| {
-        IS_THROTTLED.set(false);
-        let reply = call.as_mut().poll(cx);
-        if IS_THROTTLED.get() {
-            drop(memory.take());
-        }
-        reply
-    })
-    .await
 }
 
 /// Refuses a message that is too large for its receiver, which would close the whole connection.

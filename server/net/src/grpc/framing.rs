@@ -130,23 +130,24 @@ impl MessageReader {
         }
     }
 
-    /// Opens the window for an incomplete message once it has a grant. Until then, it is read as far as it arrives.
+    /// Opens the window for the next step of an incomplete message. Until then, it is read as far as it arrives.
     fn ask_for_rest(&mut self, cx: &mut Context<'_>) {
         let Ok(Some((_, length))) = self.prefix() else { return };
         let (window, body_bytes) = (self.body.window(), PREFIX_BYTES + length);
         if body_bytes <= SMALL_BYTES_MAX {
             return;
         }
-        match self.request.poll_grant(body_bytes, cx) {
-            Poll::Ready(true) => {
-                window.open(body_bytes - self.buffer.len());
-                if self.request.has_memory() {
-                    // All space is reserved at once, because a buffer that grows is copied.
-                    self.buffer.reserve(body_bytes - self.buffer.len());
+        loop {
+            match self.request.poll_grant(self.buffer.len(), body_bytes, cx) {
+                Poll::Ready(Some(allowed_bytes)) => {
+                    let missing = allowed_bytes.saturating_sub(self.buffer.len());
+                    window.open(missing);
+                    // The space of a step is reserved at once, because a buffer that grows is copied.
+                    self.buffer.reserve(if self.request.has_memory() { missing } else { 0 });
                 }
+                Poll::Pending if body_bytes > STREAM_WINDOW_BYTES as usize => return window.withdraw_advance(),
+                _ => return,
             }
-            Poll::Pending if body_bytes > STREAM_WINDOW_BYTES as usize => window.withdraw_advance(),
-            _ => {}
         }
     }
 

@@ -9,13 +9,13 @@ use ::http::StatusCode;
 use ::http::header::HeaderValue;
 use bytes::Bytes;
 use daymark_core::error::{Code, Error};
-use daymark_core::request::{Awareness, Context};
+use daymark_core::request::{Awareness, Caller};
 use daymark_core::rpc::{Rpc, is_service};
 
 use super::compression;
 use super::status::{REPEATED_TEXT_BYTES_MAX, Status, truncate_for_error};
 use crate::http2::Head;
-use crate::listen::caller::Caller;
+use crate::listen::client::ClientConnection;
 use crate::listen::forwarding::FORWARDED_HEADER;
 use crate::listen::routes::HOST_HEADER;
 
@@ -25,7 +25,7 @@ pub(crate) struct CallHead {
     /// The method that is called.
     pub rpc: Rpc,
     /// The caller's address, credentials and metadata.
-    pub context: Rc<Context>,
+    pub caller: Rc<Caller>,
     /// The value of the `grpc-timeout` header, if there is one.
     pub timeout: Option<Duration>,
     /// Whether the client's messages may be compressed with gzip. If so, the responses are compressed too, as in
@@ -39,8 +39,8 @@ pub(crate) struct LastHead(RefCell<Option<(Rc<Head>, CallHead)>>);
 
 impl LastHead {
     /// As [`CallHead::read`], but parses nothing that `head` has in common with the last call, if only their timeouts
-    /// differ. `caller` must always be the same.
-    pub fn read(&self, head: &Rc<Head>, caller: &Caller) -> Result<CallHead, Refusal> {
+    /// differ. `client` must always be the same.
+    pub fn read(&self, head: &Rc<Head>, client: &ClientConnection) -> Result<CallHead, Refusal> {
         let mut last = self.0.borrow_mut();
         if let Some((known, read)) = &*last {
             if Rc::ptr_eq(known, head) {
@@ -50,7 +50,7 @@ impl LastHead {
                 return Ok(CallHead { timeout, ..read.clone() });
             }
         }
-        let read = CallHead::read(head, caller)?;
+        let read = CallHead::read(head, client)?;
         *last = head.is_small().then(|| (head.clone(), read.clone()));
         Ok(read)
     }
@@ -77,11 +77,11 @@ impl Refusal {
 }
 
 impl CallHead {
-    /// Parses the headers of a request from `caller`. Fails if the request is not a gRPC POST, if the gRPC method or
+    /// Parses the headers of a request from `client`. Fails if the request is not a gRPC POST, if the gRPC method or
     /// the compression is unknown, or if the timeout is malformed.
-    pub fn read(head: &Head, caller: &Caller) -> Result<Self, Refusal> {
+    pub fn read(head: &Head, client: &ClientConnection) -> Result<Self, Refusal> {
         let (method, path) = (String::from_utf8_lossy(head.method()), String::from_utf8_lossy(head.path()));
-        Self::parse(&method, &path, head.authority(), head.fields(), caller)
+        Self::parse(&method, &path, head.authority(), head.fields(), client)
     }
 
     fn parse<'a>(
@@ -89,10 +89,10 @@ impl CallHead {
         path: &str,
         authority: &[u8],
         fields: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-        caller: &Caller,
+        client: &ClientConnection,
     ) -> Result<Self, Refusal> {
-        let certificate_name = caller.certificate_name.clone();
-        let mut context = Context { peer: caller.peer, certificate_name, ..Context::default() };
+        let certificate_name = client.certificate_name.clone();
+        let mut caller = Caller { certificate_name, ..client.caller() };
         let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
         let (mut token, mut authorization, mut encoding, mut tenant) = (None, None, None, None);
         let (mut claims_host, mut forwarded) = (false, None);
@@ -109,16 +109,16 @@ impl CallHead {
                 b"token" => token = token.or(Some(value)),
                 b"authorization" => authorization = authorization.or(Some(value)),
                 // A gateway calls for others, so its own certificate identifies nobody.
-                b"grpcgateway-accept" => context.certificate_name = None,
+                b"grpcgateway-accept" => caller.certificate_name = None,
                 b"daymark-tenant" => tenant = tenant.or(Some(value)),
                 name if name == HOST_HEADER.as_bytes() => claims_host = true,
                 name if name == FORWARDED_HEADER.as_bytes() => forwarded = forwarded.or(Some(value)),
                 name if name == Awareness::HEADER.as_bytes() => aware = Some(Awareness::parse(value)),
-                b"hasleader" => context.requires_leader |= value == b"true",
+                b"hasleader" => caller.requires_leader |= value == b"true",
                 b"client-api-version" => {
                     let version = std::str::from_utf8(value).map(str::to_owned);
                     let version = version.map_err(|_| Bytes::copy_from_slice(value));
-                    context.client_api_version.get_or_insert(version);
+                    caller.client_api_version.get_or_insert(version);
                 }
                 _ => {}
             }
@@ -141,17 +141,17 @@ impl CallHead {
             return Err(Status::from(Error::Compression(name)).into());
         }
         // Only the tools of 0.4.0 claim to be the host without this header. Their backups and moves need both.
-        context.aware = aware.unwrap_or(Awareness { parts: claims_host, remains: claims_host });
+        caller.aware = aware.unwrap_or(Awareness { parts: claims_host, remains: claims_host });
         let token = token.or(authorization);
-        context.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
-        match (forwarded, &caller.routes.forwarded) {
-            (Some(value), Some(callers)) => callers.identify(value, &mut context).map_err(Status::from)?,
+        caller.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
+        match (forwarded, &client.routes.forwarded) {
+            (Some(value), Some(callers)) => callers.identify(value, &mut caller).map_err(Status::from)?,
             (Some(_), None) => return Err(Status::from(Error::NotAProxy).into()),
             (None, _) => {
-                context.route = caller.routes.of(tenant, authority, caller.certificate_name.as_ref(), claims_host);
+                caller.route = client.routes.of(tenant, authority, client.certificate_name.as_ref(), claims_host);
             }
         }
-        Ok(Self { rpc, context: Rc::new(context), timeout, is_gzip })
+        Ok(Self { rpc, caller: Rc::new(caller), timeout, is_gzip })
     }
 }
 
@@ -202,32 +202,39 @@ mod tests {
     use super::*;
     use crate::listen::listener::Role;
 
-    fn caller() -> Caller {
-        Caller { peer: None, role: Role::Client, is_secure: false, certificate_name: None, routes: Default::default() }
+    fn caller() -> ClientConnection {
+        ClientConnection {
+            peer: None,
+            role: Role::Client,
+            is_secure: false,
+            certificate_name: None,
+            routes: Default::default(),
+            responses: Default::default(),
+        }
     }
 
     #[test]
     fn a_call_takes_nothing_over_from_the_last_one_that_differs() {
-        let (caller, last) = (caller(), LastHead::default());
+        let (client, last) = (caller(), LastHead::default());
         let read = |method: &str, before: &str, timeout: &str, after: &str| {
             let (mut head, path) = (Head::default(), format!("/etcdserverpb.KV/{method}"));
             let fields = [(":method", "POST"), (":path", &path), ("content-type", "application/grpc")];
             let others = [("token", before), ("grpc-timeout", timeout), ("hasleader", after)];
             fields.iter().chain(&others).for_each(|(name, value)| head.add(name.as_bytes(), value.as_bytes()));
-            last.read(&Rc::new(head), &caller).ok()
+            last.read(&Rc::new(head), &client).ok()
         };
         let [first, second] = ["11m", "22m"].map(|timeout| read("Put", "a", timeout, "true").expect("a call"));
-        assert!(Rc::ptr_eq(&first.context, &second.context));
+        assert!(Rc::ptr_eq(&first.caller, &second.caller));
         assert_eq!(second.timeout, Some(Duration::from_millis(22)));
         assert!(read("Put", "a", "22x", "true").is_none());
-        assert_eq!(read("Put", "b", "33m", "true").expect("a call").context.token, Some("b".into()));
-        assert!(!read("Put", "b", "44m", "none").expect("a call").context.requires_leader);
+        assert_eq!(read("Put", "b", "33m", "true").expect("a call").caller.token, Some("b".into()));
+        assert!(!read("Put", "b", "44m", "none").expect("a call").caller.requires_leader);
         assert_eq!(read("Txn", "b", "55m", "none").expect("a call").rpc, Rpc::Txn);
     }
 
     #[test]
     fn a_refusal_repeats_only_the_beginning_of_its_cause() {
-        let caller = caller();
+        let client = caller();
         let long = &[0xff; 3700][..];
         let text = String::from_utf8_lossy(long);
         let (content_type, encoding) = (&b"content-type"[..], &b"grpc-encoding"[..]);
@@ -240,7 +247,7 @@ mod tests {
             ("POST", put.to_owned(), vec![(content_type, long)]),
             ("POST", put.to_owned(), vec![kind, (encoding, long)]),
         ] {
-            let refusal = CallHead::parse(method, &path, b"", fields.into_iter(), &caller).err().expect("refused");
+            let refusal = CallHead::parse(method, &path, b"", fields.into_iter(), &client).err().expect("refused");
             let bytes = refusal.head().len();
             assert!((200..2048).contains(&bytes), "{bytes} bytes: {}", refusal.status.text);
         }

@@ -58,7 +58,7 @@ pub(crate) fn begin<D: Handler>(
     body: Body<'_>,
     received_at: Instant,
 ) -> Option<impl Future<Output = Answer> + use<D>> {
-    let CallHead { rpc, context, timeout, is_gzip } = match head {
+    let CallHead { rpc, caller, timeout, is_gzip } = match head {
         Ok(head) => head,
         Err(refusal) => {
             body.refuse(&refusal.head());
@@ -67,7 +67,7 @@ pub(crate) fn begin<D: Handler>(
     };
     let header = |name: &str| fields.fields().find(|field| field.0 == name.as_bytes()).map(|field| field.1);
     let trace = thread.options.tracer.as_ref().and_then(|tracer| tracer.sample(header));
-    let mut call = Call::open(thread, rpc, context, timeout, received_at, trace);
+    let mut call = Call::open(thread, rpc, caller, timeout, received_at, trace);
     call.set_lag(body.lag);
     if let Err(error) = admit(&*thread.handler, rpc, timeout, &body) {
         body.refuse(&call.refuse(error).head());
@@ -131,15 +131,11 @@ fn unary<D: Handler>(mut call: Call<D>, message: UnaryMessage, is_gzip: bool) ->
                 rest: call.rest.take(),
                 trailers: ok_trailers(),
                 only_reads: call.only_reads(),
+                caller: call.caller().clone(),
             },
             Err(status) => Answer::Head(status.head()),
         }
     }
-}
-
-/// Returns the HPACK-encoded headers of a response that consists only of this error (gRPC's Trailers-Only).
-pub(crate) fn error_head(error: Error) -> Vec<u8> {
-    Status::from(error).head()
 }
 
 /// Returns the HPACK-encoded trailers of a response that ends with this error.

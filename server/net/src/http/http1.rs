@@ -16,7 +16,6 @@ use ::http::header::CONNECTION;
 use ::http::{HeaderValue, Request};
 use bytes::Bytes;
 use daymark_core::limits;
-use daymark_core::presence::Presence;
 use daymark_core::response::ResponseMemory;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
@@ -30,7 +29,7 @@ use super::gateway::websocket::{self, Upgrade};
 use super::routes;
 use crate::handler::Handler;
 use crate::listen::FIRST_REQUEST_TIMEOUT;
-use crate::listen::caller::Caller;
+use crate::listen::client::ClientConnection;
 use crate::listen::socket::{Socket, drain};
 use crate::thread::NetThread;
 
@@ -56,13 +55,20 @@ pub(crate) struct Http1Exchange {
     /// Whether the current call may run indefinitely, like a watch or a call that waits for a lock. Such a call is
     /// cancelled when the client closes its sending side of the socket.
     pub waits: Cell<bool>,
+    /// Whether the client has closed that side.
+    pub may_have_gone: Rc<Cell<bool>>,
 }
 
-/// Serves one connection until it closes or the member stops. `caller` describes the client. `received` holds the bytes
+/// Serves one connection until it closes or the member stops. `received` holds the bytes
 /// that were already read from `socket` to detect the protocol.
-pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, received: Bytes, caller: Rc<Caller>) {
+pub(crate) async fn serve<D: Handler>(
+    thread: Rc<NetThread<D>>,
+    socket: Socket,
+    received: Bytes,
+    client: Rc<ClientConnection>,
+) {
     let (socket, hang_up) =
-        (Http1Socket::new(socket, received, thread.options.answers.clone()), caller.routes.hang_up.clone());
+        (Http1Socket::new(socket, received, thread.options.answers.clone()), client.routes.hang_up.clone());
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
     let service = {
         let (thread, socket, exchange, has_request) =
@@ -72,9 +78,9 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
             let (pieces, has_body_ended) = body::pieces(body);
             let request = Request::from_parts(head, pieces);
             has_request.set(true);
-            let (thread, caller, socket, exchange) = (thread.clone(), caller.clone(), socket.clone(), exchange.clone());
+            let (thread, client, socket, exchange) = (thread.clone(), client.clone(), socket.clone(), exchange.clone());
             let response = async move {
-                let mut response = routes::respond(&thread, &caller, Some(&exchange), request).await;
+                let mut response = routes::respond(&thread, &client, Some(&exchange), request).await;
                 // If the body ends after its response, the library goes on to the next request while that response may
                 // be unsent, and would write its refusal of a malformed one into the middle of it.
                 if !has_body_ended.get() {
@@ -98,13 +104,12 @@ pub(crate) async fn serve<D: Handler>(thread: Rc<NetThread<D>>, socket: Socket, 
         // A client may close its side after its request, as `nc -N` does, and wait for the response.
         .half_close(true)
         .serve_connection(TokioIo::new(socket.clone()), service);
-    let presence = Presence::default();
     // Returns `None` if the client has closed its side. The library does not close the socket, which may become a
     // WebSocket.
     let drive = |connection: &mut Connection<_, _>, cx: &mut Context<'_>| {
-        let ended = presence.during(|| connection.poll_without_shutdown(cx));
-        if ended.is_pending() && (presence.may_have_gone() || socket.poll_closed(cx)) {
-            presence.note_closed();
+        let ended = connection.poll_without_shutdown(cx);
+        if ended.is_pending() && (exchange.may_have_gone.get() || socket.poll_closed(cx)) {
+            exchange.may_have_gone.set(true);
             // Some responses may take days. As in etcd, such a request ends when its client closes its side.
             if exchange.waits.get() {
                 return Poll::Ready(None);
@@ -254,7 +259,7 @@ impl Http1Socket {
             std::task::ready!(timer.as_mut().poll(cx));
             state.unread_for += interval;
             let is_late = state.unread_for >= state.unread_timeout && (state.must_be_read || state.memory.is_tight());
-            if is_late || (state.has_long_line && state.memory.kept.has_waiters()) {
+            if is_late || (state.has_long_line && state.memory.has_waiters()) {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             state.unread = None;
@@ -313,11 +318,10 @@ mod tests {
     async fn an_unread_long_line_soon_gives_way_to_others() {
         let (memory, line) = (Arc::new(ResponseMemory::new(1)), vec![0; 8 << 20]);
         let (_other, socket) = UnixStream::pair().expect("sockets");
-        let (mut socket, _held) =
-            (Http1Socket::new(Box::new(socket), Bytes::new(), memory.clone()), memory.kept.count(1));
+        let (mut socket, _held) = (Http1Socket::new(Box::new(socket), Bytes::new(), memory.clone()), memory.count(1));
         tokio::select! {
             () = async { while socket.write_vectored(&[IoSlice::new(&line)]).await.is_ok() {} } => {}
-            _ = timeout(Duration::from_secs(30), memory.kept.reserve(Default::default(), 1)) => panic!("it holds on"),
+            _ = memory.reserve(1 << 20, Duration::from_secs(30), || 0) => panic!("it holds on"),
         }
     }
 

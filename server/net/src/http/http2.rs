@@ -21,17 +21,17 @@ use super::body::{RequestBody, ResponseBody};
 use super::routes;
 use crate::handler::Handler;
 use crate::http2::{Body, Head, Reason, RecvStream, SendStream, put_field};
-use crate::listen::caller::Caller;
+use crate::listen::client::ClientConnection;
 use crate::thread::NetThread;
 
 /// Spawns a task that serves the request with the headers `head` and this `body`. Resets the stream instead if the
 /// headers are malformed.
-pub(crate) fn begin<D: Handler>(thread: &Rc<NetThread<D>>, caller: &Rc<Caller>, head: &Head, body: Body<'_>) {
+pub(crate) fn begin<D: Handler>(thread: &Rc<NetThread<D>>, client: &Rc<ClientConnection>, head: &Head, body: Body<'_>) {
     let (body, mut send) = body.open(true);
     match request(head) {
         Some(request) => {
-            let (thread, caller) = (thread.clone(), caller.clone());
-            tokio::task::spawn_local(serve(thread, caller, request.map(|()| body), send));
+            let (thread, client) = (thread.clone(), client.clone());
+            tokio::task::spawn_local(serve(thread, client, request.map(|()| body), send));
         }
         None => send.reset(Reason::PROTOCOL_ERROR),
     }
@@ -53,7 +53,7 @@ fn request(head: &Head) -> Option<Request<()>> {
 
 async fn serve<D: Handler>(
     thread: Rc<NetThread<D>>,
-    caller: Rc<Caller>,
+    client: Rc<ClientConnection>,
     request: Request<RecvStream>,
     mut send: SendStream,
 ) {
@@ -74,7 +74,7 @@ async fn serve<D: Handler>(
         });
         RequestBody { window: Some(window), ..RequestBody::new(pieces, length) }
     });
-    let mut response = pin!(routes::respond(&thread, &caller, None, request));
+    let mut response = pin!(routes::respond(&thread, &client, None, request));
     let response = poll_fn(|cx| match response.as_mut().poll(cx) {
         Poll::Ready(response) => Poll::Ready(Some(response)),
         Poll::Pending if send.poll_cancelled(cx) => Poll::Ready(None),

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use ::http::header::{self, HeaderValue};
 use ::http::{HeaderMap, Method, Request, Response, StatusCode};
 use bytes::Bytes;
-use daymark_core::request::Context;
+use daymark_core::request::Caller;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use super::body::{RequestBody, ResponseBody};
@@ -20,7 +20,7 @@ use super::http1::Http1Exchange;
 use super::{console, debug_vars, gateway};
 use crate::grpc::status::truncate_for_error;
 use crate::handler::Handler;
-use crate::listen::caller::Caller;
+use crate::listen::client::ClientConnection;
 use crate::listen::listener::Role;
 use crate::thread::NetThread;
 
@@ -53,26 +53,26 @@ const PATH: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// Answers one request. Which paths exist depends on `caller.role`, the kind of port that the client has connected to.
+/// Answers one request. Which paths exist depends on `client.role`, the kind of port that the client has connected to.
 /// `http1` is state that an HTTP/1 connection shares with this function. The function records there whether the request
 /// is a WebSocket upgrade or may run indefinitely. `http1` is `None` if the request came over HTTP/2.
 pub(crate) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
-    caller: &Caller,
+    client: &ClientConnection,
     http1: Option<&Http1Exchange>,
     request: Request<RequestBody>,
 ) -> Response<ResponseBody> {
-    let role = caller.role;
+    let role = client.role;
     if let Some(http1) = http1 {
         http1.waits.set(false);
     }
     if role == Role::Console {
         // Boxed, so that the console's future does not enlarge the future of every other request.
-        return Box::pin(console::respond(thread, caller, http1, request)).await;
+        return Box::pin(console::respond(thread, client, http1, request)).await;
     }
     // By DNS rebinding, a web page can make a browser send requests to this member under another host name. Over TLS
     // this fails, because the certificate does not have that name.
-    let is_checked = (role.serves_http() || role == Role::Starting) && !caller.is_secure;
+    let is_checked = (role.serves_http() || role == Role::Starting) && !client.is_secure;
     if is_checked && !host_allowed(&thread.options.host_whitelist, &request) {
         tracing::warn!(host = host(&request), "rejecting HTTP request to prevent DNS rebinding attacks");
         return answer(StatusCode::MISDIRECTED_REQUEST, TEXT, "host is not allowed\n");
@@ -82,7 +82,7 @@ pub(crate) async fn respond<D: Handler>(
         _ if role.serves_http() && request.method() == Method::OPTIONS => {
             Response::new(ResponseBody::Whole(Bytes::new()))
         }
-        _ => route(thread, caller, http1, request).await,
+        _ => route(thread, client, http1, request).await,
     };
     if role == Role::Starting && http1.is_some() {
         // This connection serves only metrics and health checks, even after the start. It is closed, so that a proxy
@@ -102,11 +102,11 @@ pub(crate) async fn respond<D: Handler>(
 
 async fn route<D: Handler>(
     thread: &Rc<NetThread<D>>,
-    caller: &Caller,
+    client: &ClientConnection,
     http1: Option<&Http1Exchange>,
     request: Request<RequestBody>,
 ) -> Response<ResponseBody> {
-    let role = caller.role;
+    let role = client.role;
     let (head, body) = request.into_parts();
     let query = head.uri.query().unwrap_or("");
     // Like etcd, this also serves the older prefix `/v3beta/`.
@@ -121,7 +121,7 @@ async fn route<D: Handler>(
     let path = percent_decode_str(&path).decode_utf8_lossy();
     if has_gateway && path.starts_with(gateway::PREFIX) {
         // As in etcd, a certificate identifies no user here.
-        let client_name = caller.certificate_name.as_ref();
+        let client_name = client.certificate_name.as_ref();
         if client_name.is_some_and(|name| !thread.handler.is_client_of_tenant(name))
             && thread.handler.condition().auth_enabled
         {
@@ -130,11 +130,11 @@ async fn route<D: Handler>(
         let value = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
         let tenant = value(crate::listen::routes::TENANT_HEADER).or_else(|| value("grpc-metadata-daymark-tenant"));
         let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes()).or_else(|| value("host"));
-        let route = caller.routes.of(tenant, authority.unwrap_or_default(), client_name, false);
-        let context = Context { peer: caller.peer, route, ..Context::default() };
+        let route = client.routes.of(tenant, authority.unwrap_or_default(), client_name, false);
+        let caller = Caller { route, may_have_gone: http1.map(|it| it.may_have_gone.clone()), ..client.caller() };
         if let Some(http1) = http1 {
             if websocket::is_wanted(&head.headers) {
-                return websocket::accept(&head, path.into_owned(), context, &http1.upgrade);
+                return websocket::accept(&head, path.into_owned(), caller, &http1.upgrade);
             }
             http1.waits.set(gateway::waits(&path));
         }
@@ -142,7 +142,7 @@ async fn route<D: Handler>(
             method: &head.method,
             path: &path,
             headers: &head.headers,
-            context,
+            caller,
             is_duplex: false,
             has_whole_lines: http1.is_some(),
         };

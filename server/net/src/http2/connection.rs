@@ -55,6 +55,8 @@ const EVENTS_PER_CHECK: u32 = 16;
 /// connection with more unread bytes than this resets the streams that have most. One turn receives less than this, so
 /// a connection whose services keep reading is not affected.
 const UNREAD_BYTES_OF_CONNECTION: usize = 256 << 10;
+/// The memory of a stream whose response waits, beside that response.
+const QUEUE_OVERHEAD_BYTES: usize = 512;
 /// Checks for silence in one keepalive interval. A PING is late by at most the time between two checks.
 const KEEPALIVE_CHECKS: u32 = 4;
 
@@ -503,17 +505,16 @@ impl<S: Service> Connection<S> {
     /// Sends the answer to a unary call.
     fn answer(&mut self, stream: u32, answer: Answer) {
         let mut streams = self.handle.streams.borrow_mut();
-        let (head, data, rest, trailers, only_reads) = match answer {
-            Answer::Message { head, data, rest, trailers, only_reads } => (head, data, rest, trailers, only_reads),
+        let (head, data, rest, trailers, only_reads, caller) = match answer {
+            Answer::Message { head, data, rest, trailers, only_reads, caller } => {
+                (head, data, rest, trailers, only_reads, caller)
+            }
             Answer::Head(fields) => return streams.send_head(stream, &fields, true),
         };
         let mut share = None;
         // An answer that cannot be sent at once takes memory until the client reads.
         if rest.is_some() || !streams.goes_at_once(stream, data.len()) {
-            match self.thread.answers.keep(data.len(), only_reads) {
-                Ok(reservation) => share = Some((reservation, only_reads)),
-                Err(error) => return streams.send_head(stream, &S::error_head(error), true),
-            }
+            share = Some((caller.responses().count(QUEUE_OVERHEAD_BYTES + data.len()), only_reads));
             self.handle.answer_waits.notify_one();
         }
         let error_trailers: fn(Error) -> Vec<u8> = S::error_trailers;
@@ -623,8 +624,8 @@ pub(super) async fn supervise<S: Service>(
             while handle.streams.borrow().has_waiting_answers() {
                 tokio::time::sleep(thread.answer_check_interval).await;
                 let mut streams = handle.streams.borrow_mut();
-                for (stream, error) in streams.unread_answers(thread.answers.is_tight()) {
-                    streams.abort(stream, S::error_trailers(error).into());
+                for stream in streams.unread_answers(thread.answers.is_tight()) {
+                    streams.abort(stream, S::error_trailers(Error::AnswerUnread).into());
                 }
             }
         }

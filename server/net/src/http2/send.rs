@@ -232,25 +232,25 @@ impl<T: Owner> Streams<T> {
         Some(window.min(self.send_window).max(1) as usize)
     }
 
-    /// Finds the responses ("answers") that must be aborted because the client does not read them. Returns their stream
-    /// ids, each with the error for the client. The connection calls this periodically.
+    /// Finds the responses ("answers") to reads that must be aborted because the client does not read them. Returns their
+    /// stream ids. The connection calls this periodically.
     ///
     /// A response is chosen if three conditions hold. It was already queued at the previous call of this method. The
     /// memory for responses `is_tight`. The whole connection has sent hardly any queued data since
     /// the previous call. The last condition is about the connection, because on a slow network each single response
     /// may advance very little.
-    pub fn unread_answers(&mut self, is_tight: bool) -> Vec<(u32, Error)> {
+    pub fn unread_answers(&mut self, is_tight: bool) -> Vec<u32> {
         let is_reading = std::mem::take(&mut self.queued_bytes_sent) >= limits::ANSWER_PROGRESS_BYTES;
         let mut unread = Vec::new();
         for (id, stream) in &mut self.open {
             let Some(queue) = &mut stream.queue else { continue };
             let waits_for_client = queue.rest.as_ref().is_none_or(|rest| !rest.window.is_behind());
             let was_old = std::mem::replace(&mut queue.is_old, waits_for_client) && waits_for_client;
-            if let Some((_, only_reads)) = queue.share.as_ref().filter(|_| was_old && !is_reading && is_tight) {
-                unread.push((*id, Error::AnswerUnread.of_unsent_response(*only_reads)));
+            if was_old && !is_reading && is_tight && matches!(queue.share, Some((_, true))) {
+                unread.push(*id);
             }
         }
-        unread.sort_unstable_by_key(|(id, _)| *id);
+        unread.sort_unstable();
         unread
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::request::HangUp;
+use daymark_core::request::{Caller, HangUp};
 use daymark_core::window::Window;
 
 use super::head::Head;
@@ -40,11 +40,6 @@ pub(crate) trait Service {
         false
     }
 
-    /// Returns the encoded headers of a response that reports `error` and has no body. An [`Answer`] that cannot be
-    /// sent at once must wait in memory. If the server's memory budget for responses has no room for the `Answer`, the
-    /// connection sends these headers instead.
-    fn error_head(error: Error) -> Vec<u8>;
-
     /// Returns encoded trailers that report `error`. If a client does not read a response, the connection may end that
     /// response with these trailers.
     fn error_trailers(error: Error) -> Vec<u8>;
@@ -61,9 +56,10 @@ pub(crate) enum Answer {
         /// What follows `data` in the body.
         rest: Option<Window>,
         trailers: &'static [u8],
-        /// Whether the call has changed no stored data. When memory is short, an error may replace this response. That
-        /// error invites the client to retry only if this flag is set.
+        /// Whether the call has changed no stored data. Only then may the response be dropped if nobody reads it.
         only_reads: bool,
+        /// For whom the response counts while it waits.
+        caller: Rc<Caller>,
     },
 }
 

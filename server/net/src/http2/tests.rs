@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
-use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::response::ResponseMemory;
 use proptest::prelude::*;
@@ -236,14 +235,14 @@ fn large_frames_respect_the_write_buffer() {
 
 #[test]
 fn unread_answers_are_reported_when_memory_is_short() {
-    let answers = ResponseMemory::new(250_000);
+    let answers = std::sync::Arc::new(ResponseMemory::new(250_000));
     let mut server = Server::new();
     server.says(&[setting(frame::SETTINGS_INITIAL_WINDOW_SIZE, 0), window(0, 1 << 20)].concat()).expect("good");
     for stream in [1, 3, 5] {
         server.says(&[post(stream), data(stream, b"x", true)].concat()).expect("good");
         // The messages of a streaming call have no share, because they are counted elsewhere. Its client may read
         // slowly.
-        let share = (stream < 5).then(|| (answers.kept.count(100_000), stream == 3));
+        let share = (stream < 5).then(|| (answers.count(100_000), stream == 3));
         server.respond(stream, Bytes::from(vec![7; 100_000]), share);
     }
     server.out();
@@ -252,13 +251,13 @@ fn unread_answers_are_reported_when_memory_is_short() {
     server.says(&window(1, limits::ANSWER_PROGRESS_BYTES as u32)).expect("good");
     server.out();
     assert!(server.streams.unread_answers(answers.is_tight()).is_empty());
-    assert_eq!(server.streams.unread_answers(answers.is_tight()), [(1, Error::AnswerLost), (3, Error::AnswerUnread)]);
-    server.streams.abort(1, block(&[("grpc-status", "9")]).into());
+    assert_eq!(server.streams.unread_answers(answers.is_tight()), [3], "the response to a write stays");
+    server.streams.abort(3, block(&[("grpc-status", "14")]).into());
     let out = server.out();
     assert_eq!((kinds(&out), answers.used()), (vec![frame::HEADERS], 100_000), "with an end, without a window");
-    assert!(out[0].0.has(frame::END_STREAM) && !server.streams.is_open(1));
+    assert!(out[0].0.has(frame::END_STREAM) && !server.streams.is_open(3));
     assert!(server.streams.unread_answers(answers.is_tight()).is_empty(), "there is memory again");
-    assert!(server.streams.is_open(3) && server.streams.is_open(5));
+    assert!(server.streams.is_open(1) && server.streams.is_open(5));
 }
 
 /// The server opens the window of a large request only when there is memory for it.

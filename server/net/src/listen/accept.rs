@@ -21,9 +21,9 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::early;
-use super::eviction::EvictionQueue;
 use super::listener::{AcceptedSocket, BoundListener, Role, Security};
 use super::reserve::{Reserve, ReservedPlace};
+use daymark_core::eviction::EvictionQueue;
 
 /// How long a connection may be idle before the system sends TCP keepalive probes, as in etcd, and the interval between
 /// the probes, as in Go.

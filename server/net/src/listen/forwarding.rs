@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_core::error::Error;
-use daymark_core::request::{Context, Route};
+use daymark_core::request::{Caller, Route};
 use hashbrown::HashMap;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -102,7 +102,7 @@ pub(crate) struct ForwardedCallers {
 
 impl ForwardedCallers {
     /// Puts the caller that `value` describes in the place of the proxy.
-    pub fn identify(&self, value: &[u8], context: &mut Context) -> Result<(), Error> {
+    pub fn identify(&self, value: &[u8], caller: &mut Caller) -> Result<(), Error> {
         let mut all = self.known.borrow_mut();
         if all.len() >= self.sweep_at.get().max(CALLERS_KEPT_MIN) {
             all.retain(|_, known| std::mem::take(&mut known.is_active) || Arc::strong_count(&known.route) > 1);
@@ -116,9 +116,9 @@ impl ForwardedCallers {
             }
         };
         known.is_active = true;
-        context.peer = known.peer;
-        context.certificate_name = known.route.client_name.clone().filter(|_| known.is_user);
-        context.route = Some(known.route.clone());
+        caller.peer = known.peer;
+        caller.certificate_name = known.route.client_name.clone().filter(|_| known.is_user);
+        caller.route = Some(known.route.clone());
         Ok(())
     }
 }
@@ -127,10 +127,10 @@ impl ForwardedCallers {
 mod tests {
     use super::*;
 
-    fn identify(callers: &ForwardedCallers, forwarded: Forwarded<'_>) -> Context {
-        let mut context = Context { certificate_name: Some("proxy".into()), ..Context::default() };
-        callers.identify(forwarded.value().as_bytes(), &mut context).expect("a valid header");
-        context
+    fn identify(callers: &ForwardedCallers, forwarded: Forwarded<'_>) -> Caller {
+        let mut caller = Caller { certificate_name: Some("proxy".into()), ..Caller::default() };
+        callers.identify(forwarded.value().as_bytes(), &mut caller).expect("a valid header");
+        caller
     }
 
     #[test]
@@ -138,15 +138,15 @@ mod tests {
         let callers = ForwardedCallers::default();
         for client_name in [None, Some("a b%20-ü"), Some(""), Some("-"), Some("%")] {
             for (is_user, peer) in [(true, "[::1]:7".parse().ok()), (false, None)] {
-                let context = identify(&callers, Forwarded { tenant: "blue", store: 171, peer, client_name, is_user });
-                let route = context.route.expect("a route");
+                let caller = identify(&callers, Forwarded { tenant: "blue", store: 171, peer, client_name, is_user });
+                let route = caller.route.expect("a route");
                 assert_eq!((route.name.as_deref(), route.forwarded_to), (Some("blue"), Some(171)));
-                assert_eq!((route.client_name.as_deref(), context.peer), (client_name, peer));
-                assert_eq!(context.certificate_name.as_deref(), client_name.filter(|_| is_user));
+                assert_eq!((route.client_name.as_deref(), caller.peer), (client_name, peer));
+                assert_eq!(caller.certificate_name.as_deref(), client_name.filter(|_| is_user));
             }
         }
         for value in ["", "blue 1 - u", "blue x - - -", "blue 1 nowhere - -", "blue 1 - x a", "blue 1 - u %ff"] {
-            assert!(callers.identify(value.as_bytes(), &mut Context::default()).is_err(), "{value}");
+            assert!(callers.identify(value.as_bytes(), &mut Caller::default()).is_err(), "{value}");
         }
     }
 

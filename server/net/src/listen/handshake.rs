@@ -22,12 +22,12 @@ use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::FIRST_REQUEST_TIMEOUT;
-use super::eviction::EvictionQueue;
 use super::rejections::is_hang_up;
 use super::socket::{PlainSocket, Socket, close_refused};
 use super::tls::client_certs::{REFUSED_NAME, common_name};
 use super::tls::errors::explain_client;
 use crate::thread::NetThread;
+use daymark_core::eviction::EvictionQueue;
 
 /// How long a TLS handshake with a client or with another cluster member may take. The value is the same as in etcd.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,9 +7,8 @@
 //! encrypts them with the configuration of [`tls`].
 
 pub mod accept;
-pub(crate) mod caller;
+pub(crate) mod client;
 pub mod early;
-pub mod eviction;
 pub mod forwarding;
 pub mod handshake;
 pub mod listener;

@@ -10,9 +10,9 @@ use daymark_core::metrics::admission::OPERATOR_MARK;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::eviction::EvictionQueue;
 use super::listener::Role;
 use super::socket::PREFACE;
+use daymark_core::eviction::EvictionQueue;
 
 /// The most connections beyond the limit. They use some of the files of `limits::FILES_RESERVED`.
 const PLACES: usize = 64;

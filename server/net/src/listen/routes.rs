@@ -88,7 +88,7 @@ impl Routes {
                 claims_host,
                 forwarded_to: None,
                 hang_up: self.hang_up.clone(),
-                seat: Default::default(),
+                ..Route::default()
             })
         };
         Some(last.get_or_insert_with(new).clone())

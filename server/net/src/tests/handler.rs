@@ -59,7 +59,7 @@ impl Drop for Ended {
 
 impl Handler for FakeHandler {
     fn client(&self, context: &Context) -> daymark_core::subject::Client {
-        daymark_core::subject::Client { peer: context.peer, ..Default::default() }
+        daymark_core::subject::Client { peer: context.caller.peer, ..Default::default() }
     }
 
     fn count(&self, _: &crate::handler::Served<'_>) {}
@@ -73,12 +73,12 @@ impl Handler for FakeHandler {
                 b"missing lease" => Err(Error::LeaseNotFound),
                 b"odd" => Err(Error::internal("50% ünderway\n")),
                 b"throttled" => {
-                    crate::handler::note_throttled();
+                    context.release_request();
                     std::future::pending().await
                 }
                 b"until closed" => {
-                    let presence = daymark_core::presence::Presence::current().ok_or(Error::NotCapable)?;
-                    while !presence.may_have_gone() {
+                    let presence = context.caller.may_have_gone.as_ref().ok_or(Error::NotCapable)?;
+                    while !presence.get() {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                     Ok(Reply::Put(pb::PutResponse::default()))
@@ -102,7 +102,7 @@ impl Handler for FakeHandler {
                     Ok(Reply::Put(pb::PutResponse::default()))
                 }
                 b"who" => {
-                    let name = context.certificate_name.clone().unwrap_or("nobody".into());
+                    let name = context.caller.certificate_name.clone().unwrap_or("nobody".into());
                     Err(Error::internal(name.to_string()))
                 }
                 b"previous" => {
@@ -112,8 +112,12 @@ impl Handler for FakeHandler {
                     Ok(Reply::Put(pb::PutResponse { header: None, prev_kv: Some(prev_kv) }))
                 }
                 b"token" => {
-                    let text = String::from_utf8_lossy(context.token.as_deref().unwrap_or_default()).into_owned();
-                    Err(Error::internal(format!("{text} {} {:?}", context.requires_leader, context.client_api_version)))
+                    let text =
+                        String::from_utf8_lossy(context.caller.token.as_deref().unwrap_or_default()).into_owned();
+                    Err(Error::internal(format!(
+                        "{text} {} {:?}",
+                        context.caller.requires_leader, context.caller.client_api_version
+                    )))
                 }
                 _ => {
                     let header = pb::ResponseHeader { revision: put.value.len() as i64, ..Default::default() };

@@ -20,7 +20,7 @@ pub(super) fn long_list(broken: i64) -> Reply {
     let bytes = Bytes::from(pb::RangeResponse { kvs: vec![pair], ..Default::default() }.encode_to_vec());
     let piece = |number| {
         let result = if number == broken { Err(Error::internal("damage")) } else { Ok(bytes.clone()) };
-        Piece::stored(bytes.len(), move || result.clone())
+        Piece::stored(bytes.len(), move |range| result.clone().map(|bytes| bytes.slice(range)))
     };
     Reply::Long(LongReply::new(Reply::Range(Default::default()), &mut |_, _| (1..=20).map(piece).collect()))
 }
@@ -101,44 +101,41 @@ fn large_answers_count_until_they_are_read_or_given_up() {
 }
 
 #[test]
-fn answers_that_wait_for_their_reader_stay_within_their_memory() {
+fn a_connection_that_does_not_read_stops_only_itself_and_loses_nothing() {
     const BOUND: usize = 1_000_000;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
     // The second kind is too large to be compressed, and said to be perhaps.
     for (bytes, headers) in [(50_000, &[][..]), (300_000, &[("grpc-encoding", "gzip")][..])] {
-        let waiting_max = BOUND / (bytes + 100);
         let answers = Arc::new(ResponseMemory::new(BOUND));
         let server =
             Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
         runtime.block_on(async {
             let socket = tokio::net::TcpStream::connect(server.address).await.expect("connect");
-            let client = h2::client::Builder::new().initial_window_size(0).handshake(socket).await;
+            let client = h2::client::Builder::new().initial_window_size(1000).handshake(socket).await;
             let (send, connection) = client.expect("handshake");
             let driver = tokio::spawn(connection);
             let ask = async |path: &str, message: Bytes| {
                 let mut send = send.clone().ready().await.expect("ready");
                 let (response, mut stream) = send.send_request(Client::head(path, headers), false).expect("sent");
                 stream.send_data(message, true).expect("sent");
-                response.await.expect("an answer")
+                response
             };
             let range = pb::RangeRequest { key: Bytes::from_static(b"k"), limit: bytes as i64, ..Default::default() };
-            let mut waiting = Vec::new();
-            let refused = loop {
-                let answer = ask("/etcdserverpb.KV/Range", frame(&range)).await;
+            let mut calls = Vec::new();
+            while !answers.has_waiters() {
+                let before = answers.used();
+                calls.push(ask("/etcdserverpb.KV/Range", frame(&range)).await);
+                eventually("it is answered or waits", || answers.used() > before || answers.has_waiters()).await;
                 assert!(answers.used() <= BOUND);
-                if answer.headers().contains_key("grpc-status") {
-                    break status(answer.headers());
+            }
+            calls.push(ask("/etcdserverpb.KV/Put", frame(&put_request("previous"))).await);
+            assert_eq!(server.connect().await.put("previous").await.code, 0, "another connection is served");
+            for call in calls {
+                let mut body = call.await.expect("an answer").into_body();
+                while let Some(data) = body.data().await {
+                    body.flow_control().release_capacity(data.expect("data").len()).expect("released");
                 }
-                waiting.push(answer);
-                assert!(waiting.len() <= waiting_max, "more than there is memory for");
-            };
-            assert_eq!((refused.0, waiting.len()), (8, waiting_max), "{}", refused.1);
-            if headers.is_empty() {
-                // A small answer is sent nevertheless. A write is not reported as refused.
-                let small = ask("/etcdserverpb.KV/Put", frame(&put_request("k"))).await;
-                assert!(!small.headers().contains_key("grpc-status"));
-                let previous = ask("/etcdserverpb.KV/Put", frame(&put_request("previous"))).await;
-                assert_eq!(status(previous.headers()), (9, Error::AnswerLost.text().into()));
+                assert_eq!(status(&body.trailers().await.expect("no reset").expect("an end")).0, 0);
             }
             driver.abort();
         });
@@ -216,7 +213,7 @@ fn answers_as_json_count_until_they_are_read() {
 #[test]
 fn small_answers_as_json_are_never_refused() {
     let answers = Arc::new(ResponseMemory::new(1000));
-    let _others = answers.kept.count(1000);
+    let _others = answers.count(1000);
     let server = Server::start_within(answers.clone(), &["http://127.0.0.1:0"], Server::transport(), Vec::new(), None);
     let body = r#"{"key":"aw==","limit":2000}"#;
     let head = "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\nconnection: close";

@@ -71,7 +71,6 @@ pub struct Applier {
     /// A write batch that takes longer is logged and counted as slow.
     slow_after: Duration,
     batch_bytes_max: usize,
-    previous_bytes_max: usize,
     /// The store outside the tenants. Its writer commits for all.
     zero: Space,
     tenants: Tenants,
@@ -111,7 +110,6 @@ impl Applier {
             progress,
             slow_after: Duration::MAX,
             batch_bytes_max: Use::WriteBatch.bytes(),
-            previous_bytes_max: Use::PreviousValues.bytes(),
             clock: Clock::open(zero.writer.keyspace())?,
             zero,
             tenants,
@@ -234,7 +232,7 @@ impl Applier {
             if writer.batch_bytes() + tenants.batch_bytes >= self.batch_bytes_max
                 || writer.counted_changes() + tenants.counted_changes >= COUNTED_CHANGES_MAX
                 || writer.has_values_to_separate()
-                || self.zero.state.previous_bytes_left.min(tenants.previous_bytes_left) <= self.previous_bytes_max / 2
+                || self.zero.state.previous_bytes_left.min(tenants.previous_bytes_left) <= self.batch_bytes_max / 2
                 || tenants.ends_batch()
                 || self.zero.state.has_news()
             {
@@ -395,8 +393,8 @@ impl Applier {
         self.opened = Instant::now();
         self.commands = 0;
         self.command_bytes = 0;
-        self.zero.state.previous_bytes_left = self.previous_bytes_max;
-        self.tenants.previous_bytes_left = self.previous_bytes_max;
+        self.zero.state.previous_bytes_left = self.batch_bytes_max;
+        self.tenants.previous_bytes_left = self.batch_bytes_max;
         self.zero.begin_batch();
     }
 

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use daymark_api::etcdserverpb::{self as pb, response_op::Response};
-use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Reply;
 use daymark_core::response::PIECE_BYTES;
@@ -35,8 +34,8 @@ pub(super) fn has_pairs(reply: &Reply) -> bool {
     }
 }
 
-/// Takes the reply to the last command of `space`, whose batch must not be published yet. The reply is lost only if the
-/// unread responses of other calls have exhausted their memory.
+/// Takes the reply to the last command of `space`, whose batch must not be published yet. Its proposer has made
+/// room for it.
 pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
     let (ReplyMeter { bytes, pairs, unread }, memory) =
         (std::mem::take(&mut space.state.reply), &space.published.responses);
@@ -47,10 +46,7 @@ pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
     }
     let keeps_values = memory.is_ample(memory_bytes);
     if keeps_values && unread.is_empty() && (pairs == 1 || bytes <= PIECE_BYTES) {
-        return Answer { result: Ok(reply), held: Some(Box::new(memory.kept.count(memory_bytes))) };
-    }
-    if pairs > QUICK_PAIRS_MAX && memory.kept.used() > memory.kept.bytes_max() {
-        return Err(Error::AnswerLost).into();
+        return Answer { result: Ok(reply), held: Some(Box::new(memory.count(memory_bytes))) };
     }
     // A transaction may read what it has put and then replace it. No revision has that pair.
     let own_revision = match &reply {
@@ -60,7 +56,7 @@ pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
         _ => i64::MAX,
     };
     let pin = Arc::new(space.writer.keyspace().pin());
-    let (mut unread, mut places) = (unread.into_iter().peekable(), 0..);
+    let (mut unread, mut places, mut kept_bytes) = (unread.into_iter().peekable(), 0.., 0);
     let mut long = LongReply::new(reply, &mut |tag, pairs| {
         let pairs = pairs.into_iter().zip(&mut places).map(|(mut pair, place)| {
             let mut value = unread.next_if(|value| value.place == place);
@@ -69,10 +65,11 @@ pub(super) fn prepare(reply: Reply, space: &mut Space) -> Answer {
             }
             (pair, value)
         });
-        draft::of_pairs(tag, pairs).map(|(draft, _)| draft.into_piece(&pin, memory)).collect()
+        let drafts = draft::of_pairs(tag, pairs).inspect(|(draft, _)| kept_bytes += draft.memory_bytes());
+        drafts.map(|(draft, _)| draft.into_piece(&pin, None)).collect()
     });
-    long.body.is_quick = pairs <= QUICK_PAIRS_MAX;
-    Ok(Reply::Long(long)).into()
+    (long.body.is_quick, long.body.uncounted_bytes) = (pairs <= QUICK_PAIRS_MAX, kept_bytes);
+    Answer { result: Ok(Reply::Long(long)), held: Some(Box::new(memory.count(kept_bytes))) }
 }
 
 fn has_operation(txn: &pb::TxnResponse, is_wanted: impl Fn(&Response) -> bool + Copy) -> bool {

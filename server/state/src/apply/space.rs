@@ -38,7 +38,10 @@ impl Space {
     /// net thread that gets its first watcher later reads the events from history.
     pub fn begin_batch(&mut self) {
         self.base_revision = self.writer.latest_revision();
-        self.state.mailboxes.get_or_insert_with(|| self.published.mailboxes.clone());
+        if self.state.mailboxes.is_none() {
+            self.state.mailboxes = Some(self.published.mailboxes.clone());
+            self.state.deleted_bytes_max = memory::Use::WriteBatch.bytes();
+        }
         self.state.set_wants_events(self.published.mailboxes.iter().any(|mailbox| mailbox.wants_events()));
     }
 

@@ -66,7 +66,7 @@ pub type CommandResult = Result<Reply, Error>;
 /// The result of one command, together with the memory that is reserved for it.
 pub struct Answer {
     pub result: CommandResult,
-    /// Set for a large reply.
+    /// Counts a large reply until its connection does.
     pub held: Option<Box<Reservation>>,
 }
 

@@ -142,8 +142,8 @@ impl Chunk {
             unchanged_keys_max: share,
             changes_max,
             // The more ranges are read together, the more of them lie in the same block of history.
-            bytes_wanted: Use::HistoryChunk.bytes() / 4 * 3,
-            bytes_max: Use::HistoryChunk.bytes(),
+            bytes_wanted: Use::JobBuffer.bytes() / 8 * 3,
+            bytes_max: Use::JobBuffer.bytes() / 2,
         };
         // Neighbouring ranges share blocks of the backend.
         let mut groups: Vec<_> = interests.groups.iter().collect();

@@ -1,12 +1,13 @@
 //! Sends a revision that is too large to be built for each watcher that is behind, such as the delete of a range. One
 //! pass over its undo records gives the lengths of its events, and each stream then reads them as it sends them.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use daymark_core::error::Error;
 use daymark_core::request::Backlog;
-use daymark_core::response::{PIECE_BYTES, Piece};
+use daymark_core::response::{PIECE_BYTES, Piece, changed};
 use daymark_storage::mvcc::{Event, Pin};
 
 use super::watcher::{Flags, Interest};
@@ -38,7 +39,7 @@ impl EventSpan {
         }
     }
 
-    fn read(self, pin: &Pin, revision: i64, interest: &Interest) -> Result<Bytes, Error> {
+    fn read(self, pin: &Pin, revision: i64, interest: &Interest, range: Range<usize>) -> Result<Bytes, Error> {
         let (mut draft, with_prev) = (Draft::default(), interest.flags.has(Flags::PREV_KV));
         let wants = |key: &[u8]| interest.contains(key);
         pin.for_each_event(revision, self.first_sub..=self.last_sub, &wants, with_prev, &mut |outline| {
@@ -46,7 +47,11 @@ impl EventSpan {
                 draft.put_event(outline);
             }
         })?;
-        draft.complete(pin)
+        if draft.byte_len() == self.bytes {
+            draft.complete(pin, range)
+        } else {
+            Err(changed(self.bytes, draft.byte_len()))
+        }
     }
 }
 
@@ -62,7 +67,7 @@ impl GroupEvents {
         let count = spans.iter().map(|span| span.events).sum();
         let piece = |span: EventSpan| {
             let (pin, interest) = (pin.clone(), interest.clone());
-            Piece::stored(span.bytes, move || span.read(&pin, revision, &interest))
+            Piece::stored(span.bytes, move |range| span.read(&pin, revision, &interest, range))
         };
         Self { pieces: spans.into_iter().map(piece).collect(), count }
     }

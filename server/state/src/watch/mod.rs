@@ -322,7 +322,7 @@ impl Engine {
     /// [`Engine::cut_leaderless`]. The stream must not have watchers yet.
     pub fn set_caller(&mut self, stream: StreamId, context: &Context) {
         if let Some(state) = self.streams.get_mut(stream.0) {
-            (state.requires_leader, state.peer) = (context.requires_leader, context.peer);
+            (state.requires_leader, state.peer) = (context.caller.requires_leader, context.caller.peer);
         }
     }
 

@@ -58,12 +58,14 @@ impl Credential {
     /// The context of a call in a tenant, or outside the tenants.
     pub fn context_in(&self, tenant: Option<&str>) -> Context {
         let route = tenant.map(|name| Arc::new(Route { name: Some(name.into()), ..Route::default() }));
-        let context = Context { route, ..Context::default() };
-        match self {
-            Self::Root => Context { certificate_name: Some(ROOT.into()), ..context },
-            Self::Token(token) => Context { token: Some(token.clone()), ..context },
-            Self::None => context,
-        }
+        Context::default().with_caller(|caller| {
+            caller.route = route;
+            match self {
+                Self::Root => caller.certificate_name = Some(ROOT.into()),
+                Self::Token(token) => caller.token = Some(token.clone()),
+                Self::None => {}
+            }
+        })
     }
 }
 

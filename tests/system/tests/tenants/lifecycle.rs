@@ -222,6 +222,23 @@ async fn a_filled_tenant_has_history_and_leases() {
 }
 
 #[tokio::test]
+async fn pairs_of_one_revision_must_be_numbered() {
+    for (sub, is_replaced) in [(0, false), (0, true), (1, false)] {
+        let (_server, root, _) = start(&[], ["neighbour"]).await;
+        let mut next = begin_fill(&root, 10, false).await;
+        for pair in [change("a", 5, 5, 1), FillChange { sub, ..change("b", 5, 5, 1) }] {
+            next = fill(&root, FillTenantRequest { compacted: vec![pair], ..next }).await;
+        }
+        let changes = Vec::from_iter(is_replaced.then(|| change("a", 5, 11, 2)));
+        let finish = FillTenantRequest { finish: true, ..fill(&root, FillTenantRequest { changes, ..next }).await };
+        match sub {
+            0 => assert!(told(&root.refused(finish).await).contains("mod_revision 5 and sub 0")),
+            _ => drop(root.ok(finish).await),
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_replaced_tenant_serves_until_the_fill_is_finished() {
     let (_server, root, [blue]) = start(&[], ["blue"]).await;
     root.ok(update("blue", TenantSettings { max_leases: 9, ..closed() })).await;

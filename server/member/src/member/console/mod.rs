@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daymark_api::daymark::v1::bookmark::State;
+use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
 use daymark_core::messages::member_name;
@@ -216,11 +217,11 @@ impl ConsoleSource for Console {
             Scan::Locks => heads::candidates(keys, &prefix, &from).map(|heads| json!(heads)),
             Scan::Space => space::measure(keys, &prefix, &from).map(|space| json!(space)),
         };
-        Box::pin(self.pool.run(move |_| Ok(keyspace.read_current(read)?)))
+        Box::pin(self.pool.run(Payer::default(), move |_| Ok(keyspace.read_current(read)?)))
     }
 
     fn describe(&self, [before, after]: [Bytes; 2], view: Option<View>) -> LocalBoxFuture<'_, Result<Value, Error>> {
-        Box::pin(self.pool.run(move |_| {
+        Box::pin(self.pool.run(Payer::default(), move |_| {
             Ok(match view {
                 Some(view) => json!(objects::in_full(&before, &after, view)),
                 None => json!(objects::summary(&before, &after)),

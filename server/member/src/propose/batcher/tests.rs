@@ -81,11 +81,8 @@ fn a_backlog_refuses_only_callers_that_would_be_late() {
         let (batcher, _mailbox, _sent) = batcher();
         batcher.set_weight_max(1);
         let _queued: Vec<_> = (0..1000).map(|_| submit(&batcher, 1)).collect();
-        let admit = |millis| {
-            let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
-            let _current = backlog::Caller { deadline }.enter();
-            batcher.admit().map(drop)
-        };
+        let admit =
+            |millis| batcher.admit(Deadline::At(Instant::now().into_std() + Duration::from_millis(millis))).map(drop);
         assert_eq!(admit(1), Ok(()), "a queue that stands still has no pace");
         for batch in 0..10 {
             std::thread::sleep(Duration::from_millis(1));
@@ -93,7 +90,7 @@ fn a_backlog_refuses_only_callers_that_would_be_late() {
             batcher.seal(false);
         }
         assert_eq!(admit(500), Err(Error::TooManyRequests));
-        assert_eq!(batcher.admit(), Ok(None), "the member's own commands");
+        assert_eq!(batcher.admit(Deadline::Exempt), Ok(None), "the member's own commands");
         batcher.state.borrow_mut().full.truncate(1);
         assert_eq!(admit(5000), Ok(()));
     });
@@ -283,13 +280,13 @@ fn a_lost_batch_is_proposed_again_for_those_who_wait() {
     let (mut stays, gone) = (submit(&batcher, 1), submit(&batcher, 2));
     let terms = Terms { deadline: Some(Instant::now().into_std()), ..Terms::default() };
     let mut late = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
-    let presence = Presence::default();
-    let terms = Terms { presence: Some(presence.clone()), ..Terms::default() };
+    let presence = Rc::new(Cell::new(false));
+    let terms = Terms { may_have_gone: Some(presence.clone()), ..Terms::default() };
     let _closed = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
     batcher.seal(true);
     let _younger = submit(&batcher, 4);
     drop(gone);
-    presence.note_closed();
+    presence.set(true);
     let CommandBatch { payload, waiter } = sent.borrow_mut().pop().expect("proposed");
     waiter.hand_back(Bytes::from(payload).slice(BATCH_HEADER_BYTES..));
     batcher.handle_replies(mailbox.pop_replies().expect("told"));
@@ -304,11 +301,11 @@ fn a_lost_batch_is_proposed_again_for_those_who_wait() {
 fn a_write_whose_client_has_closed_does_not_reach_the_next_leader() {
     let (batcher, _mailbox, sent) = batcher();
     batcher.set_raft_state(RaftState::Leaderless);
-    let presence = Presence::default();
-    let terms = Terms { presence: Some(presence.clone()), ..Terms::default() };
+    let presence = Rc::new(Cell::new(false));
+    let terms = Terms { may_have_gone: Some(presence.clone()), ..Terms::default() };
     let closed = batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted");
     let _stays = submit(&batcher, 4);
-    presence.note_closed();
+    presence.set(true);
     batcher.set_raft_state(RaftState::Ready);
     assert!(matches!(closed.now_or_never(), Some(Err(Error::DeadlineExceeded))));
     batcher.seal(true);

@@ -32,7 +32,7 @@ fn all() -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
-fn read(keyspace: &Keyspace, request: &pb::RangeRequest, memory: &ResponseMemory) -> Result<Reply, Error> {
+fn read(keyspace: &Keyspace, request: &pb::RangeRequest, memory: &Arc<ResponseMemory>) -> Result<Reply, Error> {
     let mut list = ListRead::new(keyspace.read(0)?, request, usize::MAX);
     if list.advance(&mut Bounds::new(memory, None)).is_err() {
         list.advance(&mut Bounds::new(memory, Some(&CancelCheck::waits())))?;
@@ -75,8 +75,8 @@ fn lists_equal_the_model_even_after_a_compaction() {
     let (keyspace, mut writer) = filled(MemBackend::new());
     let stored = keyspace.read(0).and_then(|view| view.range(&KeyRange::all(), &RangeOptions::default()));
     let stored: Vec<_> = stored.expect("read").kvs.into_iter().map(query::pair).collect();
-    let (memories, mut replies) = ([(); 2].map(|()| ResponseMemory::new(1 << 30)), Vec::new());
-    let tight = memories[1].kept.count(600 << 20);
+    let (memories, mut replies) = ([(); 2].map(|()| Arc::new(ResponseMemory::new(1 << 30))), Vec::new());
+    let tight = memories[1].count(600 << 20);
     for limit in [0, 1, 17, 150, 399, 400, i64::MAX] {
         for (sort_order, sort_target) in [(0, 0), (2, 0), (0, 3), (2, 2), (2, 4)] {
             for (min_mod_revision, keys_only) in [(0, false), (0, true), (252, false), (999, false)] {
@@ -92,7 +92,17 @@ fn lists_equal_the_model_even_after_a_compaction() {
     commit(&mut writer);
     keyspace.reclaim().expect("reclaimed");
     for (reply, request) in replies {
-        assert!(encoded(reply.expect("a reply")) == model(&stored, &request).encode_to_vec(), "{request:?}");
+        let (reply, expected) = (reply.expect("a reply"), model(&stored, &request).encode_to_vec());
+        assert!(encoded(reply.clone()) == expected, "{request:?}");
+        // A slow client gets parts of pieces.
+        let (Reply::Long(long), 150) = (&reply, request.limit) else { continue };
+        let mut parts = Vec::new();
+        for piece in &long.body.pieces {
+            for from in (0..piece.byte_len()).step_by(33_333) {
+                parts.extend(piece.read(from..piece.byte_len().min(from + 33_333)).expect("a part"));
+            }
+        }
+        assert!(parts == expected, "{request:?}");
     }
     drop(tight);
     assert!(keyspace.has_history_to_drop() && memories.iter().all(|memory| memory.used() == 0));
@@ -105,7 +115,7 @@ fn a_list_visits_each_key_once_and_reads_only_its_values() {
     let newest = pb::RangeRequest { sort_order: 2, sort_target: 3, limit: 40, ..all() };
     for (request, values) in [(all(), 100), (newest, 10), (pb::RangeRequest { min_mod_revision: 362, ..all() }, 10)] {
         let (rows, lookups) = (backend.rows_visited(), backend.looked_up());
-        let reply = read(&keyspace, &request, &ResponseMemory::default()).expect("a reply");
+        let reply = read(&keyspace, &request, &Arc::default()).expect("a reply");
         assert_eq!(backend.looked_up(), lookups, "no value is read before it is sent");
         encoded(reply);
         assert_eq!(backend.looked_up() - lookups, values);
@@ -115,7 +125,7 @@ fn a_list_visits_each_key_once_and_reads_only_its_values() {
 
 #[test]
 fn only_a_sorted_list_needs_memory() {
-    let ((keyspace, _writer), memory) = (filled(MemBackend::new()), ResponseMemory::new(4000));
+    let ((keyspace, _writer), memory) = (filled(MemBackend::new()), Arc::new(ResponseMemory::new(4000)));
     let reply = read(&keyspace, &all(), &memory).expect("a reply");
     assert!(memory.used() <= 1000 && reply.encoded_len() > 700_000);
     let sorted = pb::RangeRequest { sort_target: 4, ..all() };
@@ -124,7 +134,7 @@ fn only_a_sorted_list_needs_memory() {
 
 #[test]
 fn a_list_ends_when_it_is_too_large_or_unwanted() {
-    let ((keyspace, _writer), memory) = (filled(MemBackend::new()), ResponseMemory::default());
+    let ((keyspace, _writer), memory) = (filled(MemBackend::new()), Arc::default());
     let advance = |request: &pb::RangeRequest, bytes_max, caller| {
         let mut list = ListRead::new(keyspace.read(0)?, request, bytes_max);
         list.advance(&mut Bounds::new(&memory, Some(&caller)))

@@ -34,7 +34,7 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::{Code, Error};
 use daymark_core::object_view::View;
-use daymark_core::request::{self, Context, Reply};
+use daymark_core::request::{self, Caller, Context, Reply};
 use daymark_core::rpc::Rpc;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt, stream};
@@ -46,7 +46,7 @@ use super::http1::Http1Exchange;
 use super::routes::{JSON, answer, host, not_found, text};
 use crate::grpc::status::Status;
 use crate::handler::Handler;
-use crate::listen::caller::Caller;
+use crate::listen::client::ClientConnection;
 use crate::listen::routes::TENANT_HEADER;
 use crate::thread::NetThread;
 use objects::Objects;
@@ -138,12 +138,12 @@ impl fmt::Debug for ConsoleOptions {
 /// This function records in `http1` whether the call may run indefinitely, as a watch does.
 pub(super) async fn respond<D: Handler>(
     thread: &Rc<NetThread<D>>,
-    caller: &Caller,
+    client: &ClientConnection,
     http1: Option<&Http1Exchange>,
     request: Request<RequestBody>,
 ) -> Response<ResponseBody> {
     let Some(console) = &thread.options.console else { return not_found() };
-    let mut response = if !caller.is_secure && !guard::is_own_host(host(&request), &console.hosts) {
+    let mut response = if !client.is_secure && !guard::is_own_host(host(&request), &console.hosts) {
         let why = "The console does not answer under this host name. Use an address, or add it to --host-whitelist.\n";
         text(StatusCode::MISDIRECTED_REQUEST, why)
     } else if request.method() == Method::GET || request.method() == Method::HEAD {
@@ -157,9 +157,9 @@ pub(super) async fn respond<D: Handler>(
         }
         // As in the gateway, a certificate identifies no user.
         let tenant = head.headers.get(TENANT_HEADER).map(|name| name.as_bytes()).filter(|name| !name.is_empty());
-        let route = tenant.and_then(|name| caller.routes.of(Some(name), &[], None, true));
-        let context = Context { peer: caller.peer, route, ..Context::default() };
-        call(thread, console, context, &head, body).await.unwrap_or_else(|status| gateway::failure(&status))
+        let route = tenant.and_then(|name| client.routes.of(Some(name), &[], None, true));
+        let caller = Caller { route, may_have_gone: http1.map(|it| it.may_have_gone.clone()), ..client.caller() };
+        call(thread, console, caller, &head, body).await.unwrap_or_else(|status| gateway::failure(&status))
     };
     guard::restrict(response.headers_mut());
     response
@@ -168,7 +168,7 @@ pub(super) async fn respond<D: Handler>(
 async fn call<D: Handler>(
     thread: &Rc<NetThread<D>>,
     console: &ConsoleOptions,
-    context: Context,
+    caller: Caller,
     head: &Parts,
     body: RequestBody,
 ) -> Result<Response<ResponseBody>, Status> {
@@ -178,9 +178,9 @@ async fn call<D: Handler>(
         return document(json!({ "login": thread.handler.condition().auth_enabled, "writes": console.allows_writes }));
     }
     let rpc = gateway::find(path);
-    let user = Metadata::read(&head.headers, context.clone())?.context;
-    let tenant = user.route.as_ref().and_then(|route| route.name.as_deref());
-    let outside = Context { route: None, requires_leader: false, ..user.clone() };
+    let user = Context::from(Metadata::read(&head.headers, caller.clone())?.caller);
+    let tenant = user.caller.route.as_ref().and_then(|route| route.name.as_deref());
+    let outside = user.with_caller(|caller| (caller.route, caller.requires_leader) = (None, false));
     let is_root = async || source.is_ready() && may_list_tenants(&thread.handler, &outside).await;
     if rpc != Some(Rpc::Authenticate) {
         // A Status call checks the login: every user may make it, even without a leader. Without this check, some
@@ -220,7 +220,7 @@ async fn call<D: Handler>(
                 method: &head.method,
                 path,
                 headers: &head.headers,
-                context,
+                caller,
                 is_duplex,
                 has_whole_lines: false,
             };
@@ -245,7 +245,7 @@ fn progress_requests() -> impl Stream<Item = Result<Bytes, Error>> {
 
 /// The bookmarks that the user may see, or `None` if they cannot be listed now.
 async fn bookmarks<D: Handler>(handler: &Rc<D>, user: &Context) -> Option<Vec<v1::Bookmark>> {
-    let user = Context { requires_leader: true, ..user.clone() };
+    let user = user.with_caller(|caller| caller.requires_leader = true);
     let list = handler.call(&user, request::Request::BookmarkList(v1::ListRequest::default()));
     match tokio::time::timeout(BOOKMARKS_TIMEOUT, list).await {
         Ok(Ok(Reply::BookmarkList(reply))) => Some(reply.bookmarks),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::http::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use bytes::Bytes;
 use daymark_core::error::Code;
-use daymark_core::request::{Awareness, Context};
+use daymark_core::request::{Awareness, Caller};
 
 use crate::grpc::headers::duration;
 use crate::grpc::status::{Status, truncate_for_error};
@@ -18,16 +18,16 @@ const PREFIX: &str = "grpc-metadata-";
 /// The metadata of one call.
 pub(crate) struct Metadata {
     /// The caller's address, auth token and other metadata.
-    pub context: Context,
+    pub caller: Caller,
     /// How long the call may take; `None` if there is no limit.
     pub timeout: Option<Duration>,
 }
 
 impl Metadata {
-    /// Adds the metadata in `headers` to `context`, which describes the connection. Removes the common name of the
-    /// client's certificate from `context`, because the gateway does not identify users by certificates. Fails if
+    /// Adds the metadata in `headers` to `caller`, which describes the connection. Removes the common name of the
+    /// client's certificate from `caller`, because the gateway does not identify users by certificates. Fails if
     /// `Grpc-Timeout` is malformed.
-    pub fn read(headers: &HeaderMap, context: Context) -> Result<Self, Status> {
+    pub fn read(headers: &HeaderMap, caller: Caller) -> Result<Self, Status> {
         // Only printable ASCII is metadata.
         let metadata = |key: &str| {
             let value = headers.get(format!("{PREFIX}{key}"))?.as_bytes();
@@ -36,16 +36,16 @@ impl Metadata {
         let authorization = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let token = metadata("token").or(authorization).or_else(|| metadata("authorization"));
         let version = metadata("client-api-version").map(|version| Ok(String::from_utf8_lossy(version).into_owned()));
-        let context = Context {
+        let caller = Caller {
             certificate_name: None,
             token: token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token))),
             requires_leader: metadata("hasleader") == Some(b"true"),
             client_api_version: version,
             aware: metadata(Awareness::HEADER).map(Awareness::parse).unwrap_or_default(),
-            ..context
+            ..caller
         };
         let timeout = headers.get("grpc-timeout").map(|value| parse_timeout(value.as_bytes())).transpose()?;
-        Ok(Self { context, timeout: timeout.flatten() })
+        Ok(Self { caller, timeout: timeout.flatten() })
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
         let headers = headers.iter().map(|(name, value)| {
             (HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).expect("a value"))
         });
-        let context = Context { certificate_name: Some(Arc::from("cn")), ..Context::default() };
-        Metadata::read(&headers.collect(), context)
+        let caller = Caller { certificate_name: Some(Arc::from("cn")), ..Caller::default() };
+        Metadata::read(&headers.collect(), caller)
     }
 
     #[test]
@@ -87,19 +87,19 @@ mod tests {
             (&[("authorization", "abc"), ("grpc-metadata-token", "first")], "first"),
         ] {
             let metadata = read(headers).expect("metadata");
-            assert_eq!(metadata.context.token.as_deref(), Some(token.as_bytes()), "{headers:?}");
-            assert_eq!(metadata.context.certificate_name, None, "a gateway has no certificate to show");
+            assert_eq!(metadata.caller.token.as_deref(), Some(token.as_bytes()), "{headers:?}");
+            assert_eq!(metadata.caller.certificate_name, None, "a gateway has no certificate to show");
         }
         let metadata = read(&[
             ("token", "not passed on"),
             ("grpc-metadata-hasleader", "true"),
             ("grpc-metadata-client-api-version", "3.7"),
         ]);
-        let context = metadata.expect("metadata").context;
-        assert_eq!((context.token, context.requires_leader), (None, true));
-        assert_eq!(context.client_api_version, Some(Ok("3.7".into())));
-        let context = read(&[("grpc-metadata-token", "tök")]).expect("metadata").context;
-        assert_eq!(context.token, None, "only printable ASCII is metadata");
+        let caller = metadata.expect("metadata").caller;
+        assert_eq!((caller.token, caller.requires_leader), (None, true));
+        assert_eq!(caller.client_api_version, Some(Ok("3.7".into())));
+        let caller = read(&[("grpc-metadata-token", "tök")]).expect("metadata").caller;
+        assert_eq!(caller.token, None, "only printable ASCII is metadata");
     }
 
     #[test]

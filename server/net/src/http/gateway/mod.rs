@@ -24,15 +24,14 @@ use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{self, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{HeaderMap, Method, Response, StatusCode};
 use bytes::Bytes;
 use daymark_core::error::{Code, Error};
-use daymark_core::limits;
-use daymark_core::request::{Context, MessageParts, NextMessage};
-use daymark_core::response::{MemoryQueue, Piece};
+use daymark_core::request::{Caller, MessageParts, NextMessage};
+use daymark_core::response::{Piece, ResponseMemory};
 use daymark_core::rpc::RpcKind;
 use futures_util::{StreamExt, stream};
 use prost_reflect::MessageDescriptor;
@@ -70,7 +69,7 @@ pub(crate) struct GatewayRequest<'a> {
     pub path: &'a str,
     pub headers: &'a HeaderMap,
     /// What the connection knows about the caller. [`serve`] adds the auth token and the other metadata from `headers`.
-    pub context: Context,
+    pub caller: Caller,
     /// Whether the request body stays open until the response has ended, as on a WebSocket. If so, a call with one
     /// request message begins without waiting for the end of the body.
     pub is_duplex: bool,
@@ -97,7 +96,7 @@ pub(crate) async fn serve<D: Handler>(
     if !is_post {
         return failure(&Status::new(Code::Unimplemented, "Method Not Allowed"));
     }
-    let metadata = match Metadata::read(request.headers, request.context) {
+    let metadata = match Metadata::read(request.headers, request.caller) {
         Ok(metadata) => metadata,
         Err(status) => return failure(&status),
     };
@@ -109,11 +108,11 @@ pub(crate) async fn serve<D: Handler>(
     let (bytes_max, all) = (thread.options.transport.message_bytes_max, thread.partial_requests.clone());
     let reader = Reader::new(body, method.input(), bytes_max, all, !request.is_duplex);
     let open = || {
-        let (headers, Metadata { context, timeout }) = (request.headers, metadata);
+        let (headers, Metadata { caller, timeout }) = (request.headers, metadata);
         let header = |name: &str| headers.get(name).or_else(|| headers.get(format!("grpc-metadata-{name}")));
         let tracer = thread.options.tracer.as_ref();
         let trace = tracer.and_then(|tracer| tracer.sample(|name| header(name).map(HeaderValue::as_bytes)));
-        Call::open(thread, rpc, Rc::new(context), timeout, Instant::now(), trace)
+        Call::open(thread, rpc, Rc::new(caller), timeout, Instant::now(), trace)
     };
     match rpc.kind() {
         RpcKind::Unary => unary(open, reader, response).await,
@@ -176,11 +175,7 @@ async fn printed<D: Handler>(
     }
     // An estimate: most of a large answer is base64, which takes 4/3 of the bytes, and field names add some more.
     let (is_large, text_bytes) = (message.len() > INLINE_BYTES_MAX, message.len() * 3 / 2);
-    let reservation = match message.len() {
-        // Small answers are never refused. The same holds over gRPC, where they are sent at once.
-        ..=limits::ANSWER_PROGRESS_BYTES => call.response_memory().kept.count(text_bytes),
-        _ => call.response_memory().keep(text_bytes, call.only_reads())?,
-    };
+    let reservation = call.caller().responses().count(text_bytes);
     let print = move || {
         let mut text = Vec::with_capacity(text_bytes);
         print(&mut text, &Message { descriptor: &descriptor, bytes: &message });
@@ -259,10 +254,10 @@ impl<D: Handler> Lines<D> {
         let Some(call) = &mut *slot else { return Poll::Ready(Err(Error::Canceled.into())) };
         let message = call.take(cx);
         let long = |message| {
-            let (window, memory) = (call.open(message), call.response_memory().kept.clone());
+            let (window, memory) = (call.open(message), call.response_memory().clone());
             let text_bytes = window.bytes_left() / 2 * 3;
             let mut line = long_text::print(self.response.clone(), window, ["{\"result\":", "}\n"]);
-            if self.are_whole && text_bytes <= memory.flow_bytes_max() {
+            if self.are_whole && text_bytes <= memory.call_bytes_max() {
                 line = stream::once(joined(line, text_bytes, memory)).boxed_local();
             }
             Poll::Ready(Ok(line))
@@ -291,12 +286,12 @@ fn once(line: Bytes) -> TextStream {
 
 /// Joins the `pieces` of a line of about `bytes`. Some clients take each chunk for a line, so it rather waits than is split.
 /// Meanwhile, memory counts as tight, which disconnects the clients that hold it without reading.
-async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<MemoryQueue>) -> Result<Bytes, Error> {
-    // One event, or a chunk of a range, does not wait for other clients. Longer lines queue as one flow.
+async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<ResponseMemory>) -> Result<Bytes, Error> {
+    // One event, or a chunk of a range, does not wait for other clients.
     let has_room = || !daymark_core::memory::is_short(bytes) && memory.used() < memory.bytes_max();
     let reservation = match bytes <= EVENT_TEXT_BYTES_MAX && has_room() {
         true => memory.count(bytes),
-        false => memory.reserve(Default::default(), bytes).await,
+        false => memory.reserve(bytes, Duration::MAX, || 0).await?,
     };
     let mut line = Vec::with_capacity(bytes);
     while let Some(piece) = pieces.next().await {

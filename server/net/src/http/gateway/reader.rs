@@ -158,8 +158,12 @@ impl Reader {
             (Some(window), None) if received < UNASKED_BYTES_MAX => window.open(0),
             (_, length) => {
                 let bytes = length.unwrap_or(u64::MAX).min(document_bytes_max(self.message_bytes_max) as u64);
-                ready!(self.request.poll_grant(bytes as usize, cx));
-                self.let_in();
+                while let Some(allowed_bytes) = ready!(self.request.poll_grant(received, bytes as usize, cx)) {
+                    match &self.body.window {
+                        _ if allowed_bytes == bytes as usize => self.let_in(),
+                        window => window.iter().for_each(|window| window.open(allowed_bytes.saturating_sub(received))),
+                    }
+                }
             }
         }
         Poll::Ready(())

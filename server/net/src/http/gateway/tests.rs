@@ -393,7 +393,7 @@ fn stopping_ends_streams_and_silent_sockets() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_line_waits_for_memory_instead_of_being_split() {
-    let memory = daymark_core::response::ResponseMemory::new(16 << 20).kept;
+    let memory = std::sync::Arc::new(daymark_core::response::ResponseMemory::new(16 << 20));
     let of_others = memory.count(memory.bytes_max());
     let pieces = Box::pin(futures_util::stream::iter(["one ", "line"].map(|text| Ok(text.into()))));
     let mut line = std::pin::pin!(super::joined(pieces, 6 << 20, memory));

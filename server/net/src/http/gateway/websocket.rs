@@ -15,7 +15,7 @@ use ::http::{HeaderMap, Method, Response, StatusCode, request};
 use bytes::Bytes;
 use daymark_core::error::Error;
 use daymark_core::limits;
-use daymark_core::request::Context;
+use daymark_core::request::Caller;
 use futures_util::{SinkExt, Stream, StreamExt, stream};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -44,7 +44,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Upgrade {
     path: String,
     headers: HeaderMap,
-    context: Context,
+    caller: Caller,
 }
 
 /// Whether these request headers ask for an upgrade to a WebSocket.
@@ -58,13 +58,13 @@ fn has_token(headers: &HeaderMap, name: header::HeaderName, wanted: &str) -> boo
     values.any(|value| value.split(',').any(|token| token.trim().eq_ignore_ascii_case(wanted)))
 }
 
-/// Answers an upgrade request. `path` is the requested path of the gateway, and `context` describes the client. If the
+/// Answers an upgrade request. `path` is the requested path of the gateway, and `caller` describes the client. If the
 /// request is valid, stores an [`Upgrade`] in `slot` and returns `101 Switching Protocols`. The HTTP/1 connection later
 /// takes the `Upgrade` from `slot`. An invalid request gets an error response.
 pub(crate) fn accept(
     head: &request::Parts,
     path: String,
-    context: Context,
+    caller: Caller,
     slot: &Cell<Option<Upgrade>>,
 ) -> Response<ResponseBody> {
     let key = head.headers.get(header::SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty());
@@ -77,7 +77,7 @@ pub(crate) fn accept(
         Some(_) if !has_token(&head.headers, header::SEC_WEBSOCKET_VERSION, "13") => StatusCode::BAD_REQUEST,
         None => StatusCode::BAD_REQUEST,
         Some(key) => {
-            slot.set(Some(Upgrade { path, headers: forwarded(&head.headers), context }));
+            slot.set(Some(Upgrade { path, headers: forwarded(&head.headers), caller }));
             return switching(key, &head.headers);
         }
     };
@@ -149,12 +149,12 @@ pub(crate) async fn run<D: Handler>(
         let body = stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|message: Bytes| (Ok::<_, Error>(message), receiver))
         });
-        let Upgrade { path, headers, context } = upgrade;
+        let Upgrade { path, headers, caller } = upgrade;
         let request = GatewayRequest {
             method: &Method::POST,
             path: &path,
             headers: &headers,
-            context,
+            caller,
             is_duplex: true,
             has_whole_lines: false,
         };

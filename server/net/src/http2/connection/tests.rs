@@ -23,12 +23,12 @@ use crate::http2::frame::{self, FRAME_HEADER_BYTES, FrameHeader};
 use crate::http2::receive::PREFACE;
 use crate::http2::stream::Pipe;
 use crate::http2::{RecvStream, SendStream, pacing, put_field};
-use crate::listen::caller::Caller;
-use crate::listen::eviction::EvictionQueue;
+use crate::listen::client::ClientConnection;
 use crate::listen::listener::Role;
 use crate::partial_requests::PartialRequest;
 use crate::tests::{FakeHandler, Seen, Server};
 use crate::thread::NetThread;
+use daymark_core::eviction::EvictionQueue;
 
 /// A net thread.
 struct Net {
@@ -71,10 +71,16 @@ async fn drive(
     waited: Rc<Cell<usize>>,
 ) {
     type Streams = ClientStreams<FakeHandler>;
-    let caller =
-        Caller { peer: None, role: Role::Client, is_secure: true, certificate_name: None, routes: Default::default() };
-    let (context, caller) = (thread.http2.clone(), Rc::new(caller));
-    let streams = ClientStreams::new(thread, caller);
+    let client = ClientConnection {
+        peer: None,
+        role: Role::Client,
+        is_secure: true,
+        certificate_name: None,
+        routes: Default::default(),
+        responses: Default::default(),
+    };
+    let (context, client) = (thread.http2.clone(), Rc::new(client));
+    let streams = ClientStreams::new(thread, client);
     let mut connection = Connection::new(streams, context.clone(), Box::new(socket), PREFACE.to_vec(), None);
     let handle = connection.handle.clone();
     let turns = poll_fn(|cx| {

@@ -124,6 +124,8 @@ pub struct ReplicatedState {
     pub(super) mailboxes: Option<Vec<Arc<Mailbox>>>,
     /// How many more bytes of separate values the events may get. The caller sets it for each write batch.
     pub(super) previous_bytes_left: usize,
+    /// The most memory for the events of the keys that a write batch deletes, except those that journals need.
+    pub(super) deleted_bytes_max: usize,
     /// The pairs in the reply to the last put, delete or transaction.
     pub(super) reply: ReplyMeter,
     /// Keys that the current command attaches to other leases. They are written after the command has succeeded.
@@ -159,6 +161,7 @@ impl ReplicatedState {
             wants_events: true,
             mailboxes: None,
             previous_bytes_left: usize::MAX,
+            deleted_bytes_max: usize::MAX,
             reply: ReplyMeter::default(),
             moves: Vec::new(),
             lease_permissions: LeasePermissions::default(),
@@ -419,8 +422,10 @@ impl ReplicatedState {
     ) -> Outcome<(T, i64)> {
         let has_journals = self.bookmarks.wants_events();
         let wants_previous = |key: &[u8]| wants_previous(self.mailboxes.as_deref(), key);
+        let need_of = |key: &[u8]| self.bookmarks.need_of(key);
         let mut txn = writer.begin_with(TxnOptions { without_events: !self.wants_events && !has_journals });
         txn.limit_previous(&wants_previous, self.previous_bytes_left);
+        txn.limit_deletes(&need_of, self.deleted_bytes_max);
         let result = write(&mut txn, &self.leases, &mut self.moves).inspect_err(|_| self.moves.clear())?;
         self.previous_bytes_left = txn.previous_bytes_left();
         let (has_changed, mut changes) = (txn.changed(), txn.finish());
@@ -432,6 +437,10 @@ impl ReplicatedState {
         }
         if has_journals {
             self.bookmarks.append(writer, &mut changes)?;
+        }
+        if changes.lacks_events {
+            // Watchers read the whole write batch from history.
+            (self.effects.events, self.wants_events) = (Vec::new(), false);
         }
         if self.wants_events {
             changes.unread.iter().for_each(|unread| mailbox::leave_out_previous(&mut changes.events[unread.event]));

@@ -158,7 +158,10 @@ fn a_read_of_the_watched_prefix_brings_progress() {
     let mut world = World::new();
     let [own, other]: [SocketAddr; 2] = [1, 2].map(|port| ([127, 0, 0, 1], port).into());
     let client = world.open();
-    world.engine.borrow_mut().set_caller(client.stream, &Context { peer: Some(own), ..Context::default() });
+    world.engine.borrow_mut().set_caller(
+        client.stream,
+        &Context::from(daymark_core::request::Caller { peer: Some(own), ..Default::default() }),
+    );
     client.create(on_range("pods/", "pods0"));
     client.create(pb::WatchCreateRequest { progress_notify: true, ..on_range("pods/", "pods0") });
     client.create(pb::WatchCreateRequest { progress_notify: true, ..on_key("pods") });

@@ -713,7 +713,10 @@ fn the_end_of_a_stream_leaves_nothing_behind() {
 fn only_streams_that_ask_for_a_leader_are_cut() {
     let mut world = World::new();
     let (cut, stays) = (world.open(), world.open());
-    world.engine.borrow_mut().set_caller(cut.stream, &Context { requires_leader: true, ..Context::default() });
+    world.engine.borrow_mut().set_caller(
+        cut.stream,
+        &Context::from(daymark_core::request::Caller { requires_leader: true, ..Default::default() }),
+    );
     cut.create(on_key("a"));
     stays.create(on_key("a"));
     world.engine.borrow_mut().cut_leaderless();

@@ -191,7 +191,7 @@ fn a_call_that_requires_a_leader_waits_for_a_transfer() {
         trio.slow_disks(&ALL, HEARTBEAT);
         let calling = async |id| {
             eventually("it has no leader", || trio.leader_known_to(id).is_none()).await;
-            let context = daymark_core::request::Context { requires_leader: true, ..Default::default() };
+            let context = daymark_core::request::Context::default().with_caller(|caller| caller.requires_leader = true);
             let range = Request::Range(pb::RangeRequest { key: "key".into(), ..Default::default() });
             let answer = trio.serving(id).call_as(context, range).await;
             assert!(matches!(answer, Some(Ok(_))), "member {id}: {answer:?}");

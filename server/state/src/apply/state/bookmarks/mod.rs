@@ -25,7 +25,7 @@ use daymark_core::error::Error;
 use daymark_storage::Result;
 use daymark_storage::backend::Family;
 use daymark_storage::mvcc::layout::FORMAT_BOOKMARKS;
-use daymark_storage::mvcc::{KeyRange, Keyspace, TxnChanges, Writer};
+use daymark_storage::mvcc::{EventNeed, KeyRange, Keyspace, TxnChanges, Writer};
 use prost::Message;
 use smallvec::SmallVec;
 
@@ -130,6 +130,18 @@ impl Bookmarks {
     /// Whether any journal exists. If so, the caller must pass all changes of keys to [`Bookmarks::append`].
     pub fn wants_events(&self) -> bool {
         !self.journals.is_empty()
+    }
+
+    /// What [`Self::append`] needs of an event of `key`.
+    pub fn need_of(&self, key: &[u8]) -> EventNeed {
+        let mut need = EventNeed::Nothing;
+        self.matcher.find(key, |id| {
+            let journal = &self.journals[&id];
+            if journal.range.contains(key) {
+                need = need.max(if journal.record.prev_kv { EventNeed::Whole } else { EventNeed::WithoutPrevious });
+            }
+        });
+        need
     }
 
     /// Whether a bookmark was lost or deleted since the last call.

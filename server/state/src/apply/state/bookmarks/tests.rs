@@ -181,6 +181,7 @@ fn bookmarks_hold_what_is_not_acknowledged_on_every_member() {
                 None => random_command(&mut rng, member.writer.latest_revision()),
             };
             other.state.set_wants_events(false);
+            other.state.deleted_bytes_max = [0, 300, usize::MAX][seed as usize % 3];
             let answers = [member.apply(command.clone()), other.apply(command)].map(|answer| format!("{answer:?}"));
             assert_eq!(answers[0], answers[1], "seed {seed}");
             let events = member.state.take_effects().events;

@@ -2,9 +2,8 @@
 //! waits for its client enters an [`EvictionQueue`] with a weight. When the total weight exceeds the limit, the tasks
 //! that have waited longest are evicted: they are woken and must give up.
 //!
-//! One such queue holds the connections whose clients have not begun a request. Each has a weight of 1. When too many
-//! connections are open, the accept loop evicts from this queue with [`EvictionQueue::evict_oldest`]. Another queue
-//! holds the requests whose bodies are still arriving. The weight of a request is its size so far, in bytes.
+//! One such queue holds the connections whose clients have not begun a request, each with a weight of 1. Others hold
+//! the requests that are still arriving, and what was read ahead for responses. Their weights are bytes.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -45,7 +44,7 @@ impl EvictionQueue {
     }
 
     /// Creates an empty queue whose bound varies. `is_too_much` gets the total weight, and that of the newest task.
-    pub(crate) fn with(is_too_much: impl Fn(usize, usize) -> bool + Send + Sync + 'static) -> Arc<Self> {
+    pub fn with(is_too_much: impl Fn(usize, usize) -> bool + Send + Sync + 'static) -> Arc<Self> {
         Arc::new(Self { is_too_much: Box::new(is_too_much), tasks: Mutex::default() })
     }
 
@@ -88,7 +87,7 @@ impl EvictionQueue {
 }
 
 /// One task's place in an [`EvictionQueue`]. Dropping the `Waiter` removes the task from the queue.
-pub(crate) struct Waiter {
+pub struct Waiter {
     queue: Arc<EvictionQueue>,
     /// The number of the task in the queue. It is set while the task waits.
     number: Option<u64>,

@@ -1,9 +1,12 @@
-//! Describes the client at the other end of a connection. A [`Caller`] is created once for each connection, after the
-//! TLS handshake if there is one. The HTTP and gRPC layers consult the `Caller` for every request, to decide what may
+//! Describes the client at the other end of a connection. A [`ClientConnection`] is created once for each connection, after the
+//! TLS handshake if there is one. The HTTP and gRPC layers consult the `ClientConnection` for every request, to decide what may
 //! be served and who is calling.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+
+use daymark_core::request::Caller;
+use daymark_core::response::ResponseMemory;
 
 use super::listener::Role;
 use super::routes::Routes;
@@ -13,7 +16,7 @@ const GRPC: &[u8] = b"application/grpc";
 
 /// What is known about a client from its connection alone.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct ClientConnection {
     /// The address of the client. Unix sockets have none.
     pub peer: Option<SocketAddr>,
     /// The role of the listener that accepted the connection. The role determines which requests are served.
@@ -25,9 +28,16 @@ pub(crate) struct Caller {
     pub certificate_name: Option<Arc<str>>,
     /// What the requests say about their tenant.
     pub routes: Routes,
+    /// Counts the responses that the client has not read.
+    pub responses: Arc<ResponseMemory>,
 }
 
-impl Caller {
+impl ClientConnection {
+    /// The caller of a request without metadata.
+    pub fn caller(&self) -> Caller {
+        Caller { peer: self.peer, connection_responses: Some(self.responses.clone()), ..Caller::default() }
+    }
+
     /// Whether an HTTP/2 request with this content type is treated as gRPC. As in etcd, the content type matters only
     /// if the listener serves both gRPC and other HTTP, and the connection is encrypted. On an unencrypted connection,
     /// such a listener treats every HTTP/2 request as gRPC.

@@ -2,10 +2,8 @@
 //! the client has given up, and then the member works for nobody. So a call is refused at once if the queue ahead of it
 //! would use up its time. The queue then stays shorter than the deadlines.
 //!
-//! The network layer makes a [`Caller`] the current one of the thread while it polls a unary call. The owner of a queue
-//! keeps a [`Backlog`]. A queue that is empty, or merely stands still, refuses nobody.
+//! The owner of a queue keeps a [`QueuePace`]. A queue that is empty, or merely stands still, refuses nobody.
 
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
@@ -16,45 +14,10 @@ const STEPS: usize = 32;
 /// must not judge the calls after it.
 const MEMORY: Duration = Duration::from_secs(2);
 
-thread_local! {
-    static CURRENT: Cell<Option<Caller>> = const { Cell::new(None) };
-}
-
-/// The client of a unary call.
-#[derive(Clone, Copy, Debug)]
-pub struct Caller {
-    /// When it probably gives up, if it has a timeout. This may refuse work that has not begun, and must not end any.
-    pub deadline: Option<Instant>,
-}
-
-impl Caller {
-    /// The client whose call this thread is polling. The member's own work has none, and is never refused.
-    pub fn current() -> Option<Self> {
-        CURRENT.get()
-    }
-
-    /// Makes this the current caller until the result is dropped. Never keep the result across an `await`.
-    #[inline]
-    pub fn enter(self) -> Entered {
-        CURRENT.set(Some(self));
-        Entered
-    }
-}
-
-/// The result of [`Caller::enter`].
-pub struct Entered;
-
-impl Drop for Entered {
-    #[inline]
-    fn drop(&mut self) {
-        CURRENT.set(None);
-    }
-}
-
-/// The pace at which a queue has moved since [`Backlog::clear`]. It is unknown with fewer than `STEPS_MIN` steps, which
+/// The pace at which a queue has moved since [`QueuePace::clear`]. It is unknown with fewer than `STEPS_MIN` steps, which
 /// has to be at least 2. Entries that differ much need more.
 #[derive(Default)]
-pub struct Backlog<const STEPS_MIN: usize> {
+pub struct QueuePace<const STEPS_MIN: usize> {
     /// When the latest entry has left the queue, if others stayed.
     moved: Option<Instant>,
     /// A ring of the times between two such moments, each with its end.
@@ -64,7 +27,7 @@ pub struct Backlog<const STEPS_MIN: usize> {
     pace: Option<(f64, Instant)>,
 }
 
-impl<const STEPS_MIN: usize> Backlog<STEPS_MIN> {
+impl<const STEPS_MIN: usize> QueuePace<STEPS_MIN> {
     /// Notes that the head of the queue has got its turn, and that others still wait.
     pub fn advance(&mut self, now: Instant) {
         let Some(moved) = self.moved.replace(now) else { return };
@@ -114,7 +77,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// A backlog, and the time of its last step.
-    struct Timed(Backlog<6>, Instant);
+    struct Timed(QueuePace<6>, Instant);
 
     impl Timed {
         fn admit(&self, queued: usize, time_left: Duration) -> Result<(), Error> {
@@ -123,7 +86,7 @@ mod tests {
     }
 
     fn after(steps_ms: impl IntoIterator<Item = u64>) -> Timed {
-        let (mut backlog, mut now) = (Backlog::default(), Instant::now());
+        let (mut backlog, mut now) = (QueuePace::default(), Instant::now());
         backlog.advance(now);
         for step in steps_ms {
             now += Duration::from_millis(step);

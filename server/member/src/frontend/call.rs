@@ -1,0 +1,261 @@
+//! The path of a unary call through the front end, see [`Frontend::answer`].
+//!
+//! A new check of requests goes into [`Frontend::check`]. It may read its two arguments, the settings, and the published
+//! state, which may be behind the log. Who may do what is decided in [`Access`](crate::access::Access). A rule that
+//! all members must decide alike belongs into apply.
+
+use daymark_core::command::Identity;
+use daymark_core::error::Error;
+use daymark_core::request::{Context, Reply, Request};
+use daymark_core::rpc::Scope;
+use daymark_state::check;
+use daymark_state::published::members::Role;
+use futures_util::future::LocalBoxFuture;
+
+use super::{Frontend, audit, quota};
+use crate::services::queue::Execute;
+
+/// Whether there is space for what a request may add.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Space {
+    AddsNothing,
+    Fits,
+    OverQuota,
+    DiskFull,
+}
+
+impl Frontend {
+    /// Answers a unary call. A write is refused with [`Error::NoSpace`] if its estimated size does not fit into the
+    /// quota. If the quota is exceeded only after the write, the write stays applied, but the call fails with the same
+    /// error. After an [`Error::Internal`], the member stops.
+    pub fn call<'a>(
+        &'a self,
+        context: &'a Context,
+        request: Request,
+    ) -> impl Future<Output = Result<Reply, Error>> + use<'a> {
+        // Each async function on the way would keep two copies of an unboxed request in the future of the call.
+        self.call_boxed(context, Box::new(request))
+    }
+
+    async fn call_boxed(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
+        let error = match self.answer(context, request).await {
+            Ok(reply) => return Ok(reply),
+            Err(error) => error,
+        };
+        self.stop_if_broken(&error);
+        if let Error::InvalidAuthToken = error {
+            // The request was dropped before this delay, because it may take a hundred times the memory of its message.
+            Box::pin(self.access.delay_refusal(context)).await;
+        }
+        Err(error)
+    }
+
+    /// The steps of a call, in the order of etcd.
+    async fn answer(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
+        let space = self.check(context, &request)?;
+        if let Space::OverQuota | Space::DiskFull = space {
+            Box::pin(self.admit_without_space(context, &request, space)).await?;
+        }
+        if check::needs_read_barrier(&request) {
+            self.catch_up(context, &request).await?;
+        }
+        let identity = self.access.admit(context, &request).await?;
+        let mut reply = match &*request {
+            call if audit::may_destroy(call) => Box::pin(self.audited(context, identity, request)).await?,
+            write if check::is_write_to_keys(write) => self.kv.write(context, identity, request).await?,
+            Request::Range(range) => {
+                let reply = Box::pin(self.kv.range(context, identity, range)).await?;
+                // A client that reads and watches the same keys may wait for its watch to reach this revision.
+                context.caller.peer.into_iter().for_each(|peer| self.engine.borrow_mut().on_read(peer, range));
+                reply
+            }
+            _ => Box::pin(self.answer_infrequent(context, identity, *request)).await?,
+        };
+        if space == Space::Fits && !self.quota.fits(0) {
+            // The write is kept, but its caller learns that the data now exceeds the quota.
+            Box::pin(self.quota.report_refusal(0)).await;
+            return Err(Error::NoSpace);
+        }
+        self.complete(context, &mut reply);
+        Ok(reply)
+    }
+
+    /// Checks and authorizes a request that adds nothing to this tenant, and that the caller serves itself.
+    pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
+        if self.check(context, request)? == Space::DiskFull {
+            return Err(Error::NoSpace);
+        }
+        if check::needs_read_barrier(request) {
+            self.reader.read_barrier(context).await?;
+        }
+        self.access.admit(context, request).await
+    }
+
+    /// The checks that need no identity, in the order of etcd.
+    fn check(&self, context: &Context, request: &Request) -> Result<Space, Error> {
+        if self.shared.published.role() == Role::Learner && !check::is_for_learners(request) {
+            return Err(Error::NotForLearners);
+        }
+        self.check_context(context)?;
+        if check::disk_space(request, self.shared.published.disk_space()).is_err() {
+            return Ok(Space::DiskFull);
+        }
+        let added_bytes = quota::added_bytes(request);
+        if added_bytes > 0 && !self.quota.fits(added_bytes) {
+            return Ok(Space::OverQuota);
+        }
+        check::request(request, self.shared.settings.max_txn_ops)?;
+        Ok(if added_bytes > 0 { Space::Fits } else { Space::AddsNothing })
+    }
+
+    /// Refuses a request for which there is no space, unless it is a `Create` of a bookmark that exists and is not lost.
+    /// That adds no data. A consumer begins with it, and frees space only afterwards, when it acknowledges events.
+    async fn admit_without_space(&self, context: &Context, request: &Request, space: Space) -> Result<(), Error> {
+        let is_valid = check::request(request, self.shared.settings.max_txn_ops).is_ok();
+        if let (true, Request::BookmarkCreate(create)) = (is_valid, request) {
+            // A caller without the right does not learn whether the bookmark exists.
+            self.access.admit(context, request).await?;
+            if self.bookmarks.is_live(context, &create.name).await? {
+                return Ok(());
+            }
+        }
+        // The alarm stops all writes of the cluster, so it is raised only if the request would have been served otherwise.
+        if space == Space::OverQuota && is_valid && self.access.admit(context, request).await.is_ok() {
+            self.quota.report_refusal(quota::added_bytes(request)).await;
+        }
+        Err(Error::NoSpace)
+    }
+
+    /// Waits until the state is current. That includes the rights of the caller, and whether the store has moved.
+    async fn catch_up(&self, context: &Context, request: &Request) -> Result<(), Error> {
+        self.reader.read_barrier(context).await?;
+        // Root has to log in to take a move back.
+        let is_login = matches!(request, Request::Authenticate(_) | Request::AuthStatus(_));
+        if !is_login && request.rpc().scope() == Scope::Store { self.shared.check_not_moved(context) } else { Ok(()) }
+    }
+
+    /// Adds what a service does not know. The revision came with the reply; ids and term are those of this member.
+    #[inline]
+    fn complete(&self, context: &Context, reply: &mut Reply) {
+        if let Reply::Long(long) = reply {
+            long.body.reader = Some(self.piece_reader(context));
+        }
+        if let Some(header) = reply.header_mut() {
+            *header = self.reader.full_header(header.revision);
+        }
+    }
+
+    /// Answers less frequent requests. Their futures are large, and would make the future of every call as large.
+    /// The match names every request, so a new RPC does not compile until it has a service.
+    #[deny(clippy::wildcard_enum_match_arm)]
+    async fn answer_infrequent(
+        &self,
+        context: &Context,
+        identity: Option<Identity>,
+        request: Request,
+    ) -> Result<Reply, Error> {
+        let caller = identity.as_ref();
+        match request {
+            Request::Txn(txn) => self.kv.read_only_txn(context, identity, txn).await,
+            Request::Times(times) => self.kv.times(context, times).await.map(Reply::Times),
+            Request::LeaseGrant(grant) => self.leases.grant(context, identity, grant).await,
+            Request::LeaseTimeToLive(request) => {
+                self.leases.time_to_live(context, caller, &request).await.map(Reply::LeaseTimeToLive)
+            }
+            Request::LeaseLeases(_) => self.leases.list(context, caller).await.map(Reply::LeaseLeases),
+            Request::MemberAdd(request) => self.cluster.member_add(caller, request).await,
+            Request::MemberRemove(request) => self.cluster.member_remove(caller, &request).await,
+            Request::MemberUpdate(request) => self.cluster.member_update(context, identity, request).await,
+            Request::MemberPromote(request) => self.cluster.member_promote(caller, &request).await,
+            Request::MemberList(request) => self.cluster.member_list(context, &request).await.map(Reply::MemberList),
+            Request::ReplicaAdd(request) => self.cluster.replica_add(caller, &request).await.map(Reply::ReplicaAdd),
+            Request::ReplicaDemote(request) => self.cluster.demote(caller, &request).await.map(Reply::ReplicaDemote),
+            Request::ReplicaList(request) => self.cluster.replica_list(context, &request).await.map(Reply::ReplicaList),
+            Request::Alarm(alarm) => self.maintenance.alarm(context, identity, alarm).await,
+            Request::Status(_) => Ok(Reply::Status(self.maintenance.status())),
+            Request::Defragment(_) => self.maintenance.defragment().await.map(Reply::Defragment),
+            Request::Hash(_) => self.maintenance.hash_all(context).await.map(Reply::Hash),
+            Request::HashKv(request) => self.maintenance.hash_kv(context, &request).await.map(Reply::HashKv),
+            Request::MoveLeader(request) => self.maintenance.move_leader(&request).await.map(Reply::MoveLeader),
+            Request::Downgrade(request) => self.maintenance.downgrade(context, &request).await.map(Reply::Downgrade),
+            Request::BookmarkCreate(request) => self.bookmarks.create(context, identity, request).await,
+            Request::BookmarkAdvance(request) => self.bookmarks.advance(context, identity, &request).await,
+            Request::BookmarkDelete(request) => self.bookmarks.delete(context, identity, &request).await,
+            Request::BookmarkRewind(request) => {
+                self.bookmarks.rewind(context, request).await.map(Reply::BookmarkRewind)
+            }
+            Request::BookmarkList(request) => {
+                self.bookmarks.list(context, caller, &request).await.map(Reply::BookmarkList)
+            }
+            Request::ConsumerCheck(request) => {
+                self.bookmarks.check_position(context, caller, &request).await.map(Reply::ConsumerCheck)
+            }
+            Request::ConsumerList(request) => {
+                self.bookmarks.list_consumers(context, caller, request).await.map(Reply::ConsumerList)
+            }
+            Request::Top(request) => self.top.answer(identity, *request).await.map(|top| Reply::Top(Box::new(top))),
+            // As in etcd, these services are clients of the others, and hide the codes of their errors.
+            Request::Lock(request) => self.queues.lock(context, request).await.map(Reply::Lock).map_err(Error::inside),
+            Request::Unlock(request) => {
+                self.queues.unlock(context, request).await.map(Reply::Unlock).map_err(Error::inside)
+            }
+            Request::Campaign(request) => {
+                self.queues.campaign(context, request).await.map(Reply::Campaign).map_err(Error::inside)
+            }
+            Request::Proclaim(request) => {
+                self.queues.proclaim(context, request).await.map(Reply::Proclaim).map_err(Error::inside)
+            }
+            Request::Leader(request) => {
+                self.queues.leader(context, request).await.map(Reply::Leader).map_err(Error::inside)
+            }
+            Request::Resign(request) => {
+                self.queues.resign(context, request).await.map(Reply::Resign).map_err(Error::inside)
+            }
+            Request::Authenticate(_)
+            | Request::AuthStatus(_)
+            | Request::ExportAuth(_)
+            | Request::AuthEnable(_)
+            | Request::AuthDisable(_)
+            | Request::UserAdd(_)
+            | Request::UserChangePassword(_)
+            | Request::UserDelete(_)
+            | Request::UserGet(_)
+            | Request::UserList(_)
+            | Request::UserGrantRole(_)
+            | Request::UserRevokeRole(_)
+            | Request::RoleAdd(_)
+            | Request::RoleDelete(_)
+            | Request::RoleGet(_)
+            | Request::RoleList(_)
+            | Request::RoleGrantPermission(_)
+            | Request::RoleRevokePermission(_) => self.auth.answer(context, identity, request).await,
+            // The router serves these outside the tenants.
+            Request::TenantCreate(_)
+            | Request::TenantUpdate(_)
+            | Request::TenantDelete(_)
+            | Request::TenantList(_)
+            | Request::TenantBranch(_)
+            | Request::TenantProxies(_)
+            | Request::TenantAuthStatus(_)
+            | Request::TenantFence(_)
+            | Request::TenantFill(_) => Err(Error::NotInTenant),
+            Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Range(_)
+            | Request::Compact(_)
+            | Request::LeaseRevoke(_) => unreachable!("`answer` serves these"),
+        }
+    }
+}
+
+impl Execute for Frontend {
+    fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>> {
+        Box::pin(async move {
+            self.answer(context, Box::new(request))
+                .await
+                .inspect_err(|error| self.stop_if_broken(error))?
+                .into_whole()
+                .await
+        })
+    }
+}
