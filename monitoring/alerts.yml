@@ -342,8 +342,8 @@ groups:
           summary: The cluster {{ $labels.job }} has lost bookmarks ({{ $value }}). `daymark status` names them.
           finding: bookmark-lost
           remedy: >-
-            The consumer has to begin again with the existing keys. If it does not do that by itself, run
-            `daymark bookmark recover NAME` and start it. If it is gone for good, run
+            Start the consumer, so that it learns of the loss. If it reports that and does not begin again by itself, run
+            `daymark bookmark recover NAME`. If it is gone for good, run
             `daymark bookmark delete NAME`.
 
       - alert: DaymarkSlowWatchers

@@ -202,6 +202,17 @@ func TestForeignAcknowledgementWithinRevision(t *testing.T) {
 	f.expectError(ErrLost)
 }
 
+func TestForeignAcknowledgementWithinCompactedRevision(t *testing.T) {
+	f := setUp(t)
+	f.put("a", "0")
+	f.expect("0*")
+	f.putMany(40, "1")
+	f.expect(slices.Repeat([]string{"1"}, 32)...)
+	f.acknowledge(must(f.client.Get(t.Context(), "any")).Header.Revision)
+	must(f.client.Compact(t.Context(), f.put("a", "later")))
+	f.expectError(ErrLost)
+}
+
 func TestForeignAcknowledgementDuringList(t *testing.T) {
 	f := setUp(t)
 	f.putMany(40, "")

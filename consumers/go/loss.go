@@ -22,6 +22,9 @@ import (
 // The bookmark ID in a position that follows events of a replaced history. No bookmark has it.
 const invalidID = 0
 
+// A search for skipped puts looks past so many positions.
+const positionsMax = 4096
+
 // A watch of history that is silent for this long is asked how far it has come.
 const progressPause = 100 * time.Millisecond
 
@@ -107,12 +110,8 @@ func (c *consumer) hasSkippedInHistory(ctx context.Context, bookmark *daymarkpb.
 			_ = watcher.RequestProgress(ctx)
 		case response, isOpen := <-history:
 			switch {
-			case response.CompactRevision != 0 && hasPositions(bookmark):
-				c.client.GetLogger().Sugar().Warnw("the member has no record of the last acknowledged event", "consumer", c.name)
-				return false, nil
 			case response.CompactRevision != 0:
-				// A Rust feed of 0.6.0 does not mark a whole revision, so only later ones prove a loss.
-				return c.refusesStart(ctx, bookmark, handled.revision+1)
+				return c.hasSkippedWithoutHistory(ctx, bookmark, handled)
 			case !isOpen || response.Err() != nil:
 				return false, cmp.Or(ctx.Err(), ErrConflict)
 			case response.IsProgressNotify():
@@ -126,6 +125,35 @@ func (c *consumer) hasSkippedInHistory(ctx context.Context, bookmark *daymarkpb.
 		}
 	}
 	return last.isAfter(handled), nil
+}
+
+// hasSkippedWithoutHistory looks for proof in what a compaction has left. The refusal of the position's own revision is
+// none, because a Rust feed of 0.6.0 does not mark a whole revision.
+func (c *consumer) hasSkippedWithoutHistory(ctx context.Context, bookmark *daymarkpb.Bookmark, handled eventID) (bool, error) {
+	if !hasPositions(bookmark) {
+		if isRefused, err := c.refusesStart(ctx, bookmark, handled.revision+1); err != nil || isRefused {
+			return isRefused, err
+		}
+	}
+	first, handledKeys := handled.revision, int64(handled.number)
+	if handled == endOf(first) {
+		first, handledKeys = first+1, 0
+	}
+	response, err := c.do(ctx, clientv3.OpGet(string(bookmark.Key), clientv3.WithRange(string(bookmark.RangeEnd)), clientv3.WithKeysOnly(),
+		clientv3.WithMinModRev(first), clientv3.WithMaxModRev(bookmark.Revision), clientv3.WithLimit(handledKeys+positionsMax)))
+	if err != nil {
+		return false, err
+	}
+	for _, pair := range response.Get().Kvs {
+		if isPosition(pair.Key) {
+			continue
+		}
+		if handledKeys--; handledKeys < 0 || pair.ModRevision > handled.revision {
+			return true, nil
+		}
+	}
+	c.client.GetLogger().Sugar().Warnw("the member has no record of the last acknowledged event", "consumer", c.name)
+	return false, nil
 }
 
 // refusesStart reports whether the member has dropped a change of the range at the start revision or later.

@@ -164,13 +164,13 @@ class Consumer:
     def consume(self, api: Api) -> None:
         """Continues at the position. Returns if it has to be called again."""
         bookmark = self.open(api)
-        if self.position.handled == [0, 0]:
-            print("listing all keys: the consumer is new", file=sys.stderr)
-            self.list_keys(api)
-            # A later revision would drop events, such as the deletion of a key that an interrupted list has handled.
-            self.store(api, bookmark.revision)
-            api.call("daymark.v1.Bookmarks/Advance", name=self.name, id=bookmark.id, revision=bookmark.revision)
         try:
+            if self.position.handled == [0, 0]:
+                print("listing all keys: the consumer is new", file=sys.stderr)
+                self.list_keys(api)
+                # A later revision would drop events, such as the deletion of a key that an interrupted list has handled.
+                self.store(api, bookmark.revision)
+                api.call("daymark.v1.Bookmarks/Advance", name=self.name, id=bookmark.id, revision=bookmark.revision)
             self.watch(api, bookmark)
         except grpc.RpcError as error:
             # Another replica has gone on, or `open` finds out what is lost.

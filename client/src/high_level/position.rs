@@ -41,6 +41,8 @@ use crate::low_level::{
 
 /// Where a namespace keeps the positions of its consumers. No consumer handles their changes.
 pub(super) const POSITIONS: &str = ".feed/";
+/// A search for skipped puts looks past so many positions.
+const POSITIONS_MAX: i64 = 4096;
 /// A watch of history that is silent for this long is asked how far it has come.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 
@@ -473,12 +475,37 @@ impl Consumer {
             // The refusal above proves nothing if the changes may be those of positions, or if a feed of 0.6.0 has
             // stored the position, because it does not mark a whole revision.
             Err(ClientError::Compacted { .. }) if handled.1 != WHOLE || overlaps(bookmark, &positions) => {
-                tracing::warn!(feed = self.name, "the member has no record of the last acknowledged event");
-                Ok(Verdict::Complete)
+                self.verdict_of_keys(bookmark, handled, &positions).await
             }
             Err(ClientError::Compacted { .. }) => Ok(Verdict::Skipped),
             verdict => verdict,
         }
+    }
+
+    /// Without history, only the puts that are still current can prove that events were skipped.
+    async fn verdict_of_keys(
+        &self,
+        bookmark: &Bookmark,
+        handled: EventId,
+        positions: &[u8],
+    ) -> Result<Verdict, ClientError> {
+        let (min_mod_revision, handled_keys) = if handled.1 == WHOLE { (handled.0 + 1, 0) } else { handled };
+        let request = RangeRequest {
+            key: bookmark.key.clone(),
+            range_end: bookmark.range_end.clone(),
+            keys_only: true,
+            limit: handled_keys as i64 + POSITIONS_MAX,
+            min_mod_revision,
+            max_mod_revision: bookmark.revision,
+            ..Default::default()
+        };
+        let mut pairs = unary::read(&self.namespace.caller.pool, request).await?.kvs;
+        pairs.retain(|pair| !pair.key.starts_with(positions));
+        if pairs.len() as u64 > handled_keys || pairs.iter().any(|pair| pair.mod_revision > handled.0) {
+            return Ok(Verdict::Skipped);
+        }
+        tracing::warn!(feed = self.name, "the member has no record of the last acknowledged event");
+        Ok(Verdict::Complete)
     }
 
     /// Logs a loss, and remembers it for [`Self::delete`].

@@ -93,7 +93,7 @@ pub const TXN_ANSWER_BYTES_MAX: usize = 64 << 20;
 pub const SMALL_RESPONSE_BYTES: usize = 2 << 10;
 /// The memory of a pair in addition to its key and value, while a response is built.
 pub const PAIR_OVERHEAD_BYTES: usize = 256;
-/// The interval at which a connection checks the responses that wait for their client. The responses are dropped if the
+/// The interval at which a connection checks the responses that wait for their client. Those to reads are dropped if the
 /// client has read less than `ANSWER_PROGRESS_BYTES` since the last check and the memory for responses is running low.
 /// Every client reads at least that much at once.
 pub const ANSWER_CHECK_INTERVAL: Duration = Duration::from_secs(60);

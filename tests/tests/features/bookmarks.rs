@@ -176,7 +176,8 @@ fn a_program_sees_each_event_in_variables_or_its_input() {
     let each = "4 \"DELETE\" \"a1\"\n4 \"DELETE\" \"a2\"\n";
     let runs = [
         ("", variables.to_owned(), each),
-        (" --per-event", format!("cat >/dev/null; {variables}"), each),
+        ("", format!("cat >/dev/null; {variables}"), each),
+        (" --per-event", "grep -c DELETE".to_owned(), "1\n1\n"),
         ("", "grep -c DELETE".to_owned(), "2\n"),
         ("", "grep -c DELETE /dev/stdin".to_owned(), "2\n"),
     ];
@@ -232,6 +233,10 @@ async fn a_script_does_not_run_without_the_variable_that_it_uses() {
     connect(&cluster, 0).await.put("a", &"v".repeat(200_000)).await;
     let mut watch = cluster.command(0, "bookmark watch one --until-caught-up -- sh -c");
     assert_eq!(watch.arg("echo ran $ETCD_WATCH_VALUE").run().expect(1, &["too large for ETCD_WATCH_VALUE"]).stdout, "");
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("handler"), "#!/bin/sh\necho $ETCD_WATCH_VALUE\n").expect("written");
+    let mut watch = cluster.command(0, "bookmark watch one --until-caught-up -- handler");
+    watch.env("PATH", dir.path()).run().expect(1, &["too large for ETCD_WATCH_VALUE"]);
 }
 
 #[test]

@@ -7,8 +7,8 @@ pub const MEMBER_DISCONNECTED: &str = "Start it, or repair the network to it.";
 pub const SLOW_WATCHERS: &str = "Look for a client of that member that hangs or is overloaded; `daymark top` names it. \
                                  Restart it, or let it watch fewer keys.";
 pub const RUN_BACKUP: &str = "Start `daymark backup run` for this cluster, or read in its log why it fails.";
-pub const TENANT_BOOKMARK_LOST: &str = "`daymark status` as root names them. Each consumer has to create its bookmark \
-                                        again and list its keys.";
+pub const TENANT_BOOKMARK_LOST: &str =
+    "`daymark status` as root names them. Start each consumer, so that it learns of the loss.";
 pub const TENANT_FILL_STUCK: &str = "Repeat the command that has stopped, or delete the unfinished tenant. `daymark \
                                      tenant list` shows it.";
 pub const CALLS_FAIL: &str = "`daymark top` shows the calls that go wrong, and the busiest clients. If none stands out, \
@@ -113,8 +113,8 @@ pub fn consumer_lags(argument: &str) -> String {
 /// `argument` is as for [`consumer_lags`].
 pub fn bookmark_lost(argument: &str) -> String {
     format!(
-        "The consumer has to begin again with the existing keys. If it does not do that by itself, run `daymark \
-         bookmark recover {argument}` and start it. {}",
+        "Start the consumer, so that it learns of the loss. If it reports that and does not begin again by itself, run \
+         `daymark bookmark recover {argument}`. {}",
         give_up(argument)
     )
 }

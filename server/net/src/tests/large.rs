@@ -88,7 +88,7 @@ fn large_answers_count_until_they_are_read_or_given_up() {
         for is_read in [true, false] {
             let answer_head = ask().await;
             let used = server.answers.used();
-            assert!(used > BYTES && used < BYTES + 100, "{used}");
+            assert!(used > BYTES && used < BYTES + 1000, "{used}");
             assert_eq!(client.put("k").await.code, 0, "other calls of the connection are served");
             if is_read {
                 assert!(answer(answer_head).await.expect("read").body.len() > BYTES);

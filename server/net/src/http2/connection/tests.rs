@@ -77,7 +77,7 @@ async fn drive(
         is_secure: true,
         certificate_name: None,
         routes: Default::default(),
-        responses: Default::default(),
+        responses: thread.options.answers.of_connection(),
     };
     let (context, client) = (thread.http2.clone(), Rc::new(client));
     let streams = ClientStreams::new(thread, client);

@@ -1,14 +1,16 @@
 //! Runs the program of `daymark bookmark watch NAME -- PROGRAM`.
 //!
 //! The program gets the events of a revision on its standard input, and the first of them also in the variables of
-//! `etcdctl watch`. A script that was written for etcdctl reads only those. So if the program has not read its input, it
-//! runs again for each further event.
+//! `etcdctl watch`. A script that was written for etcdctl reads only those. So if the program names them, or has not read
+//! its input, it runs again for each further event.
 
+use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File, FileTimes};
 use std::io::Seek;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command};
 use std::slice;
 use std::time::UNIX_EPOCH;
@@ -25,6 +27,8 @@ use crate::cli::output::Form;
 
 /// Linux starts no program with a variable of 128 KiB. This leaves room for its name.
 const VARIABLE_BYTES_MAX: usize = (128 << 10) - 32;
+/// The variables that differ between the events of a revision.
+const EVENT_VARIABLES: [&str; 3] = ["ETCD_WATCH_KEY", "ETCD_WATCH_VALUE", "ETCD_WATCH_EVENT_TYPE"];
 /// A larger file is not taken for a script.
 const SCRIPT_BYTES_MAX: u64 = 1 << 20;
 
@@ -41,8 +45,9 @@ impl Program<'_> {
     /// Fails unless the program has exited with 0 for all `events`. `are_listed` says that they stand for existing keys.
     pub(super) async fn handle(&self, events: &[Event], are_listed: bool) -> anyhow::Result<()> {
         let (first, rest) = events.split_at(events.len().min(1));
-        let has_read = self.run(if self.per_event { first } else { events }, are_listed).await?;
-        if self.per_event || !has_read {
+        let per_event = self.per_event || (!rest.is_empty() && EVENT_VARIABLES.iter().any(|it| self.mentions(it)));
+        let has_read = self.run(if per_event { first } else { events }, are_listed).await?;
+        if per_event || !has_read {
             for event in rest {
                 self.run(slice::from_ref(event), are_listed).await?;
             }
@@ -84,14 +89,20 @@ impl Program<'_> {
         Ok(has_read)
     }
 
-    /// Whether an argument, or a script that one of the words names, contains the name of `variable`. A program that
+    /// Whether an argument, or a script that one of the words names, also through `PATH`, contains the name of `variable`. A program that
     /// does not use it, such as one that only reloads a service, must not fail for a large value.
     fn mentions(&self, variable: &str) -> bool {
-        let is_script =
-            |word: &OsString| fs::metadata(word).is_ok_and(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX);
+        let has_variable = |file: &Path| {
+            fs::metadata(file).is_ok_and(|it| it.is_file() && it.len() <= SCRIPT_BYTES_MAX)
+                && fs::read(file).is_ok_and(|text| String::from_utf8_lossy(&text).contains(variable))
+        };
+        let directories = env::var_os("PATH").unwrap_or_default();
         self.words.iter().any(|word| {
+            let found =
+                env::split_paths(&directories).map(|directory| directory.join(word)).find(|file| file.is_file());
             word.to_string_lossy().contains(variable)
-                || is_script(word) && fs::read(word).is_ok_and(|text| String::from_utf8_lossy(&text).contains(variable))
+                || has_variable(Path::new(word))
+                || found.is_some_and(|file| has_variable(&file))
         })
     }
 }

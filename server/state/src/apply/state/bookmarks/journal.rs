@@ -7,7 +7,7 @@
 //! and to delete (trim) the events that all bookmarks of a journal have acknowledged.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use daymark_api::etcdserverpb::WatchResponse;
 use daymark_core::positions;
@@ -24,9 +24,6 @@ use crate::query;
 pub(super) const TRIM_BYTES_MAX: usize = 4 << 20;
 /// The fixed cost of deleting one row, in bytes. It counts toward `TRIM_BYTES_MAX` in addition to the row's event.
 const ROW_BYTES: usize = 1 << 10;
-/// The search for the last acknowledged event passes at most this many revisions that only change positions. Each
-/// consumer in the range adds one or two after an event.
-const POSITION_REVISIONS_MAX: usize = 4096;
 
 /// A journal in memory: its stored record, and what is derived from its bookmarks.
 pub(super) struct Journal {
@@ -168,36 +165,38 @@ impl Journal {
         ignored.retain(|prefix| self.range.contains(prefix) || self.range.start.starts_with(prefix));
         if ignored.is_empty() {
             if self.counted.revision != last {
-                self.counted = self.last_of_revision(writer, last, &[])?;
+                self.counted = self.last_in(writer, last..=last, &[])?;
             }
             return Ok(Some(self.counted));
         }
-        for _ in 0..POSITION_REVISIONS_MAX {
-            let event = self.last_of_revision(writer, last, &ignored)?;
+        // Any number of revisions at the end may only change positions. Mostly there are one or two.
+        let mut revisions = 1;
+        while last > reader.bookmark.revision {
+            let before = reader.bookmark.revision.max(last - revisions);
+            let event = self.last_in(writer, before + 1..=last, &ignored)?;
             if event.number > 0 {
                 return Ok(Some(event));
             }
-            let before = self.totals_at(writer, last - 1)?;
-            if before == reader.acknowledged {
-                return Ok(reader.last_acknowledged);
-            }
-            last = self.last_event(writer, reader.bookmark.revision, last - 1, before)?;
+            (last, revisions) = (before, revisions.saturating_mul(2));
         }
-        Ok(None)
+        Ok(reader.last_acknowledged)
     }
 
-    /// Counts the events of `revision` whose keys have none of the `ignored` prefixes.
-    fn last_of_revision(&self, writer: &Writer, revision: i64, ignored: &[Vec<u8>]) -> Result<EventId> {
+    /// The last event of `revisions` whose key has none of the `ignored` prefixes. Without one, its number is 0.
+    fn last_in(&self, writer: &Writer, revisions: RangeInclusive<i64>, ignored: &[Vec<u8>]) -> Result<EventId> {
         let has_prefix = |event: &[u8], prefix: &[u8]| {
             let pair = WatchResponse::decode(event).ok().and_then(|mut response| response.events.pop()?.kv);
             pair.is_some_and(|pair| pair.key.starts_with(prefix))
         };
-        let mut number = 0;
-        self.visit(writer, (revision, 0), revision, &mut |row| {
-            number += u64::from(!ignored.iter().any(|prefix| has_prefix(row.event, prefix)));
+        let mut last = EventId { revision: *revisions.start(), number: 0 };
+        self.visit(writer, (*revisions.start(), 0), *revisions.end(), &mut |row| {
+            if !ignored.iter().any(|prefix| has_prefix(row.event, prefix)) {
+                let earlier = if row.revision == last.revision { last.number } else { 0 };
+                last = EventId { revision: row.revision, number: earlier + 1 };
+            }
             ControlFlow::Continue(())
         })?;
-        Ok(EventId { revision, number })
+        Ok(last)
     }
 
     /// Deletes the events that all bookmarks have acknowledged, the oldest first. Each event costs its size plus

@@ -436,6 +436,19 @@ fn the_slowest_bookmarks_are_lost_before_the_quota_is_reached() {
     assert!(matches!(&lost[..], [(gone, 70..80), (slow, 300)] if gone == "gone" && slow == "slow"), "{lost:?}");
 }
 
+#[test]
+fn any_number_of_positions_hides_no_acknowledged_event() {
+    let mut member = Member::new();
+    raise_format(&mut member);
+    member.apply(create(request("all", "\0", "\0"))).unwrap();
+    member.apply(put("secret", 1)).unwrap();
+    (0..5000).for_each(|_| drop(member.apply(put(".feed/other", 1)).unwrap()));
+    member.apply(advance("all", 0, member.writer.latest_revision())).unwrap();
+    let record = member.listing().records.remove(0);
+    let verdicts = [1, 2].map(|revision| record.verdict(EventId { revision, number: u64::MAX }));
+    assert_eq!(verdicts, [Verdict::Skipped, Verdict::Complete]);
+}
+
 /// The transaction reads only the first 8 MiB of them by itself.
 #[test]
 fn a_journal_gets_all_previous_values_of_a_large_delete() {
