@@ -189,7 +189,7 @@ struct Grant {
     bytes: usize,
     /// How much of it the client may have sent at the end of this step.
     allowed_bytes: usize,
-    memory: Option<StepMemory>,
+    memory: Option<(Reserved, Option<OwnedSemaphorePermit>)>,
     late_steps: u8,
     given_at: Instant,
     check: Option<Pin<Box<Sleep>>>,
@@ -197,12 +197,15 @@ struct Grant {
     progress: (Instant, usize, usize),
 }
 
-/// The reservation of a large request.
-struct StepMemory {
-    _permit: OwnedSemaphorePermit,
-    is_for_whole_body: bool,
-    /// Whether it is taken back if the step is late.
-    is_brief: bool,
+/// What a large request has a reservation for. It loses all but the last if its step is late.
+#[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Reserved {
+    /// Only the bytes of a small step, which shows whether the client is fast.
+    Probe,
+    /// All that it has at the end of the step.
+    Step,
+    Body,
+    SlowBody,
 }
 
 impl Grant {
@@ -222,27 +225,34 @@ impl Grant {
     async fn step(mut self, received: usize) -> Self {
         let (all, base, was_prompt) = (self.all.clone(), received.max(UNASKED_BYTES_MAX), self.memory.is_some());
         self.late_steps = if was_prompt || self.allowed_bytes == 0 { 0 } else { self.late_steps.saturating_add(1) };
-        self.memory.take_if(|memory| !memory.is_for_whole_body);
+        self.memory.take_if(|(reserved, _)| *reserved < Reserved::Body);
         self.allowed_bytes = if self.is_large() { self.bytes.min(2 * base) } else { self.bytes };
         // In a crowd, steps alone would fill the memory with halves of requests. So some get room to complete.
         if self.late_steps >= LATE_STEPS_MAX {
             let mut turn = pin!(all.reserve(&all.slow, self.bytes));
             while self.memory.is_none() && all.is_crowded() {
-                let Ok(_permit) = timeout(all.check_interval, &mut turn).await else { continue };
-                self.memory = Some(StepMemory { _permit, is_for_whole_body: true, is_brief: false });
-                self.allowed_bytes = self.bytes;
+                let Ok(permit) = timeout(all.check_interval, &mut turn).await else { continue };
+                (self.memory, self.allowed_bytes) = (Some((Reserved::SlowBody, Some(permit))), self.bytes);
             }
         }
-        if self.is_large() && self.memory.is_none() {
+        if self.memory.is_none() && self.late_steps > 0 && !all.is_idle() {
+            // A client that was slow would only keep the memory from those behind it.
+            (self.memory, self.allowed_bytes) = (Some((Reserved::Probe, None)), self.bytes.min(base + PROBE_BYTES));
+        }
+        if self.memory.is_none() && self.is_large() {
             let _first = all.stepping.lock().await;
-            if all.is_idle() || !was_prompt {
-                self.allowed_bytes =
-                    self.bytes.min(if all.is_idle() { IDLE_GROWTH * base } else { base + PROBE_BYTES });
-            }
-            let is_for_whole_body = was_prompt && all.is_crowded();
-            let _permit =
-                all.reserve(&all.arriving, if is_for_whole_body { self.bytes } else { self.allowed_bytes }).await;
-            self.memory = Some(StepMemory { _permit, is_for_whole_body, is_brief: true });
+            let (reserved, allowed_bytes) = match was_prompt {
+                _ if all.is_idle() => (Reserved::Step, IDLE_GROWTH * base),
+                true => (if all.is_crowded() { Reserved::Body } else { Reserved::Step }, 2 * base),
+                false => (Reserved::Probe, base + PROBE_BYTES),
+            };
+            self.allowed_bytes = self.bytes.min(allowed_bytes);
+            let bytes = match reserved {
+                Reserved::Probe => self.allowed_bytes.saturating_sub(received),
+                Reserved::Step => self.allowed_bytes,
+                Reserved::Body | Reserved::SlowBody => self.bytes,
+            };
+            self.memory = Some((reserved, Some(all.reserve(&all.arriving, bytes).await)));
         }
         if self.is_large() {
             // Otherwise requests without a reservation would pile up while the disk stalls.
@@ -267,7 +277,7 @@ impl Grant {
         while let Some(timer) = &mut self.check {
             ready!(timer.as_mut().poll(cx));
             timer.as_mut().reset(Instant::now() + interval);
-            self.memory.take_if(|memory| memory.is_brief);
+            self.memory.take_if(|(reserved, _)| *reserved < Reserved::SlowBody);
             // A slow link may be busy with the beginnings of the connection's other requests.
             let (at, own, others) = self.progress;
             if received >= own + PROGRESS_BYTES || of_others >= others + PROGRESS_BYTES {
@@ -338,7 +348,7 @@ impl PartialRequest {
 
     /// Whether memory is reserved for all that the client may send.
     pub fn has_memory(&self) -> bool {
-        self.grant.as_ref().is_some_and(|grant| grant.memory.is_some())
+        self.grant.as_ref().is_some_and(|grant| grant.memory.as_ref().is_some_and(|(it, _)| *it > Reserved::Probe))
     }
 
     /// The advances, if this is a large request of a distant client that competes with few others.

@@ -73,8 +73,8 @@ impl Reader {
 
     /// Creates the reader of the tenant of `published`, on the same thread.
     pub fn for_tenant(&self, published: Arc<Published>, pool: Pool) -> Self {
-        let (raft, settings, waiting) = (self.raft.clone(), self.settings.clone(), self.waiting.clone());
-        Self { responder: published.responder(), published, raft, settings, pool, thread: self.thread, waiting }
+        let own = Self::new(published, self.raft.clone(), self.settings.clone(), pool, self.thread);
+        Self { waiting: self.waiting.clone(), ..own }
     }
 
     /// The keyspace of this member.

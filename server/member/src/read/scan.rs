@@ -193,7 +193,8 @@ impl Read for ListRead {
         let (bytes, Pairs { kvs, unread }) = (self.scan.bytes - self.taken_bytes, &mut self.scan.found);
         if bytes > bounds.inline_bytes || !self.pieces.is_empty() || unread.iter().any(|value| value.is_by_key) {
             self.store(bounds.memory)?;
-            self.pieces.is_quick = bounds.caller.is_none();
+            // Half a piece is not worth a second turn on the pool.
+            self.pieces.is_quick = bounds.caller.is_none() || self.scan.bytes <= PIECE_BYTES / 2;
         } else if !unread.is_empty() {
             // This may fail halfway, and the scan's pairs must then still lack all their values.
             let mut complete = kvs.clone();
@@ -241,7 +242,8 @@ impl TxnRead {
         if lists.iter().all(LongMessage::is_empty) {
             return reply;
         }
-        let is_quick = lists.iter().all(|pieces| pieces.is_empty() || pieces.is_quick);
+        let is_quick = lists.iter().all(|pieces| pieces.is_empty() || pieces.is_quick)
+            && (lists.iter().filter(|pieces| !pieces.is_empty()).count() <= SHORT_TXN_RANGES_MAX);
         let mut lists = lists.into_iter();
         let mut long = LongReply::new(reply, &mut |_, kvs| {
             let short = prost::Message::encode_to_vec(&pb::RangeResponse { kvs, ..Default::default() });

@@ -9,7 +9,6 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use daymark_core::error::Error;
-use daymark_core::limits;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
 use http_body_util::BodyStream;
@@ -55,14 +54,12 @@ pub(crate) fn pieces(body: Incoming) -> (RequestBody, Rc<Cell<bool>>) {
 }
 
 /// The largest piece of a response body. Over HTTP/1, the lines of a stream are not cut into pieces.
-const PIECE_BYTES_MAX: usize = 64 << 10;
+const PIECE_BYTES_MAX: usize = daymark_core::limits::ANSWER_PROGRESS_BYTES;
 
 /// The body of a response.
 pub(crate) enum ResponseBody {
-    /// A short body, such as an error message. Its memory is not counted against any limit.
+    /// A short body, such as an error message, or the JSON response to a unary call.
     Whole(Bytes),
-    /// The JSON response to a unary call. It counts as response memory, so it is aborted if the client stops reading.
-    Answer(Bytes),
     /// A long response, or that to a streaming call, with one message on each line. `rest` goes on only when the client
     /// reads. `text` is what is left of its last item.
     Stream { text: Bytes, rest: TextStream },
@@ -74,23 +71,22 @@ pub(crate) type TextStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 impl ResponseBody {
     /// Takes the next piece to send. Returns `None` at the end of the body.
     pub fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
-        let (text, bytes_max) = match self {
-            Self::Whole(text) => (text, PIECE_BYTES_MAX),
-            Self::Answer(text) => (text, limits::ANSWER_PROGRESS_BYTES),
+        let text = match self {
+            Self::Whole(text) => text,
             Self::Stream { text, rest } => {
                 if text.is_empty() {
                     *text = ready!(rest.poll_next_unpin(cx)).transpose()?.unwrap_or_default();
                 }
-                (text, PIECE_BYTES_MAX)
+                text
             }
         };
-        Poll::Ready(Ok(next_piece(text, bytes_max)))
+        Poll::Ready(Ok(next_piece(text, PIECE_BYTES_MAX)))
     }
 
     /// The number of bytes that are left to send; `None` for a stream.
     pub fn length(&self) -> Option<u64> {
         match self {
-            Self::Whole(bytes) | Self::Answer(bytes) => Some(bytes.len() as u64),
+            Self::Whole(bytes) => Some(bytes.len() as u64),
             Self::Stream { .. } => None,
         }
     }

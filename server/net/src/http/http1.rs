@@ -24,7 +24,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::body::{self, ResponseBody};
+use super::body;
 use super::gateway::websocket::{self, Upgrade};
 use super::routes;
 use crate::handler::Handler;
@@ -71,14 +71,13 @@ pub(crate) async fn serve<D: Handler>(
         (Http1Socket::new(socket, received, thread.options.answers.clone()), client.routes.hang_up.clone());
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
     let service = {
-        let (thread, socket, exchange, has_request) =
-            (thread.clone(), socket.clone(), exchange.clone(), has_request.clone());
+        let (thread, exchange, has_request) = (thread.clone(), exchange.clone(), has_request.clone());
         hyper::service::service_fn(move |request: Request<Incoming>| {
             let (head, body) = request.into_parts();
             let (pieces, has_body_ended) = body::pieces(body);
             let request = Request::from_parts(head, pieces);
             has_request.set(true);
-            let (thread, client, socket, exchange) = (thread.clone(), client.clone(), socket.clone(), exchange.clone());
+            let (thread, client, exchange) = (thread.clone(), client.clone(), exchange.clone());
             let response = async move {
                 let mut response = routes::respond(&thread, &client, Some(&exchange), request).await;
                 // If the body ends after its response, the library goes on to the next request while that response may
@@ -86,8 +85,6 @@ pub(crate) async fn serve<D: Handler>(
                 if !has_body_ended.get() {
                     response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
                 }
-                // By now, the previous response has been sent.
-                socket.set_must_be_read(matches!(response.body(), ResponseBody::Answer(_)));
                 Ok::<_, Infallible>(response)
             };
             response.boxed_local()
@@ -171,7 +168,6 @@ struct SocketState {
     socket: Socket,
     /// Bytes that were read from the socket before `hyper` asked for them.
     received: Bytes,
-    must_be_read: bool,
     /// While this is tight, every response must be read.
     memory: Arc<ResponseMemory>,
     /// The timer that runs while the client reads nothing.
@@ -190,7 +186,6 @@ impl Http1Socket {
         Self(Rc::new(RefCell::new(SocketState {
             socket,
             received,
-            must_be_read: false,
             memory,
             unread: None,
             unread_timeout,
@@ -198,12 +193,6 @@ impl Http1Socket {
             unread_for: Duration::ZERO,
             turn_bytes: 0,
         })))
-    }
-
-    /// Sets whether the next response takes memory that others need. If so, the connection ends when the client reads
-    /// nothing for a while.
-    fn set_must_be_read(&self, must_be_read: bool) {
-        self.0.borrow_mut().must_be_read = must_be_read;
     }
 
     /// Whether the client has closed its side. To find out, this reads at most 1 KiB ahead.
@@ -258,7 +247,7 @@ impl Http1Socket {
             let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(interval)));
             std::task::ready!(timer.as_mut().poll(cx));
             state.unread_for += interval;
-            let is_late = state.unread_for >= state.unread_timeout && (state.must_be_read || state.memory.is_tight());
+            let is_late = state.unread_for >= state.unread_timeout && state.memory.is_tight();
             if is_late || (state.has_long_line && state.memory.has_waiters()) {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
@@ -326,14 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn a_client_must_read_answers_that_take_memory() {
+    fn a_client_must_read_while_memory_is_tight() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(async {
             for must_be_read in [true, false] {
                 let (_other, socket) = UnixStream::pair().expect("sockets");
-                let mut socket = Http1Socket::new(Box::new(socket), Bytes::new(), Arc::default());
+                let memory = Arc::new(ResponseMemory::new(1000));
+                let _unread = memory.count(if must_be_read { 1000 } else { 0 });
+                let mut socket = Http1Socket::new(Box::new(socket), Bytes::new(), memory);
                 socket.0.borrow_mut().unread_timeout = Duration::from_millis(20);
-                socket.set_must_be_read(must_be_read);
                 let large = vec![0; 8 << 20];
                 let wait = if must_be_read { HANG_TIMEOUT } else { Duration::from_millis(200) };
                 let written = timeout(wait, socket.write_all(&large)).await;

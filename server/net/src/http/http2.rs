@@ -8,12 +8,13 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use ::http::header::{self, HeaderName, HeaderValue};
 use ::http::{Method, Request, Response, Uri};
 use bytes::Bytes;
 use daymark_core::limits;
+use daymark_core::response::ResponseMemory;
 use futures_util::stream;
 use tokio::time::timeout;
 
@@ -82,22 +83,17 @@ async fn serve<D: Handler>(
     });
     let Some(response) = response.await else { return };
     waits.set(false);
-    let read_timeout = match response.body() {
-        // The response holds memory that other calls need, so the client must keep reading.
-        ResponseBody::Answer(_) => limits::ANSWER_CHECK_INTERVAL,
-        _ => Duration::MAX,
-    };
-    if send_response(&mut send, response, wants_body, read_timeout).await.is_some() {
+    if send_response(&mut send, response, wants_body, &client.responses).await.is_some() {
         send.drain().await;
     }
 }
 
-/// Sends a response. Returns `None` if the client has cancelled the request, or has read nothing within the timeout.
+/// Sends a response. Returns `None` if the client has cancelled the request, or has to give way.
 async fn send_response(
     stream: &mut SendStream,
     response: Response<ResponseBody>,
     wants_body: bool,
-    read_timeout: Duration,
+    memory: &ResponseMemory,
 ) -> Option<()> {
     let (mut head, mut body) = response.into_parts();
     // HTTP/2 does not allow these headers.
@@ -127,14 +123,25 @@ async fn send_response(
         });
         let Some(piece) = piece.await?.ok()? else { break };
         // Sends no faster than the client reads.
-        timeout(read_timeout, poll_fn(|cx| stream.poll_room(cx))).await.ok()??;
+        wait_for_room(stream, memory).await?;
         stream.send_data(piece, false);
     }
     stream.send_data(Bytes::new(), true);
     // The body counts as memory until all of it is sent.
-    if timeout(read_timeout, poll_fn(|cx| stream.poll_room(cx))).await.is_err() {
-        stream.reset(Reason::INTERNAL_ERROR);
-        return None;
-    }
+    wait_for_room(stream, memory).await;
     Some(())
+}
+
+/// Returns `None` if the stream has ended. It is reset if its client reads nothing while `memory` is tight.
+async fn wait_for_room(stream: &mut SendStream, memory: &ResponseMemory) -> Option<usize> {
+    loop {
+        match timeout(limits::ANSWER_CHECK_INTERVAL, poll_fn(|cx| stream.poll_room(cx))).await {
+            Ok(room) => return room,
+            Err(_) if memory.is_tight() => {
+                stream.reset(Reason::INTERNAL_ERROR);
+                return None;
+            }
+            Err(_) => {}
+        }
+    }
 }

@@ -232,7 +232,7 @@ async fn pairs_of_one_revision_must_be_numbered() {
         let changes = Vec::from_iter(is_replaced.then(|| change("a", 5, 11, 2)));
         let finish = FillTenantRequest { finish: true, ..fill(&root, FillTenantRequest { changes, ..next }).await };
         match sub {
-            0 => assert!(told(&root.refused(finish).await).contains("mod_revision 5 and sub 0")),
+            0 => assert!(told(&root.refused(finish).await).1.contains("mod_revision 5 and sub 0")),
             _ => drop(root.ok(finish).await),
         }
     }

@@ -181,7 +181,7 @@ async fn printed<D: Handler>(
         print(&mut text, &Message { descriptor: &descriptor, bytes: &message });
         reservation.attach(text)
     };
-    Ok(ResponseBody::Answer(match is_large {
+    Ok(ResponseBody::Whole(match is_large {
         // This fails only when the runtime ends.
         true => daymark_core::threads::spawn_blocking(print).await.map_err(|_| Error::Stopped)?,
         false => print(),

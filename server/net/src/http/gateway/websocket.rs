@@ -232,7 +232,7 @@ async fn send_lines(
 ) -> Result<(), SocketError> {
     let (text, rest, read_timeout) = match body {
         // The response holds memory that other calls need, so the client must keep reading.
-        ResponseBody::Whole(text) | ResponseBody::Answer(text) => (text, None, limits::ANSWER_CHECK_INTERVAL),
+        ResponseBody::Whole(text) => (text, None, limits::ANSWER_CHECK_INTERVAL),
         ResponseBody::Stream { text, rest } => (text, Some(rest), Duration::MAX),
     };
     let (is_whole, mut kind) = (rest.is_none(), Data::Text);

@@ -20,6 +20,10 @@ use super::Outcome;
 use super::lease::{LeaseMove, LeaseTable};
 use crate::query;
 
+/// Every member builds the reply to a delete, but only the proposer has made room for it. So values beyond this size
+/// are left in the history, and read while the reply is sent.
+const KEPT_VALUES_BYTES_MAX: usize = 2 << 20;
+
 /// Checks and runs a put that is not part of a Txn. Returns the previous key-value pair if the client asked for it.
 pub(super) fn put_alone(
     txn: &mut WriteTxn<'_>,
@@ -81,9 +85,14 @@ pub(super) fn delete(
 ) -> Outcome<pb::DeleteRangeResponse> {
     let mut response = pb::DeleteRangeResponse::default();
     let reads_value = delete.prev_kv && meter.readable_bytes() > 0;
-    let mut add_deleted = |deleted: KeyValue, unread| {
+    let base_revision = txn.base_revision();
+    let mut add_deleted = |mut deleted: KeyValue, mut unread: Option<Unread>| {
         response.deleted += 1;
         if delete.prev_kv && meter.check().is_ok() {
+            // What the same transaction has put is in no revision, so only the reply can keep it.
+            if unread.is_none() && meter.bytes > KEPT_VALUES_BYTES_MAX && deleted.mod_revision <= base_revision {
+                unread = Unread::instead_of(&mut deleted.value, deleted.mod_revision);
+            }
             response.prev_kvs.push(meter.add(deleted.clone(), unread));
         }
         detach(deleted, moves);
@@ -183,5 +192,34 @@ impl ReplyMeter {
             ..=limits::TXN_ANSWER_BYTES_MAX => Ok(()),
             _ => Err(Error::AnswerTooLarge(limits::TXN_ANSWER_BYTES_MAX)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use daymark_storage::backend::MemBackend;
+    use daymark_storage::mvcc::Keyspace;
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn a_large_delete_leaves_values_in_the_history_and_counts_them() {
+        let (_keyspace, mut writer) = Keyspace::open(MemBackend::new()).expect("empty");
+        let mut txn = writer.begin();
+        (0..20_000).for_each(|n| drop(txn.put(format!("a{n:05}").into(), vec![7; 500].into(), 0).expect("put")));
+        txn.finish();
+        let mut txn = writer.begin();
+        txn.put("azzzzz".into(), vec![8; 500].into(), 0).expect("put");
+        let (all, mut meter) =
+            (pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true }, ReplyMeter::default());
+        let Ok(response) = delete(&mut txn, &all, &mut Vec::new(), &mut meter) else { panic!("refused") };
+
+        let kept: usize = response.prev_kvs.iter().map(|pair| pair.value.len()).sum();
+        assert!(kept <= KEPT_VALUES_BYTES_MAX, "{kept}");
+        assert_eq!(kept + meter.unread.iter().map(|value| value.len).sum::<usize>(), 20_001 * 500);
+        assert_eq!(response.prev_kvs[20_000].value, vec![8; 500]);
+        // The size decides whether the delete happens, so it must not depend on where the values are.
+        assert_eq!(meter.bytes, 20_001 * (3 + response.prev_kvs[0].encoded_len()));
     }
 }
