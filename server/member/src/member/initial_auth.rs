@@ -13,6 +13,7 @@ use daymark_state::published::Published;
 use super::PUBLISH_RETRY_PAUSE;
 use crate::config::root_password::RootPassword;
 use crate::frontend::Frontend;
+use crate::propose::batcher::Terms;
 
 /// The change consists of ordinary commands in a single log entry. So a crash cannot leave half of it, and members of
 /// all versions apply it. If several members propose it, the first entry wins: the commands of the others carry no
@@ -100,10 +101,10 @@ async fn enable(frontend: &Frontend, hash: &str) -> Result<(), Error> {
     // These share a batch, because nothing is awaited between them and no client fills the batcher yet.
     let batcher = &frontend.proposer.batcher;
     let commands = [
-        batcher.submit(Kind::UserAdd, 0, None, &user, None)?,
-        batcher.submit(Kind::RoleAdd, 0, None, &role, None)?,
-        batcher.submit(Kind::UserGrantRole, 0, None, &grant, None)?,
-        batcher.submit(Kind::AuthEnable, 0, None, &pb::AuthEnableRequest::default(), None)?,
+        batcher.submit(0, Kind::UserAdd, 0, None, &user, Terms::default())?,
+        batcher.submit(0, Kind::RoleAdd, 0, None, &role, Terms::default())?,
+        batcher.submit(0, Kind::UserGrantRole, 0, None, &grant, Terms::default())?,
+        batcher.submit(0, Kind::AuthEnable, 0, None, &pb::AuthEnableRequest::default(), Terms::default())?,
     ];
     for command in commands {
         command.await?;

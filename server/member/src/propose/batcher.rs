@@ -375,20 +375,8 @@ impl Batcher {
     /// unless the command is waiting for a leader.
     ///
     /// `kind` says which type of request `message` is, and `identity` is the authenticated user, if there is one.
-    /// `weight` counts towards [`Self::weight_max`]. `reserved` is [`Terms::reserved`].
+    /// `weight` counts towards [`Self::weight_max`]. `tenant` is the id of a tenant. All tenants share the batches.
     pub fn submit(
-        &self,
-        kind: Kind,
-        weight: usize,
-        identity: Option<&Identity>,
-        message: &impl Message,
-        reserved: Option<Box<dyn Any>>,
-    ) -> Result<Submitted, Error> {
-        self.submit_in(0, kind, weight, identity, message, Terms { reserved, ..Terms::default() })
-    }
-
-    /// As [`Self::submit`], for the tenant with the id `tenant`. All tenants share the batches.
-    pub fn submit_in(
         &self,
         tenant: u64,
         kind: Kind,

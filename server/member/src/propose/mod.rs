@@ -98,7 +98,7 @@ impl Proposer {
     /// Like [`Self::propose`], for a command that the member issues itself, such as an automatic compaction. The size
     /// limit for client requests does not apply.
     pub async fn propose_own(&self, kind: Kind, message: &impl Message) -> CommandResult {
-        let result = self.batcher.submit_in(self.tenant, kind, 0, None, message, Terms::default())?.await;
+        let result = self.batcher.submit(self.tenant, kind, 0, None, message, Terms::default())?.await;
         result.inspect_err(|error| self.count_failed(error))
     }
 
@@ -128,7 +128,7 @@ impl Proposer {
             may_have_gone: context.caller.may_have_gone.clone(),
             trace: context.trace.clone(),
         };
-        self.batcher.submit_in(self.tenant, kind, weight, identity.as_ref(), message, terms)
+        self.batcher.submit(self.tenant, kind, weight, identity.as_ref(), message, terms)
     }
 
     /// Waits for the result of a submitted command. After a timeout, the error names the likely cause, as in etcd. The

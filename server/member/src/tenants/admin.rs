@@ -237,7 +237,7 @@ impl Admin {
         // The transport bounds the size. A part may be larger than a write, so that every pair fits into one.
         let terms = Terms { trace: actor.context.trace.clone(), ..Terms::default() };
         let mut submitted =
-            self.zero.proposer.batcher.submit_in(0, Kind::Tenants, 0, actor.identity.as_ref(), &command, terms)?;
+            self.zero.proposer.batcher.submit(0, Kind::Tenants, 0, actor.identity.as_ref(), &command, terms)?;
         let Reply::TenantUpdate(response) = self.zero.proposer.answer(&mut submitted).await? else {
             return Err(Error::TimedOut);
         };

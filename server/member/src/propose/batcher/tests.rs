@@ -24,7 +24,7 @@ fn batcher() -> (Rc<Batcher>, Arc<Mailbox>, Sent) {
 
 fn submit(batcher: &Batcher, value_bytes: usize) -> Submitted {
     let put = pb::PutRequest { key: "k".into(), value: vec![0; value_bytes].into(), ..Default::default() };
-    batcher.submit(Kind::Put, 1, None, &put, None).expect("admitted")
+    batcher.submit(0, Kind::Put, 1, None, &put, Terms::default()).expect("admitted")
 }
 
 /// How many commands each proposed batch has.
@@ -67,7 +67,7 @@ fn a_batch_writes_no_more_keys_than_there_is_memory_for() {
         batcher.set_weight_max(3);
         let _singles: Vec<_> = (0..5).map(|_| submit(&batcher, 1)).collect();
         let txn = pb::TxnRequest::default();
-        let _large = batcher.submit(Kind::Txn, 10, None, &txn, None).expect("alone it may");
+        let _large = batcher.submit(0, Kind::Txn, 10, None, &txn, Terms::default()).expect("alone it may");
         let _last = submit(&batcher, 1);
         assert_eq!(counts(&sent), [3, 2]);
         let state = batcher.state.borrow();
@@ -104,7 +104,7 @@ fn a_command_that_reaches_the_head_of_a_backlog_too_late_is_not_proposed() {
         let within = |millis| {
             let deadline = Some(Instant::now().into_std() + Duration::from_millis(millis));
             let terms = Terms { deadline, ..Terms::default() };
-            batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted")
+            batcher.submit(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted")
         };
         let _ahead: Vec<_> = (0..10).map(|_| submit(&batcher, 1)).collect();
         let mut behind = [1, 1, 1, 60_000, 60_000].map(within);
@@ -216,7 +216,8 @@ fn reservations_last_until_the_command_is_answered() {
     let reserved = Rc::new(());
     let submit_with_it = || {
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        batcher.submit(Kind::Put, 1, None, &put, Some(Box::new(reserved.clone()))).expect("admitted")
+        let terms = Terms { reserved: Some(Box::new(reserved.clone())), ..Terms::default() };
+        batcher.submit(0, Kind::Put, 1, None, &put, terms).expect("admitted")
     };
     drop(submit_with_it());
     batcher.seal(true);
@@ -279,10 +280,10 @@ fn a_lost_batch_is_proposed_again_for_those_who_wait() {
     let put = pb::PutRequest { key: "k".into(), value: vec![0; 3].into(), ..Default::default() };
     let (mut stays, gone) = (submit(&batcher, 1), submit(&batcher, 2));
     let terms = Terms { deadline: Some(Instant::now().into_std()), ..Terms::default() };
-    let mut late = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
+    let mut late = batcher.submit(0, Kind::Put, 1, None, &put, terms).expect("admitted");
     let presence = Rc::new(Cell::new(false));
     let terms = Terms { may_have_gone: Some(presence.clone()), ..Terms::default() };
-    let _closed = batcher.submit_in(0, Kind::Put, 1, None, &put, terms).expect("admitted");
+    let _closed = batcher.submit(0, Kind::Put, 1, None, &put, terms).expect("admitted");
     batcher.seal(true);
     let _younger = submit(&batcher, 4);
     drop(gone);
@@ -303,7 +304,7 @@ fn a_write_whose_client_has_closed_does_not_reach_the_next_leader() {
     batcher.set_raft_state(RaftState::Leaderless);
     let presence = Rc::new(Cell::new(false));
     let terms = Terms { may_have_gone: Some(presence.clone()), ..Terms::default() };
-    let closed = batcher.submit_in(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted");
+    let closed = batcher.submit(0, Kind::Put, 1, None, &pb::PutRequest::default(), terms).expect("admitted");
     let _stays = submit(&batcher, 4);
     presence.set(true);
     batcher.set_raft_state(RaftState::Ready);
@@ -341,7 +342,10 @@ fn a_member_blocked_by_its_disk_keeps_no_caller_waiting() {
     batcher.set_raft_state(RaftState::BlockedByDisk);
     assert!(matches!(proposed.now_or_never(), Some(Err(Error::TimedOut))), "it may be applied");
     assert!(matches!(queued.now_or_never(), Some(Err(Error::NoLeader))));
-    assert!(matches!(batcher.submit(Kind::Put, 1, None, &pb::PutRequest::default(), None), Err(Error::NoLeader)));
+    assert!(matches!(
+        batcher.submit(0, Kind::Put, 1, None, &pb::PutRequest::default(), Terms::default()),
+        Err(Error::NoLeader)
+    ));
     assert!(!batcher.has_commands());
 }
 
@@ -438,7 +442,7 @@ fn too_many_waiting_bytes_are_refused() {
     let mut callers = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
     let refused = loop {
-        match batcher.submit(Kind::Put, 1, None, &put, None) {
+        match batcher.submit(0, Kind::Put, 1, None, &put, Terms::default()) {
             Ok(caller) => callers.push(caller),
             Err(error) => break error,
         }
@@ -446,7 +450,7 @@ fn too_many_waiting_bytes_are_refused() {
     };
     assert_eq!(refused, Error::TooManyRequests);
     let revoke = pb::LeaseRevokeRequest { id: 1 };
-    let refused = batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None).err();
+    let refused = batcher.submit(0, Kind::LeaseRevoke, 0, None, &revoke, Terms::default()).err();
     assert_eq!(refused, Some(Error::TooManyRequests), "no better than the others");
 }
 
@@ -457,17 +461,17 @@ fn revokes_are_taken_when_others_are_refused_if_the_member_says_so_but_not_for_e
         Batcher::new(Mailbox::new(1 << 20), TIMEOUT, Box::new(|_| {})).within(memory.clone()).with_revokes_first(true);
     let mut callers = Vec::new();
     let put = pb::PutRequest { key: "k".into(), value: Bytes::from(vec![0; 1 << 20]), ..Default::default() };
-    while let Ok(caller) = batcher.submit(Kind::Put, 1, None, &put, None) {
+    while let Ok(caller) = batcher.submit(0, Kind::Put, 1, None, &put, Terms::default()) {
         callers.push(caller);
         assert!(callers.len() < 200);
     }
     let revoke = pb::LeaseRevokeRequest { id: 1 };
-    let first = batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None);
+    let first = batcher.submit(0, Kind::LeaseRevoke, 0, None, &revoke, Terms::default());
     assert!(first.is_ok(), "a revoke passes");
-    assert!(batcher.submit(Kind::Put, 1, None, &put, None).is_err(), "nothing else does");
+    assert!(batcher.submit(0, Kind::Put, 1, None, &put, Terms::default()).is_err(), "nothing else does");
     let mut of_other_thread = memory.share();
     of_other_thread.grow_unchecked(8 << 20);
-    assert!(batcher.submit(Kind::LeaseRevoke, 0, None, &revoke, None).is_err(), "bounded as well");
+    assert!(batcher.submit(0, Kind::LeaseRevoke, 0, None, &revoke, Terms::default()).is_err(), "bounded as well");
 }
 
 #[test]
