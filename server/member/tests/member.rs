@@ -165,7 +165,6 @@ impl TestMember {
             settings: Arc::new(settings),
             lessor,
             passwords,
-            answers: Arc::default(),
             snapshots: Arc::new(snapshots),
             work: SharedWork::default(),
             on_fatal,

@@ -24,7 +24,6 @@ use daymark_core::failure::OnFatal;
 use daymark_core::memory::Use;
 use daymark_core::parts::WireRange;
 use daymark_core::request::{Context, Sink, StreamRequest};
-use daymark_core::response::ResponseMemory;
 use daymark_core::rpc::Rpc;
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_diagnostics::load::samples::Samples;
@@ -71,8 +70,6 @@ pub struct Shared {
     pub lessor: Arc<Lessor>,
     /// Hashes and checks passwords outside the net threads.
     pub passwords: Passwords,
-    /// Counts the responses that the clients of this store have not read.
-    pub answers: Arc<ResponseMemory>,
     /// Serves the snapshots that clients request through the maintenance API.
     pub snapshots: Arc<Snapshots>,
     pub work: SharedWork,

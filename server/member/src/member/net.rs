@@ -109,14 +109,12 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     };
     let checkpoints = config.gates.is_enabled(Gate::LeaseCheckpoint).then_some(LEASE_CHECKPOINT_INTERVAL);
     let lessor = lessor::Lessor::with_checkpoints(published.clone(), config.election, checkpoints);
-    let answers = published.responses.clone();
     let shared = Arc::new(Shared {
         published: published.clone(),
         raft: raft.clone(),
         settings: Arc::new(settings),
         lessor,
         passwords: Passwords::for_cores(cores(config)),
-        answers: answers.clone(),
         snapshots: Arc::new(storage::snapshots(config, parts.disk.clone(), parts.registry.clone())),
         work: SharedWork::default(),
         on_fatal: parts.on_fatal.clone(),
@@ -173,7 +171,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         progress_interval: config.watch_progress_interval,
     };
     let options = NetOptions {
-        answers,
+        answers: published.responses.clone(),
         tenant_domains: config.tenants.domains.clone().into(),
         proxy_names: config.tenants.proxy_names.clone(),
         threads: net_threads,

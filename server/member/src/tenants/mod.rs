@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_core::error::Error;
+use daymark_core::response::ResponseMemory;
 use daymark_state::apply::registry::{Registry, Slot};
 use daymark_storage::StorageError;
 use parking_lot::Mutex;
@@ -71,6 +72,8 @@ struct Hosted {
     slot: Arc<Slot>,
     shared: Arc<Shared>,
     gate: Arc<Gate>,
+    /// Counts the responses that the clients of this tenant have not read.
+    responses: Arc<ResponseMemory>,
 }
 
 impl Tenants {
@@ -130,12 +133,12 @@ impl Tenants {
             raft: self.zero.raft.clone(),
             settings: self.settings.clone(),
             passwords: self.zero.passwords.clone(),
-            answers: self.zero.answers.of_tenant(),
             snapshots: self.zero.snapshots.clone(),
             work: SharedWork { reserved: Arc::default(), ..self.work.clone() },
             on_fatal: self.zero.on_fatal.clone(),
         });
-        let hosted = Arc::new(Hosted { gate: Arc::new(Gate::new(slot.tenancy.clone())), slot, shared });
+        let responses = self.zero.published.responses.of_tenant();
+        let hosted = Arc::new(Hosted { gate: Arc::new(Gate::new(slot.tenancy.clone())), slot, shared, responses });
         all.insert(id, hosted.clone());
         drop(all);
         // The leases that exist now may have been renewed by an earlier leader, and get their grace only if they are

@@ -197,7 +197,7 @@ impl Router {
         }
         check_fence(&guest.hosted.slot, inside.caller.reads_remains(), inside.caller.is_host && route.claims_host)?;
         let seat = guest.hosted.gate.seat(route, inside.caller.is_host)?;
-        route.responses.get_or_init(|| guest.hosted.shared.answers.of_connection());
+        route.responses.get_or_init(|| guest.hosted.responses.of_connection());
         Ok(Some(Selected { guest, context: inside, seat, access }))
     }
 

@@ -208,7 +208,6 @@ impl Start {
             lessor: Lessor::with_checkpoints(published.clone(), settings.election, setup.checkpoints),
             passwords: Passwords::with_threads(1),
             settings: Arc::new(settings),
-            answers: Arc::default(),
             snapshots: Arc::new(Snapshots::new(disk, DIR.into(), 0, registry.clone())),
             work: SharedWork::default(),
             on_fatal: Arc::new(move |failure| on_fatal(&failure.facts)),
