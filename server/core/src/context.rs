@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use crate::error::Error;
-use crate::response::{Reservation, ResponseMemory};
+use crate::response::{PIECE_BYTES, Reservation, ResponseMemory};
 use crate::timeline::{OpenStep, Timeline};
 
 /// How long a call waits at most until its client has read earlier responses.
@@ -86,6 +86,22 @@ impl Context {
     pub async fn reserve_response(&self, bytes: usize) -> Result<Reservation, Error> {
         let wait = self.deadline.time_left().map_or(RESPONSE_WAIT_MAX, |left| RESPONSE_WAIT_MAX.min(left / 2));
         self.caller.responses().reserve(bytes, wait, || self.release_request()).await
+    }
+
+    /// Takes the `result` of work whose response grows, such as a sort. Such work must not wait with what it holds, or two
+    /// would wait for each other. So if it ran out of memory, this waits for more than last time, and runs it `again`.
+    pub async fn retry_with_more_memory<T>(
+        &self,
+        mut result: Result<T, Error>,
+        again: impl AsyncFn(Reservation) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let memory = self.caller.responses();
+        let mut bytes = PIECE_BYTES.min(memory.bytes_max() / 8);
+        while matches!(result, Err(Error::AnswersTooLarge(_))) && bytes < memory.call_bytes_max() {
+            bytes = memory.call_bytes_max().min(8 * bytes);
+            result = again(self.reserve_response(bytes).await?).await;
+        }
+        result
     }
 }
 

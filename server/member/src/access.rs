@@ -16,6 +16,7 @@ use bytes::Bytes;
 use daymark_core::command::Identity;
 use daymark_core::error::{Code, Error};
 use daymark_core::request::{Context, Request};
+use daymark_core::response::Reservation;
 use daymark_core::subject::{Client, KEY_BYTES_MAX};
 use daymark_state::apply::state::lease;
 use daymark_state::auth::authorize::{self, Streaming};
@@ -225,11 +226,11 @@ impl Access {
         context: &Context,
         caller: Option<&Identity>,
         id: i64,
+        mut reservation: Reservation,
     ) -> Result<Vec<Bytes>, Error> {
         let table = self.published.auth.load_full();
         let is_asked = caller.is_some() && !authorize::is_root(&table, caller);
         let (keyspace, caller, rights) = (self.published.keyspace.clone(), caller.cloned(), table.clone());
-        let mut reservation = context.caller.responses().count(0);
         let keys = self.pool.run(context.payer(), move |waits| {
             let (mut keys, mut bytes) = (Vec::new(), 0);
             let mut take = |key: &[u8]| {

@@ -377,3 +377,29 @@ fn only_sorts_and_writes_that_return_many_pairs_wait_for_memory() {
     member.stop();
     assert_eq!(memory.used(), 0);
 }
+
+#[test]
+fn while_memory_is_full_a_short_sort_is_served_and_the_keys_of_a_lease_wait() {
+    let memory = Arc::new(ResponseMemory::new(4 << 20));
+    let (member, context) = (TestMember::with_settings(Default::default()), crate::member::counted_in(&memory));
+    member.wait(async |frontend| {
+        let call = async |request| frontend.call(&context, request).await.expect("a reply").encoded_len();
+        call(Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 600, id: 7 })).await;
+        for number in 0..64 {
+            let key = format!("k{number:02000}").into();
+            call(Request::Put(pb::PutRequest { key, lease: 7, ..Default::default() })).await;
+        }
+        let held = memory.count(4 << 20);
+        let sorted = call(Request::Range(pb::RangeRequest { sort_target: 3, ..all() }));
+        assert!(tokio::time::timeout(Duration::from_secs(30), sorted).await.expect("it does not wait") > 128_000);
+        let release = async {
+            while !memory.has_waiters() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            drop(held);
+        };
+        let keys = call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: true }));
+        assert!(tokio::join!(keys, release).0 > 128_000);
+    });
+    member.stop();
+}

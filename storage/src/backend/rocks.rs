@@ -59,8 +59,8 @@ const SPACE_CHECK_PAUSE: Duration = Duration::from_millis(100);
 const STALL_PAUSE: Duration = Duration::from_millis(1);
 
 /// A write batch up to this size is kept while RocksDB writes its copy, so that the write can be repeated after the disk
-/// was full. A larger one would double the memory of a large delete, for which the member has reserved disk space.
-const REPEATABLE_BYTES_MAX: usize = 64 << 20;
+/// was full. Only a large delete is larger. The member has reserved disk space for it, and memory for two copies, not three.
+const REPEATABLE_BYTES_MAX: usize = 16 << 20;
 
 /// Memory budget to read a few rows of a copy.
 const READ_ONLY_BUDGET_BYTES: usize = 8 << 20;

@@ -17,8 +17,10 @@ use crate::memory::{self, Need, WaitingCall};
 /// A connection may hold twice what is free, and a tenant four times.
 const CONNECTION_PER_FREE: usize = 2;
 const TENANT_PER_FREE: usize = 4;
-/// A connection may hold so much even if nothing is free.
-const GUARANTEED_BYTES: usize = 64 << 10;
+/// Calls that have begun together may take more than was free. Even then, a connection may hold so much, and a tenant this
+/// fraction of the limit.
+const CONNECTION_GUARANTEED_BYTES: usize = 64 << 10;
+const TENANT_GUARANTEED_DIVISOR: usize = 16;
 /// The memory of a call that waits, beside its request.
 const WAITING_CALL_BYTES: usize = 4 << 10;
 /// The first call of a connection that waits looks for room at growing intervals. Waking all of them whenever a response
@@ -28,7 +30,7 @@ const LOOK_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_
 /// The responses of a process, or those of one of its tenants or connections.
 pub struct ResponseMemory {
     process: Arc<Process>,
-    tenant_bytes: Option<Arc<AtomicUsize>>,
+    tenant: Option<Arc<Tenant>>,
     connection_bytes: Option<AtomicUsize>,
     /// Held by the call that has waited longest.
     first: tokio::sync::Mutex<()>,
@@ -37,8 +39,16 @@ pub struct ResponseMemory {
 struct Process {
     bytes_max: usize,
     used: AtomicUsize,
+    /// The part of `used` that belongs to no tenant.
+    outside_tenants: AtomicUsize,
     waiting: Arc<Budget>,
     read_ahead: Arc<EvictionQueue>,
+}
+
+struct Tenant {
+    used: AtomicUsize,
+    /// Half of [`Process::waiting`], so that other tenants' calls can still wait.
+    waiting: Arc<Budget>,
 }
 
 impl Default for ResponseMemory {
@@ -57,22 +67,29 @@ impl ResponseMemory {
     /// Allows a process `bytes_max`. It may use a quarter as much for reading ahead, and for calls that wait.
     pub fn new(bytes_max: usize) -> Self {
         let read_ahead = EvictionQueue::with(move |total, bytes| memory::is_exhausted(total, bytes_max / 4, bytes));
-        let process = Process { bytes_max, used: 0.into(), waiting: Budget::new(bytes_max / 4), read_ahead };
-        Self { process: Arc::new(process), tenant_bytes: None, connection_bytes: None, first: Default::default() }
+        let process = Process {
+            bytes_max,
+            used: 0.into(),
+            outside_tenants: 0.into(),
+            waiting: Budget::new(bytes_max / 4),
+            read_ahead,
+        };
+        Self { process: Arc::new(process), tenant: None, connection_bytes: None, first: Default::default() }
     }
 
     /// Adds a tenant to this process.
     pub fn of_tenant(&self) -> Arc<Self> {
-        self.part(Some(Arc::default()), None)
+        let waiting = Budget::new(self.process.waiting.bytes_max() / 2);
+        self.part(Some(Arc::new(Tenant { used: 0.into(), waiting })), None)
     }
 
     /// Adds a connection to this process or tenant.
     pub fn of_connection(&self) -> Arc<Self> {
-        self.part(self.tenant_bytes.clone(), Some(0.into()))
+        self.part(self.tenant.clone(), Some(0.into()))
     }
 
-    fn part(&self, tenant_bytes: Option<Arc<AtomicUsize>>, connection_bytes: Option<AtomicUsize>) -> Arc<Self> {
-        Arc::new(Self { process: self.process.clone(), tenant_bytes, connection_bytes, first: Default::default() })
+    fn part(&self, tenant: Option<Arc<Tenant>>, connection_bytes: Option<AtomicUsize>) -> Arc<Self> {
+        Arc::new(Self { process: self.process.clone(), tenant, connection_bytes, first: Default::default() })
     }
 
     /// The limit of the process.
@@ -120,16 +137,30 @@ impl ResponseMemory {
     /// As [`Self::has_room`], for a call that already holds `held` of these bytes.
     #[inline]
     fn has_room_beside(&self, held: usize, bytes: usize) -> bool {
-        let of_others = |bytes: Option<&AtomicUsize>| bytes.map_or(0, |bytes| bytes.load(Relaxed) - held);
-        let used = self.used() - held;
-        if used <= memory::guaranteed(self.bytes_max()) {
+        let (used, bytes_max) = (self.used() - held, self.bytes_max());
+        if used <= memory::guaranteed(bytes_max) {
             return true;
         }
-        let (tenant, connection) = (of_others(self.tenant_bytes.as_deref()), of_others(self.connection_bytes.as_ref()));
-        let free = if memory::is_short(bytes - held) { 0 } else { self.bytes_max().saturating_sub(used) };
-        let has_share = connection < CONNECTION_PER_FREE * free && tenant < TENANT_PER_FREE * free;
+        let tenant = self.tenant_bytes().load(Relaxed) - held;
+        let connection = self.connection_bytes.as_ref().map_or(0, |bytes| bytes.load(Relaxed) - held);
+        let is_short = memory::is_short(bytes - held);
+        let free = if is_short { 0 } else { bytes_max.saturating_sub(used) };
+        let has_share =
+            connection < CONNECTION_PER_FREE * free && (self.tenant.is_none() || tenant < TENANT_PER_FREE * free);
+        let is_small = connection + bytes <= CONNECTION_GUARANTEED_BYTES && used <= 2 * bytes_max;
+        let is_modest = tenant + bytes <= bytes_max / TENANT_GUARANTEED_DIVISOR && used <= 3 * bytes_max && !is_short;
         (has_share && bytes.min(self.call_bytes_max()) <= free)
-            || (connection + bytes <= GUARANTEED_BYTES && used <= 2 * self.bytes_max())
+            || is_modest
+            || (is_small && !self.is_tenant_over(bytes_max))
+    }
+
+    /// Whether `bytes` fit that should not wait for other connections, such as those of one event.
+    pub fn is_below_limits(&self, bytes: usize) -> bool {
+        !memory::is_short(bytes) && self.used() < self.bytes_max() && !self.is_tenant_over(self.call_bytes_max())
+    }
+
+    fn is_tenant_over(&self, bytes: usize) -> bool {
+        self.tenant.as_ref().is_some_and(|tenant| tenant.used.load(Relaxed) > bytes)
     }
 
     /// Counts `bytes` that are already in memory, even beyond the limit.
@@ -148,11 +179,13 @@ impl ResponseMemory {
         held_bytes: impl FnOnce() -> usize,
     ) -> Result<Reservation, Error> {
         if !self.has_room(bytes) {
-            let (mut share, _counted) = (self.process.waiting.share(), WaitingCall::new(Need::Response));
-            if self.process.waiting.used() > self.process.waiting.bytes_max() {
+            let budgets = || self.tenant.iter().map(|tenant| &tenant.waiting).chain([&self.process.waiting]);
+            if budgets().any(|budget| budget.used() > budget.bytes_max()) {
                 return Err(Error::TooManyRequests);
             }
-            share.grow_unchecked(WAITING_CALL_BYTES + held_bytes());
+            let (call_bytes, _counted) = (WAITING_CALL_BYTES + held_bytes(), WaitingCall::new(Need::Response));
+            let mut shares: Vec<_> = budgets().map(|budget| budget.share()).collect();
+            shares.iter_mut().for_each(|share| share.grow_unchecked(call_bytes));
             let room = async {
                 let (_first, [mut interval, interval_max]) = (self.first.lock().await, LOOK_INTERVALS);
                 while !self.has_room(bytes) {
@@ -165,8 +198,12 @@ impl ResponseMemory {
         Ok(self.count(bytes))
     }
 
+    fn tenant_bytes(&self) -> &AtomicUsize {
+        self.tenant.as_ref().map_or(&self.process.outside_tenants, |tenant| &tenant.used)
+    }
+
     fn counts(&self) -> impl Iterator<Item = &AtomicUsize> {
-        [Some(&self.process.used), self.tenant_bytes.as_deref(), self.connection_bytes.as_ref()].into_iter().flatten()
+        [&self.process.used, self.tenant_bytes()].into_iter().chain(&self.connection_bytes)
     }
 }
 
@@ -244,12 +281,37 @@ mod tests {
     }
 
     #[test]
+    fn a_tenant_whose_calls_have_exceeded_the_limit_together_stops_only_itself() {
+        let process = ResponseMemory::new(64 * MIB);
+        let slow = process.of_tenant();
+        let mut unread = vec![slow.of_connection().count(65 * MIB)];
+        assert!(!slow.of_connection().has_room(0));
+        unread.push(slow.of_connection().count(80 * MIB));
+        for other in [process.of_tenant().of_connection(), process.of_connection()] {
+            assert!(other.has_room(3 * MIB) && !other.has_room(5 * MIB));
+        }
+    }
+
+    #[test]
     fn one_call_may_grow_beyond_the_share_of_its_connection() {
         let process = ResponseMemory::new(64 * MIB);
         let (_others, mut sort) = (process.of_connection().count(10 * MIB), process.of_connection().count(0));
         assert!((1..=48).all(|size| sort.grow_to(size * MIB).is_ok()));
         assert_eq!(sort.grow_to(49 * MIB), Err(Error::AnswerTooLarge(48 * MIB)));
         assert_eq!(process.of_connection().count(0).grow_to(7 * MIB), Err(Error::AnswersTooLarge(64 * MIB)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_waiting_calls_of_one_tenant_let_those_of_another_wait() {
+        let (process, wait) = (ResponseMemory::new(64 * MIB), Duration::from_secs(5));
+        let [slow, other] = [(); 2].map(|()| process.of_tenant().of_connection());
+        let unread = fill(&slow);
+        let mut calls: Vec<_> = (0..100).map(|_| Box::pin(slow.reserve(0, wait, || MIB))).collect();
+        calls.retain_mut(|call| call.now_or_never().is_none());
+        let mut sort = Box::pin(other.reserve(40 * MIB, wait, || 0));
+        assert!((&mut sort).now_or_never().is_none());
+        drop(unread);
+        assert!(sort.await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

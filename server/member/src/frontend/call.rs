@@ -1,8 +1,9 @@
 //! The path of a unary call through the front end, see [`Frontend::answer`].
 //!
-//! A new check of requests goes into [`Frontend::check`]. It may read its two arguments, the settings, and the published
-//! state, which may be behind the log. Who may do what is decided in [`Access`](crate::access::Access). A rule that
-//! all members must decide alike belongs into apply.
+//! A new check of requests goes into [`Frontend::check`], which also sees each RangeStream as a Range. Remember that
+//! puts and lists may be [inside a transaction](daymark_core::messages::all_ops). A check may read its two arguments,
+//! the settings, and the published state, which may be behind the log. Who may do what is decided in
+//! [`Access`](crate::access::Access). A rule that all members must decide alike belongs into apply.
 
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
@@ -52,10 +53,12 @@ impl Frontend {
 
     /// The steps of a call, in the order of etcd.
     async fn answer(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
-        let space = self.check(context, &request)?;
+        self.check_is_served(context, &request)?;
+        let space = self.space_for(&request);
         if let Space::OverQuota | Space::DiskFull = space {
             Box::pin(self.admit_without_space(context, &request, space)).await?;
         }
+        self.check(context, &request)?;
         if check::needs_read_barrier(&request) {
             self.catch_up(context, &request).await?;
         }
@@ -82,36 +85,45 @@ impl Frontend {
 
     /// Checks and authorizes a request that adds nothing to this tenant, and that the caller serves itself.
     pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
-        if self.check(context, request)? == Space::DiskFull {
+        self.check_is_served(context, request)?;
+        if self.space_for(request) == Space::DiskFull {
             return Err(Error::NoSpace);
         }
+        self.check(context, request)?;
         if check::needs_read_barrier(request) {
             self.reader.read_barrier(context).await?;
         }
         self.access.admit(context, request).await
     }
 
-    /// The checks that need no identity, in the order of etcd.
-    fn check(&self, context: &Context, request: &Request) -> Result<Space, Error> {
+    /// Whether this member serves such a call now.
+    fn check_is_served(&self, context: &Context, request: &Request) -> Result<(), Error> {
         if self.shared.published.role() == Role::Learner && !check::is_for_learners(request) {
             return Err(Error::NotForLearners);
         }
-        self.check_context(context)?;
+        self.check_context(context)
+    }
+
+    fn space_for(&self, request: &Request) -> Space {
         if check::disk_space(request, self.shared.published.disk_space()).is_err() {
-            return Ok(Space::DiskFull);
+            return Space::DiskFull;
         }
-        let added_bytes = quota::added_bytes(request);
-        if added_bytes > 0 && !self.quota.fits(added_bytes) {
-            return Ok(Space::OverQuota);
+        match quota::added_bytes(request) {
+            0 => Space::AddsNothing,
+            bytes if self.quota.fits(bytes) => Space::Fits,
+            _ => Space::OverQuota,
         }
-        check::request(request, self.shared.settings.max_txn_ops)?;
-        Ok(if added_bytes > 0 { Space::Fits } else { Space::AddsNothing })
+    }
+
+    /// The checks of a request that need no identity.
+    pub(super) fn check(&self, _context: &Context, request: &Request) -> Result<(), Error> {
+        check::request(request, self.shared.settings.max_txn_ops)
     }
 
     /// Refuses a request for which there is no space, unless it is a `Create` of a bookmark that exists and is not lost.
     /// That adds no data. A consumer begins with it, and frees space only afterwards, when it acknowledges events.
     async fn admit_without_space(&self, context: &Context, request: &Request, space: Space) -> Result<(), Error> {
-        let is_valid = check::request(request, self.shared.settings.max_txn_ops).is_ok();
+        let is_valid = self.check(context, request).is_ok();
         if let (true, Request::BookmarkCreate(create)) = (is_valid, request) {
             // A caller without the right does not learn whether the bookmark exists.
             self.access.admit(context, request).await?;

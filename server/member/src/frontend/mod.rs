@@ -23,7 +23,7 @@ use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::memory::Use;
 use daymark_core::parts::WireRange;
-use daymark_core::request::{Context, Sink, StreamRequest};
+use daymark_core::request::{Context, Request, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_diagnostics::load::samples::Samples;
@@ -398,6 +398,9 @@ impl Frontend {
         match &request {
             StreamRequest::Snapshot(_) => self.check_context(&context)?,
             _ => self.check_stream_context(&context)?,
+        }
+        if let StreamRequest::RangeStream(range) = &request {
+            self.check(&context, &Request::Range(range.clone()))?;
         }
         check::stream(&request)?;
         if check::stream_needs_read_barrier(&request) {

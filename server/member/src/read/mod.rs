@@ -23,7 +23,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Context, Reply};
-use daymark_core::response::{PIECE_BYTES, Reservation};
+use daymark_core::response::Reservation;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::headers::Responder;
@@ -256,6 +256,18 @@ impl Reader {
         Box::pin(self.finish(context, read, obstacle, begin)).await
     }
 
+    /// Takes over from [`advance_here`].
+    async fn finish<R: Read>(
+        &self,
+        context: &Context,
+        read: R,
+        obstacle: Obstacle,
+        begin: impl Fn() -> R,
+    ) -> Result<R, Error> {
+        let again = async |memory| self.advance_on_pool(context, begin(), Some(memory)).await;
+        context.retry_with_more_memory(self.advance_elsewhere(context, read, obstacle).await, again).await
+    }
+
     /// As [`Self::read`], for a read that has begun. It fails instead of waiting for the memory of a sort.
     pub async fn advance<R: Read>(&self, context: &Context, mut read: R) -> Result<R, Error> {
         let Some(obstacle) = advance_here(context, &mut read)? else { return Ok(read) };
@@ -289,27 +301,6 @@ impl Reader {
             read.advance(&mut bounds).map(|()| read)
         });
         advancing.await
-    }
-
-    /// Takes over from [`advance_here`]. A sort that runs out of memory must not wait with what it holds, or two of them
-    /// would wait for each other. It waits for more than it had last time, and then has to `begin` again.
-    async fn finish<R: Read>(
-        &self,
-        context: &Context,
-        read: R,
-        obstacle: Obstacle,
-        begin: impl Fn() -> R,
-    ) -> Result<R, Error> {
-        let (mut result, mut bytes) = (
-            self.advance_elsewhere(context, read, obstacle).await,
-            PIECE_BYTES.min(context.caller.responses().bytes_max() / 8),
-        );
-        let bytes_max = context.caller.responses().call_bytes_max();
-        while matches!(result, Err(Error::AnswersTooLarge(_))) && bytes < bytes_max {
-            bytes = bytes_max.min(8 * bytes);
-            result = self.advance_on_pool(context, begin(), Some(context.reserve_response(bytes).await?)).await;
-        }
-        result
     }
 
     /// Runs a `read` of a few rows: on this thread if they are in memory, and otherwise again on one that may wait.

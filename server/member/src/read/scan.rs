@@ -169,10 +169,11 @@ impl ListRead {
             self.store(bounds.memory)?;
         }
         self.scan.step(view, self.step_pairs_max, bytes_max)?;
-        if self.scan.sorted_bytes() > limits::RANGE_INLINE_BYTES_MAX {
+        // Few sorts run at once, so a short one need not wait for memory that slow clients hold.
+        if self.scan.sorted_bytes() > PIECE_BYTES {
             let reservation = bounds.sort_memory.get_or_insert_with(|| bounds.memory.count(0));
             reservation.grow_to(self.scan.sorted_bytes())?;
-            if self.scan.sorted_bytes() > PIECE_BYTES && !bounds.memory.is_ample(PIECE_BYTES) {
+            if !bounds.memory.is_ample(PIECE_BYTES) {
                 self.scan.sort_without_values();
             }
         }

@@ -15,6 +15,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{Identity, Kind, LeaseExpire};
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Sink};
+use daymark_core::response::Reservation;
 use daymark_raft::Handle;
 use daymark_state::auth::authorize::Streaming;
 use daymark_state::published::Published;
@@ -34,6 +35,8 @@ use crate::propose::Proposer;
 use crate::propose::deletes::Deletes;
 use crate::read::Reader;
 
+/// The size of one ID in the response to `LeaseLeases`.
+const LISTED_ID_BYTES: usize = 12;
 /// Renewals of one LeaseKeepAlive stream that are in progress at the same time. Further requests of the stream wait.
 /// Each renewal that is forwarded to the leader counts against the leader's `PEER_QUESTIONS_MAX`.
 pub const RENEWALS_AT_ONCE_MAX: usize = 256;
@@ -147,7 +150,10 @@ impl Leases {
         let PeerReply::LeaseTime { ttl_secs, granted_secs } = answer else { return Err(answer.unexpected()) };
         // The keys are read on this member, because they may not fit into one message between members.
         let keys = match request.keys && ttl_secs >= 0 {
-            true => self.access.readable_keys(context, caller, request.id).await?,
+            true => {
+                let list = async |memory| self.access.readable_keys(context, caller, request.id, memory).await;
+                context.retry_with_more_memory(list(context.caller.responses().count(0)).await, list).await?
+            }
             false => Vec::new(),
         };
         let header = self.reader.current_header();
@@ -168,8 +174,17 @@ impl Leases {
     pub async fn list(&self, context: &Context, caller: Option<&Identity>) -> Result<pb::LeaseLeasesResponse, Error> {
         self.access.permit_list_of_leases(context, caller).await?;
         // This runs on the pool, because there may be a million leases to sort.
-        let lessor = self.lessor.clone();
-        let ids = self.pool.run(context.payer(), move |_| Ok(lessor.list()?)).await?;
+        let list = async |mut memory: Reservation| {
+            let lessor = self.lessor.clone();
+            let list = move |_: &_| {
+                let ids = lessor.list()?;
+                memory.grow_to(ids.len() * LISTED_ID_BYTES)?;
+                Ok((ids, memory))
+            };
+            self.pool.run(context.payer(), list).await
+        };
+        let (ids, _memory) =
+            context.retry_with_more_memory(list(context.caller.responses().count(0)).await, list).await?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header: self.reader.current_header(), leases })
     }

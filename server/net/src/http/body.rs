@@ -65,6 +65,11 @@ pub(crate) enum ResponseBody {
     Stream { text: Bytes, rest: TextStream },
 }
 
+/// An extension of the response to a call that may have changed something. It is not dropped to free memory, because its
+/// client cannot ask again.
+#[derive(Clone)]
+pub(crate) struct OfWrite;
+
 /// Pieces of text. None is empty or goes beyond the end of a line. After an error, the response must look broken.
 pub(crate) type TextStream = LocalBoxStream<'static, Result<Bytes, Error>>;
 

@@ -72,14 +72,16 @@ pub(crate) async fn serve<D: Handler>(
     let (has_request, exchange) = (Rc::new(Cell::new(false)), Rc::<Http1Exchange>::default());
     let service = {
         let (thread, exchange, has_request) = (thread.clone(), exchange.clone(), has_request.clone());
+        let socket = socket.clone();
         hyper::service::service_fn(move |request: Request<Incoming>| {
             let (head, body) = request.into_parts();
             let (pieces, has_body_ended) = body::pieces(body);
             let request = Request::from_parts(head, pieces);
             has_request.set(true);
-            let (thread, client, exchange) = (thread.clone(), client.clone(), exchange.clone());
+            let (thread, client, exchange, socket) = (thread.clone(), client.clone(), exchange.clone(), socket.clone());
             let response = async move {
                 let mut response = routes::respond(&thread, &client, Some(&exchange), request).await;
+                socket.0.borrow_mut().is_of_write = response.extensions().get::<body::OfWrite>().is_some();
                 // If the body ends after its response, the library goes on to the next request while that response may
                 // be unsent, and would write its refusal of a malformed one into the middle of it.
                 if !has_body_ended.get() {
@@ -168,8 +170,9 @@ struct SocketState {
     socket: Socket,
     /// Bytes that were read from the socket before `hyper` asked for them.
     received: Bytes,
-    /// While this is tight, every response must be read.
+    /// While this is tight, a response must be read, unless it `is_of_write`.
     memory: Arc<ResponseMemory>,
+    is_of_write: bool,
     /// The timer that runs while the client reads nothing.
     unread: Option<Pin<Box<Sleep>>>,
     unread_timeout: Duration,
@@ -187,6 +190,7 @@ impl Http1Socket {
             socket,
             received,
             memory,
+            is_of_write: false,
             unread: None,
             unread_timeout,
             has_long_line: false,
@@ -248,7 +252,7 @@ impl Http1Socket {
             std::task::ready!(timer.as_mut().poll(cx));
             state.unread_for += interval;
             let is_late = state.unread_for >= state.unread_timeout && state.memory.is_tight();
-            if is_late || (state.has_long_line && state.memory.has_waiters()) {
+            if !state.is_of_write && (is_late || (state.has_long_line && state.memory.has_waiters())) {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             state.unread = None;
@@ -315,15 +319,17 @@ mod tests {
     }
 
     #[test]
-    fn a_client_must_read_while_memory_is_tight() {
+    fn only_the_response_to_a_write_may_stay_unread_while_memory_is_tight() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(async {
-            for must_be_read in [true, false] {
+            for (is_tight, is_of_write) in [(true, false), (false, false), (true, true)] {
+                let must_be_read = is_tight && !is_of_write;
                 let (_other, socket) = UnixStream::pair().expect("sockets");
                 let memory = Arc::new(ResponseMemory::new(1000));
-                let _unread = memory.count(if must_be_read { 1000 } else { 0 });
+                let _unread = memory.count(if is_tight { 1000 } else { 0 });
                 let mut socket = Http1Socket::new(Box::new(socket), Bytes::new(), memory);
                 socket.0.borrow_mut().unread_timeout = Duration::from_millis(20);
+                socket.0.borrow_mut().is_of_write = is_of_write;
                 let large = vec![0; 8 << 20];
                 let wait = if must_be_read { HANG_TIMEOUT } else { Duration::from_millis(200) };
                 let written = timeout(wait, socket.write_all(&large)).await;

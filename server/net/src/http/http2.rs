@@ -18,7 +18,7 @@ use daymark_core::response::ResponseMemory;
 use futures_util::stream;
 use tokio::time::timeout;
 
-use super::body::{RequestBody, ResponseBody};
+use super::body::{OfWrite, RequestBody, ResponseBody};
 use super::routes;
 use crate::handler::Handler;
 use crate::http2::{Body, Head, Reason, RecvStream, SendStream, put_field};
@@ -96,6 +96,7 @@ async fn send_response(
     memory: &ResponseMemory,
 ) -> Option<()> {
     let (mut head, mut body) = response.into_parts();
+    let gives_way_to = head.extensions.get::<OfWrite>().is_none().then_some(memory);
     // HTTP/2 does not allow these headers.
     for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
         head.headers.remove(name);
@@ -123,21 +124,21 @@ async fn send_response(
         });
         let Some(piece) = piece.await?.ok()? else { break };
         // Sends no faster than the client reads.
-        wait_for_room(stream, memory).await?;
+        wait_for_room(stream, gives_way_to).await?;
         stream.send_data(piece, false);
     }
     stream.send_data(Bytes::new(), true);
     // The body counts as memory until all of it is sent.
-    wait_for_room(stream, memory).await;
+    wait_for_room(stream, gives_way_to).await;
     Some(())
 }
 
-/// Returns `None` if the stream has ended. It is reset if its client reads nothing while `memory` is tight.
-async fn wait_for_room(stream: &mut SendStream, memory: &ResponseMemory) -> Option<usize> {
+/// Returns `None` if the stream has ended. It is reset if its client reads nothing while `gives_way_to` is tight.
+async fn wait_for_room(stream: &mut SendStream, gives_way_to: Option<&ResponseMemory>) -> Option<usize> {
     loop {
         match timeout(limits::ANSWER_CHECK_INTERVAL, poll_fn(|cx| stream.poll_room(cx))).await {
             Ok(room) => return room,
-            Err(_) if memory.is_tight() => {
+            Err(_) if gives_way_to.is_some_and(ResponseMemory::is_tight) => {
                 stream.reset(Reason::INTERNAL_ERROR);
                 return None;
             }

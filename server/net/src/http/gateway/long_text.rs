@@ -27,6 +27,8 @@ pub(super) fn print(descriptor: MessageDescriptor, window: Window, around: [&'st
         }
         let (mut text, has_more) = (std::mem::take(&mut printer.text), window.bytes_left() > 0);
         text.extend(around[1].bytes().filter(|_| !has_more));
+        // A slow connection holds several pieces, and each has grown to up to twice its length.
+        text.shrink_to_fit();
         Ok(Some((Bytes::from(text), has_more.then_some((printer, window)))))
     });
     pieces.boxed_local()

@@ -38,7 +38,7 @@ use prost_reflect::MessageDescriptor;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::body::{RequestBody, ResponseBody, TextStream};
+use super::body::{OfWrite, RequestBody, ResponseBody, TextStream};
 use crate::grpc::call::{Call, StreamingCall};
 use crate::grpc::framing::PREFIX_BYTES;
 use crate::grpc::schema;
@@ -157,6 +157,9 @@ async fn unary<D: Handler>(
             let (name, value) = GRPC_CONTENT_TYPE;
             let mut answer = answer(StatusCode::OK, body);
             answer.headers_mut().insert(name, value);
+            if !call.only_reads() {
+                answer.extensions_mut().insert(OfWrite);
+            }
             answer
         }
         Err(status) => failure(&status),
@@ -288,8 +291,7 @@ fn once(line: Bytes) -> TextStream {
 /// Meanwhile, memory counts as tight, which disconnects the clients that hold it without reading.
 async fn joined(mut pieces: TextStream, bytes: usize, memory: Arc<ResponseMemory>) -> Result<Bytes, Error> {
     // One event, or a chunk of a range, does not wait for other clients.
-    let has_room = || !daymark_core::memory::is_short(bytes) && memory.used() < memory.bytes_max();
-    let reservation = match bytes <= EVENT_TEXT_BYTES_MAX && has_room() {
+    let reservation = match bytes <= EVENT_TEXT_BYTES_MAX && memory.is_below_limits(bytes) {
         true => memory.count(bytes),
         false => memory.reserve(bytes, Duration::MAX, || 0).await?,
     };
