@@ -404,7 +404,7 @@ groups:
           summary: Consumers in tenants of {{ $labels.job }} have lost their events.
           finding: tenant-bookmark-lost
           remedy: >-
-            `daymark status` as root names them. Each consumer has to create its bookmark again and list its keys.
+            `daymark status` as root names them. Start each consumer, so that it learns of the loss.
 
       - alert: DaymarkTenantFillStuck
         expr: max by (job) (daymark_tenants_oldest_fill_seconds) >= 3600

@@ -403,3 +403,29 @@ fn while_memory_is_full_a_short_sort_is_served_and_the_keys_of_a_lease_wait() {
     });
     member.stop();
 }
+
+/// The transport has found room for these calls, but others have taken it since.
+#[test]
+fn calls_of_a_burst_look_for_room_when_they_have_their_turn() {
+    let memory = Arc::new(ResponseMemory::new(4 << 20));
+    let (member, mut context) = (TestMember::with_settings(Default::default()), crate::member::counted_in(&memory));
+    context.deadline = daymark_core::context::Deadline::Never;
+    member.wait(async |frontend| {
+        let op = |request| pb::RequestOp { request: Some(request) };
+        let get = pb::RangeRequest { key: "k".into(), ..Default::default() };
+        let gets = vec![op(pb::request_op::Request::RequestRange(get)); 100];
+        let put = op(pb::request_op::Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() }));
+        let txn = |success| Request::Txn(pb::TxnRequest { success, ..Default::default() });
+        for request in [txn([vec![put], gets.clone()].concat()), txn(gets), Request::Range(all())] {
+            let held = memory.count(9 << 20);
+            let mut call = std::pin::pin!(frontend.call(&context, request));
+            while !memory.has_waiters() {
+                let early = tokio::time::timeout(Duration::from_millis(5), &mut call).await;
+                assert!(early.is_err(), "it is served without room");
+            }
+            drop(held);
+            call.await.expect("a reply");
+        }
+    });
+    member.stop();
+}

@@ -20,10 +20,11 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::context::Deadline;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Context, Reply};
-use daymark_core::response::Reservation;
+use daymark_core::response::{Reservation, ResponseMemory};
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::headers::Responder;
@@ -45,6 +46,8 @@ pub const READ_TRIES_MAX: usize = 8;
 /// Why a read cannot end on the net thread.
 #[derive(Copy, Clone)]
 enum Obstacle {
+    /// See [`lacks_room`].
+    NoRoom,
     NeedsDisk,
     TakesLong,
 }
@@ -275,6 +278,9 @@ impl Reader {
     }
 
     async fn advance_elsewhere<R: Read>(&self, context: &Context, mut read: R, obstacle: Obstacle) -> Result<R, Error> {
+        if let Obstacle::NoRoom = obstacle {
+            return Err(Error::AnswersTooLarge(context.caller.responses().bytes_max()));
+        }
         if let Obstacle::NeedsDisk = obstacle {
             self.pool.admit_cold(context)?;
             let memory = context.caller.responses().clone();
@@ -294,8 +300,11 @@ impl Reader {
         mut read: R,
         sort_memory: Option<Reservation>,
     ) -> Result<R, Error> {
-        let memory = context.caller.responses().clone();
+        let (memory, deadline) = (context.caller.responses().clone(), context.deadline);
         let advancing = self.pool.run(context.payer(), move |caller| {
+            if sort_memory.is_none() && lacks_room(&memory, deadline) {
+                return Err(Error::AnswersTooLarge(memory.bytes_max()));
+            }
             let mut bounds = Bounds::new(&memory, Some(caller));
             bounds.sort_memory = sort_memory;
             read.advance(&mut bounds).map(|()| read)
@@ -343,9 +352,18 @@ impl Reader {
     }
 }
 
+/// Calls that arrive together all find room for a response when they begin. So a read looks again when it has its turn.
+#[inline]
+fn lacks_room(memory: &ResponseMemory, deadline: Deadline) -> bool {
+    !memory.has_room(0) && deadline != Deadline::Exempt
+}
+
 /// Advances `read` on this thread. Returns `None` if it is done.
 #[inline]
 fn advance_here(context: &Context, read: &mut impl Read) -> Result<Option<Obstacle>, Error> {
+    if lacks_room(context.caller.responses(), context.deadline) {
+        return Ok(Some(Obstacle::NoRoom));
+    }
     match at_once(|| read.advance(&mut Bounds::new(context.caller.responses(), None))) {
         None => Ok(Some(Obstacle::NeedsDisk)),
         Some(Err(Error::ReadTooLong)) => Ok(Some(Obstacle::TakesLong)),

@@ -39,6 +39,9 @@ pub const TXN_READ_STEPS_MAX: usize = 1 << 22;
 const TENANT_TXN_READ_STEPS_MAX: usize = 1 << 17;
 /// So many values of the default maximum size fit into any reply.
 const FEW_OPS: usize = 40;
+/// A transaction that returns more single pairs makes room for them, at this size each. Larger values are read later.
+const FEW_PAIRS: usize = 4;
+const SINGLE_PAIR_BYTES: usize = 1 << 10;
 /// A larger transaction is not kept for [`Kv::write_oversized`].
 const KEPT_REQUEST_BYTES_MAX: usize = 32 << 10;
 
@@ -96,11 +99,12 @@ impl Kv {
         identity: Option<Identity>,
         request: Box<Request>,
     ) -> Result<Reply, Error> {
-        let has_long_reads = matches!(&*request, Request::Txn(txn) if rehearsal::has_long_reads(txn));
+        let returns_much =
+            matches!(&*request, Request::Txn(txn) if rehearsal::has_long_reads(txn) || single_pairs_bytes(txn) > 0);
         if self.proposer.batcher.delays(|| context.deadline.time_left()) {
             Box::pin(self.proposer.batcher.wait_for_room(context.deadline.time_left())).await;
         }
-        let (weight, reserved) = match self.deletes.usual_weight(&request).filter(|_| !has_long_reads) {
+        let (weight, reserved) = match self.deletes.usual_weight(&request).filter(|_| !returns_much) {
             Some(weight) => (weight, None),
             None => Box::pin(self.reserve(context, &request)).await?,
         };
@@ -141,15 +145,16 @@ impl Kv {
             }
             request => (None, matches!(request, Request::DeleteRange(delete) if delete.prev_kv)),
         };
+        let single_bytes = if let Request::Txn(txn) = request { single_pairs_bytes(txn) } else { 0 };
         loop {
-            let read_bytes = if let Some(txn) = txn { self.check_reads(context, txn).await? } else { 0 };
+            let read_bytes = single_bytes + if let Some(txn) = txn { self.check_reads(context, txn).await? } else { 0 };
             let (weight, deleted) = match self.deletes.usual_weight(request) {
                 Some(weight) => (weight, None),
                 None => self.deletes.admit(context, request).await?,
             };
             let bytes = read_bytes + deleted.as_ref().filter(|_| lists_deleted).map_or(0, Reservation::listed_bytes);
             if awaited.is_some() || bytes == 0 || memory.has_room(bytes) {
-                let is_measured = txn.is_some() || deleted.is_some();
+                let is_measured = bytes > 0 || txn.is_some() || deleted.is_some();
                 return Ok((weight, is_measured.then(|| Box::new((deleted, memory.count(bytes))) as _)));
             }
             // Nothing is held while the client reads, and the measurements are old afterwards.
@@ -209,5 +214,19 @@ impl Kv {
             self.compactions.run(drop_history).await?;
         }
         result
+    }
+}
+
+/// The room that the response to `txn` needs for the pairs of single keys, or 0 if they are few.
+fn single_pairs_bytes(txn: &pb::TxnRequest) -> usize {
+    let returns_pair = |op: &&Op| match op {
+        Op::RequestRange(range) => range.range_end.is_empty(),
+        Op::RequestPut(put) => put.prev_kv,
+        Op::RequestDeleteRange(delete) => delete.prev_kv,
+        Op::RequestTxn(_) => false,
+    };
+    match all_ops(txn).filter(returns_pair).count() {
+        ..=FEW_PAIRS => 0,
+        pairs => pairs * SINGLE_PAIR_BYTES,
     }
 }
