@@ -45,6 +45,7 @@ pub enum Deadline {
 
 impl Deadline {
     /// The time until the deadline, if there is one.
+    #[allow(clippy::disallowed_methods, reason = "only the member that serves the call asks")]
     pub fn time_left(self) -> Option<Duration> {
         let Self::At(deadline) = self else { return None };
         Some(deadline.saturating_duration_since(tokio::time::Instant::now().into_std()))

@@ -1,7 +1,7 @@
 //! Daymark's Consumers service. `Check` decides whether the consumer of a bookmark has missed events, and `List` tells
 //! who is watching. The front end has waited for the read index before it calls either.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use daymark_api::daymark::v1 as pb;
@@ -43,7 +43,7 @@ impl Bookmarks {
         request: pb::ListConsumersRequest,
     ) -> Result<pb::ListConsumersResponse, Error> {
         let visible = self.list(context, caller, &pb::ListRequest { name: request.name }).await?;
-        let ids: HashSet<_> = visible.bookmarks.iter().map(|bookmark| bookmark.id).collect();
+        let ids: BTreeSet<_> = visible.bookmarks.iter().map(|bookmark| bookmark.id).collect();
         let mut response = pb::ListConsumersResponse { header: visible.header, ..Default::default() };
         if ids.is_empty() {
             return Ok(response);

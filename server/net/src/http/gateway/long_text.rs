@@ -15,6 +15,8 @@ use crate::http::body::TextStream;
 
 /// So much of a message is printed at once.
 const SLICE_BYTES: usize = 24 << 10;
+/// The text that the HTTP library holds while a client does not read: its write buffer, and one piece.
+pub(super) const BUFFERED_BYTES: usize = 96 << 10;
 
 /// The text of the message in `window`, between the two texts of `around`.
 pub(super) fn print(descriptor: MessageDescriptor, window: Window, around: [&'static str; 2]) -> TextStream {

@@ -174,7 +174,11 @@ async fn printed<D: Handler>(
 ) -> Result<ResponseBody, Status> {
     let message = call.join_rest(framed, INLINE_BYTES_MAX).await?.slice(PREFIX_BYTES..);
     if let Some(window) = call.rest.take() {
-        return Ok(ResponseBody::Stream { text: Bytes::new(), rest: long_text::print(descriptor, window, ["", ""]) });
+        let buffers = call.caller().responses().count(long_text::BUFFERED_BYTES);
+        let rest = long_text::print(descriptor, window, ["", ""]).inspect(move |_| {
+            let _held = &buffers;
+        });
+        return Ok(ResponseBody::Stream { text: Bytes::new(), rest: rest.boxed_local() });
     }
     // An estimate: most of a large answer is base64, which takes 4/3 of the bytes, and field names add some more.
     let (is_large, text_bytes) = (message.len() > INLINE_BYTES_MAX, message.len() * 3 / 2);
