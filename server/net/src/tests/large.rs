@@ -114,6 +114,7 @@ fn a_connection_that_does_not_read_stops_only_itself_and_loses_nothing() {
             let client = h2::client::Builder::new().initial_window_size(1000).handshake(socket).await;
             let (send, connection) = client.expect("handshake");
             let driver = tokio::spawn(connection);
+            #[allow(clippy::async_yields_async, reason = "the responses are read later")]
             let ask = async |path: &str, message: Bytes| {
                 let mut send = send.clone().ready().await.expect("ready");
                 let (response, mut stream) = send.send_request(Client::head(path, headers), false).expect("sent");
