@@ -445,6 +445,8 @@ fn a_member_whose_disk_hangs_does_not_delay_log_releases() {
     let first = world.write(leader, 50);
     world.expect_same(first);
     let hangs = (1..=3).find(|id| *id != leader).unwrap();
+    // It may get a snapshot between the two releases, and cannot finish installing that. So that needs a limit, too.
+    world.members[&leader].handle.set_log_retention(0, 0);
     let held = world.held[&hangs].clone();
     let hold = held.write().unwrap();
     for _ in 0..2 {
