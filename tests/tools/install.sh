@@ -394,7 +394,7 @@ install_kubernetes_objects() {
 
 install_ci() {
     # Not etcd-server, which would start an etcd on the ports that run.sh needs.
-    install_packages etcd-client e2fsprogs mount openssl strace util-linux python3 python3-pip iproute2 curl valgrind
+    install_packages etcd-client e2fsprogs mount openssl rsync strace util-linux python3 python3-pip iproute2 curl valgrind
     unpack_package 'etcd-server=3.4.*' "$tools_dir/etcd-3.4" etcd
     install_etcd_3_5
     install_backup_tools

@@ -433,7 +433,7 @@ impl Queues {
     ///
     /// Temporary errors do not end the wait. Otherwise the caller could get an error although its candidate has become
     /// the first, and the key would block all other candidates. The one exception is [`Error::NoLeader`], which ends
-    /// the wait if the caller has set [`Context::requires_leader`].
+    /// the wait if the caller has set `requires_leader`.
     pub async fn wait_for_turn(
         &self,
         context: &Context,
