@@ -29,7 +29,12 @@ def render(values: str, *flags: str) -> list[Manifest]:
         done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=600)
     if done.returncode != 0:
         raise Refused(done.stderr)
-    return [each for each in yaml.load_all(done.stdout, yaml.CSafeLoader) if each]
+    manifests = [each for each in yaml.load_all(done.stdout, yaml.CSafeLoader) if each]
+    for pod in (each["spec"]["template"]["spec"] for each in of_kind(manifests, "StatefulSet", "Deployment", "Job")):
+        for container in pod["containers"] + pod.get("initContainers", []):
+            names = [variable["name"] for variable in container.get("env") or []]
+            assert len(names) == len(set(names)), f"server-side apply refuses a repeated variable: {names}"
+    return manifests
 
 
 def of_kind(manifests: list[Manifest], *kinds: str) -> list[Manifest]:
@@ -161,7 +166,7 @@ def wrong_values_are_refused() -> None:
             assert word in str(refusal), (values, refusal)
         else:
             raise AssertionError(values)
-    render("settings.ETCD_FORCE_NEW_CLUSTER=false")
+    render("settings.ETCD_FORCE_NEW_CLUSTER=false,settings.ETCD_DATA_DIR=/var/lib/daymark/other")
 
 
 def voter_pod(values: str) -> Manifest:

@@ -62,7 +62,8 @@ proxy:
   # Proxies prefer different nodes without any.
   topologySpreadConstraints: []
 
-# Further settings of the members, as variables. Put numbers in quotes. A change restarts one member after the other.
+# Further settings of the members, as variables. Each replaces the chart's own variable of that name, which $(NAME) in its
+# value refers to. Put numbers in quotes. A change restarts one member after the other.
 #   ETCD_AUTO_COMPACTION_RETENTION: 1h
 #   ETCD_QUOTA_BACKEND_BYTES: "4294967296"
 settings: {}
@@ -87,8 +88,8 @@ tls:
     issuerRef: {}
 
 auth:
-  # A secret with root's password. A new cluster enables authentication with it before it serves. Joins, backups, hooks
-  # and commands in the members' pods log in with it, instead of any ETCDCTL_USER in other secrets.
+  # A secret with root's password. A cluster that never had keys or users enables authentication with it. Joins, backups,
+  # hooks and commands in the members' pods log in with it, instead of any ETCDCTL_USER in other secrets.
   rootPasswordSecret: ""
   rootPasswordKey: password
 
@@ -143,6 +144,8 @@ restore:
 # ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
+# For the jobs that apply tenants and remove members. Empty: small requests, and the limits of the members.
+hookResources: {}
 
 # "required": one member a node, so that the loss of a node costs one member. "preferred": also runs on fewer nodes.
 antiAffinity: required

@@ -57,41 +57,8 @@ spec:
         - {name: metrics, containerPort: 2381}
       envFrom:
         - configMapRef: {name: {{ $name }}-first-start}
-      env:
-        - {name: ETCD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        - {name: ETCD_DATA_DIR, value: "/var/lib/daymark/{{ .Values.storage.directory }}"}
-        - {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
-        - {name: ETCD_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
-        - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-        - {name: ETCD_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://{{ $host }}:2379"}
-        - {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://{{ $host }}:2380"}
-        {{- if $isReplica }}
-        - {name: ETCD_INITIAL_CLUSTER, value: "$(ETCD_INITIAL_CLUSTER),$(ETCD_NAME)={{ $scheme }}://{{ $host }}:2380"}
-        - {name: ETCD_INITIAL_CLUSTER_STATE, value: existing}
-        {{- end }}
-        # For `kubectl exec POD -- daymark status`.
-        - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
-        {{- if .Values.tls.enabled }}
-        {{- include "daymark.clientTlsVariables" . | nindent 8 }}
-        {{- range list "ETCD" "ETCD_PEER" }}
-        - {name: {{ . }}_CERT_FILE, value: /etc/daymark/member/tls.crt}
-        - {name: {{ . }}_KEY_FILE, value: /etc/daymark/member/tls.key}
-        - {name: {{ . }}_TRUSTED_CA_FILE, value: /etc/daymark/member/ca.crt}
-        - {name: {{ . }}_CLIENT_CERT_AUTH, value: "true"}
-        {{- end }}
-        # DNS learns the address of a new pod late. So a member is known by a name that only the members'
-        # certificate has, and a client of the same authority cannot pose as one.
-        - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
-        - {name: ETCD_PEER_CERT_ALLOWED_HOSTNAME, value: "{{ $name }}-0.{{ include "daymark.domain" . }}"}
-        {{- end }}
-        {{- if $rootSecret }}
-        {{- include "daymark.rootVariables" . | nindent 8 }}
-        # An empty variable counts as missing, and would leave the store open. An empty file is refused.
-        - {name: ETCD_ROOT_PASSWORD_FILE, value: /etc/daymark/root/password}
-        {{- end }}
-        {{- range $variable, $value := include "daymark.settings" . | fromJson }}
-        - {name: {{ $variable }}, value: {{ quote $value }}}
-        {{- end }}
+      {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
+      env: {{- include "daymark.withSettings" (list . $own) | nindent 8 }}
       # An hour, because a member may have to apply a long log, or wait for the others.
       startupProbe:
         httpGet: {path: /livez, port: metrics}
@@ -132,15 +99,109 @@ spec:
 {{- end }}
 {{- end -}}
 
+{{/* The variables that the chart gives a member. Takes a list of the chart's context, whether it is a replica, and its host. */}}
+{{- define "daymark.memberVariables" -}}
+{{- $isReplica := index . 1 }}
+{{- $host := last . }}
+{{- with first . }}
+{{- $scheme := include "daymark.scheme" . }}
+- {name: ETCD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+- {name: ETCD_DATA_DIR, value: "/var/lib/daymark/{{ .Values.storage.directory }}"}
+- {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
+- {name: ETCD_LISTEN_PEER_URLS, value: "{{ $scheme }}://0.0.0.0:2380"}
+- {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+- {name: ETCD_ADVERTISE_CLIENT_URLS, value: "{{ $scheme }}://{{ $host }}:2379"}
+- {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "{{ $scheme }}://{{ $host }}:2380"}
+{{- if $isReplica }}
+- {name: ETCD_INITIAL_CLUSTER, value: "$(ETCD_INITIAL_CLUSTER),$(ETCD_NAME)={{ $scheme }}://{{ $host }}:2380"}
+- {name: ETCD_INITIAL_CLUSTER_STATE, value: existing}
+{{- end }}
+# For `kubectl exec POD -- daymark status`.
+- {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://{{ $host }}:2379"}
+{{- if .Values.tls.enabled }}
+{{- include "daymark.clientTlsVariables" . | nindent 0 }}
+{{- range list "ETCD" "ETCD_PEER" }}
+- {name: {{ . }}_CERT_FILE, value: /etc/daymark/member/tls.crt}
+- {name: {{ . }}_KEY_FILE, value: /etc/daymark/member/tls.key}
+- {name: {{ . }}_TRUSTED_CA_FILE, value: /etc/daymark/member/ca.crt}
+- {name: {{ . }}_CLIENT_CERT_AUTH, value: "true"}
+{{- end }}
+# DNS learns the address of a new pod late. So a member is known by a name that only the members'
+# certificate has, and a client of the same authority cannot pose as one.
+- {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+- {name: ETCD_PEER_CERT_ALLOWED_HOSTNAME, value: "{{ include "daymark.name" . }}-0.{{ include "daymark.domain" . }}"}
+{{- end }}
+{{- if (.Values.auth).rootPasswordSecret }}
+{{- include "daymark.rootVariables" . | nindent 0 }}
+# An empty variable counts as missing, and would leave the store open. An empty file is refused.
+- {name: ETCD_ROOT_PASSWORD_FILE, value: /etc/daymark/root/password}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/*
+A list of variables, followed by the settings. Takes a list of the chart's context and the variables.
+
+Server-side apply refuses a repeated name, so a setting replaces the variable of its name. But $(NAME) means the value
+that comes before, and a setting may extend it: "$(ETCD_ADVERTISE_CLIENT_URLS),https://etcd.example.org:2379". So a replaced
+variable stays as CHART_NAME if anything refers to it.
+*/}}
+{{- define "daymark.withSettings" -}}
+{{- $settings := include "daymark.settings" (first .) | fromJson }}
+{{- $all := last . }}
+{{- $ownCount := len $all }}
+{{- range $name, $value := $settings }}{{ $all = append $all (dict "name" $name "value" (toString $value)) }}{{ end }}
+{{- $replaced := list }}
+{{- range $index, $variable := $all }}
+{{- range $name := $replaced }}
+{{- if $variable.value }}
+{{- /* $$ is an escaped dollar sign. */}}
+{{- $parts := list }}
+{{- range splitList "$$" $variable.value }}
+{{- $parts = append $parts (replace (printf "$(%s)" $name) (printf "$(CHART_%s)" $name) .) }}
+{{- end }}
+{{- $_ := set $variable "value" (join "$$" $parts) }}
+{{- end }}
+{{- end }}
+{{- if ge $index $ownCount }}
+{{- $replaced = without $replaced $variable.name }}
+{{- else if hasKey $settings $variable.name }}
+{{- $replaced = append $replaced $variable.name }}
+{{- $_ := set $variable "name" (print "CHART_" $variable.name) }}
+{{- end }}
+{{- end }}
+{{- $text := toJson $all }}
+{{- $kept := list }}
+{{- range $index, $variable := $all }}
+{{- $isReplaced := and (lt $index $ownCount) (hasPrefix "CHART_" .name) }}
+{{- if or (not $isReplaced) (contains (printf "$(%s)" .name) $text) }}{{ $kept = append $kept . }}{{ end }}
+{{- end }}
+{{- toYaml $kept }}
+{{- end -}}
+
+{{/*
+The resources of a hook's container. Its requests are small, so that it finds a node beside the members. It has limits if
+the members have them, because a ResourceQuota demands that of every container.
+*/}}
+{{- define "daymark.hookResources" -}}
+{{- $members := .Values.resources | default dict }}
+{{- $requests := merge (dict "cpu" "10m" "memory" "32Mi") (pick ($members.requests | default dict) "ephemeral-storage") }}
+{{- $derived := dict "requests" $requests }}
+{{- with pick ($members.limits | default dict) "cpu" "memory" "ephemeral-storage" }}{{ $_ := set $derived "limits" . }}{{ end }}
+{{- toJson (.Values.hookResources | default $derived) }}
+{{- end -}}
+
 {{/*
 A container that runs a command as root against the voters. It ends with its variables, so that more can follow. Takes a
 list of the chart's context and the component.
 */}}
 {{- define "daymark.memberCommand" -}}
 {{- $isVoter := eq (last .) "member" }}
+{{- $isJoin := has (last .) (list "member" "replica") }}
 {{- with first . -}}
 {{ include "daymark.container" . }}
-resources: {requests: {cpu: 10m, memory: 32Mi}}
+{{- /* An init container adds nothing to its pod with the same resources, and keeps the class Guaranteed. */}}
+resources: {{ if $isJoin }}{{ toJson .Values.resources }}{{ else }}{{ include "daymark.hookResources" . }}{{ end }}
 envFrom:
   # Optional, so that it can be made when it is needed, without a restart of the members.
   - secretRef: {name: {{ include "daymark.name" . }}-root, optional: true}
