@@ -31,8 +31,6 @@ mod newest;
 mod past;
 mod recorder;
 mod restore;
-#[doc(hidden)]
-pub mod saved_text;
 pub mod snapshot;
 mod store;
 mod time;

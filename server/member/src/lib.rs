@@ -37,4 +37,4 @@ pub mod take_over;
 #[allow(clippy::disallowed_methods, reason = "tenants have rates, and periodic work")]
 pub mod tenants;
 
-pub use daymark_config::{config, logging};
+pub use daymark_config::{config, logging, saved};

@@ -8,7 +8,7 @@
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
-use std::io::{IsTerminal, Read, Write};
+use std::io::{BufRead, IsTerminal, Read, Write};
 use std::marker::PhantomData;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
@@ -24,6 +24,7 @@ use daymark_client::dial::{Dialer, tcp};
 use daymark_client::{Client, ClientError, tenant};
 use daymark_core::error::Error as ServerError;
 use daymark_core::values;
+use daymark_member::saved::text::{self, MARK};
 use daymark_proxy::directory::Directory;
 use daymark_proxy::records::Part;
 
@@ -323,7 +324,7 @@ impl ClientFlags {
             return Ok((config, Caller { token: Some(token), ..caller }));
         }
         if let Some((user, password)) = self.credentials()? {
-            config = config.with_user(user, password);
+            config = with_login(config, caller, &user, &password);
         }
         Ok((config, caller))
     }
@@ -493,6 +494,25 @@ impl TargetFlags {
     }
 }
 
+/// Adds a login to `config`. A byte order mark before the password comes from a file, and is dropped. But `user add`
+/// of etcdctl, and of Daymark up to 0.6.0, made it part of the password, so it stays if the cluster rejects the rest.
+fn with_login(config: Config, caller: Caller<'_>, user: &str, password: &str) -> Config {
+    let visible = password.trim_start_matches(MARK);
+    let plain = config.clone().with_user(user, visible);
+    let is_rejected = || -> Option<bool> {
+        let (runtime, _scope) = Background::start_scoped().ok()?;
+        let config = plain.clone();
+        let tenant = caller.tenant.map(str::to_owned);
+        let probe = async move {
+            let caller = Caller { token: None, tenant: tenant.as_deref(), reads_moved_copy: false };
+            let client = new_client(config, caller).ok()?;
+            tokio::time::timeout(LOOKUP_TIMEOUT, client.kv().get("health")).await.ok()?.err()
+        };
+        Some(server_error(&runtime.call(probe).ok()??) == Some(ServerError::AuthenticationFailed))
+    };
+    if visible != password && is_rejected() == Some(true) { config.with_user(user, password) } else { plain }
+}
+
 /// The password of a `--user` that has none. It is read once, however many clients a command creates.
 fn typed_password() -> anyhow::Result<String> {
     static TYPED: OnceLock<String> = OnceLock::new();
@@ -506,7 +526,13 @@ fn typed_password() -> anyhow::Result<String> {
         terminal.write_str("Password: ")?;
         terminal.read_secure_line()?
     } else {
-        std::io::stdin().lines().next().and_then(Result::ok).filter(|line| !line.is_empty()).context(MISSING)?
+        let mut input = std::io::stdin().lock();
+        // `with_login` decides whether the mark belongs to the password.
+        let mark = if input.fill_buf().is_ok_and(|bytes| bytes.starts_with(MARK.as_bytes())) { MARK } else { "" };
+        let line = text::lines(input).next().transpose().context("cannot read the password")?;
+        let password = format!("{mark}{}", line.unwrap_or_default());
+        ensure!(!password.is_empty(), MISSING);
+        password
     };
     Ok(TYPED.get_or_init(|| password).clone())
 }

@@ -24,7 +24,7 @@ fn a_configuration_from_a_pipe_is_bounded() {
     let writing = std::thread::spawn(move || writer.write_all(&vec![b'\n'; 4 << 20]));
     let read = file::read(Path::new(&format!("/dev/fd/{}", reader.as_raw_fd())));
     drop(reader);
-    assert!(read.is_err_and(|error| error.contains("more than a configuration has")));
+    assert!(read.is_err_and(|error| error.contains("exceeds 1 MiB")));
     assert!(writing.join().unwrap().is_err(), "it was read to its end");
 }
 

@@ -8,7 +8,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, Write};
 use std::path::Path;
 
 use age::stream::StreamReader;
@@ -17,10 +17,10 @@ use age_core::format::{FileKey, Stanza};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use daymark_admin::snapshot::PieceWriter;
 use daymark_admin::{Context, Error, ErrorKind, Result, fail, require};
+use daymark_member::saved;
 use sha2::{Digest, Sha256};
 
 use crate::error::{OfKind, OrFail};
-use crate::saved_text;
 
 /// How each encrypted file begins. No snapshot and no gzip file begins so.
 pub const MAGIC: &[u8] = b"age-encryption.org/";
@@ -34,7 +34,7 @@ const RECIPIENTS_MAX: usize = 64;
 /// No header is larger.
 pub const HEADER_BYTES_MAX: u64 = 128 << 10;
 /// No file of keys is larger. This is the limit of age.
-const KEY_FILE_BYTES_MAX: u64 = 16 << 20;
+const KEY_FILE_MIB_MAX: u64 = 16;
 /// age adds a tag of 16 bytes to each 64 KiB.
 const BYTES_PER_TAG_BYTE: u64 = 4096;
 
@@ -208,10 +208,10 @@ impl Recipients {
 }
 
 fn read_key_file(path: &Path) -> Result<String> {
-    let mut bytes = Vec::new();
-    fs::File::open(path)?.take(KEY_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    require!(bytes.len() as u64 <= KEY_FILE_BYTES_MAX, InvalidArgument, "it is too large for a file of keys");
-    saved_text::decode(&bytes)
+    match saved::text::read_file(path, KEY_FILE_MIB_MAX) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error).of_kind(ErrorKind::InvalidArgument),
+        read => Ok(read?),
+    }
 }
 
 /// Removes blanks, and the byte order mark of a file that was appended to another one.

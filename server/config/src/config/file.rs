@@ -3,19 +3,16 @@
 //! produce the same type, so `Config` checks a file and flags with the same code. With a file, the member ignores its
 //! other flags and its environment.
 
-use std::io::Read;
 use std::path::Path;
-
-use saphyr_parser::{Event, Parser, ScalarStyle};
 
 use super::flags::{Kind, RawSettings, Source};
 use super::table::{self, Flag};
-use super::values::{lookalike, parse_signed};
+use super::values::parse_signed;
+use crate::saved::text;
+use crate::saved::yaml::{self, Document, Entry, Node, Value};
 
 /// Largest file that is read.
-const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The deepest nesting that is read. It bounds the recursion of the parser, and is far more than etcd's keys need.
-const DEPTH_MAX: usize = 16;
+const FILE_MIB_MAX: u64 = 1;
 /// The most keys of one mapping, ten times as many as etcd has. Each is compared with all before it.
 const KEYS_MAX: usize = 1000;
 
@@ -24,92 +21,41 @@ pub fn read(path: &Path) -> Result<(RawSettings, Vec<String>), String> {
     read_text(path).and_then(|text| parse(&text)).map_err(|why| format!("--config-file {}: {why}", path.display()))
 }
 
-/// Reads the first document of any YAML or JSON file. All scalars but null become strings.
-pub fn read_as_json(path: &Path) -> Result<serde_json::Value, String> {
-    let text = read_text(path)?;
-    let text = json_as_yaml(text.strip_prefix('\u{feff}').unwrap_or(&text));
-    Ok(document(&text, &mut Vec::new())?.into_json())
+/// Passes the first document of any YAML or JSON file to `interpret`. All scalars but null become strings.
+pub fn read_as_json<T>(
+    path: &Path,
+    interpret: impl FnOnce(serde_json::Value) -> Result<T, String>,
+) -> Result<T, String> {
+    yaml::read(&read_text(path)?, |document| interpret(into_json(document.root)))
+}
+
+fn into_json(node: Node) -> serde_json::Value {
+    match node.value {
+        Value::Null => serde_json::Value::Null,
+        Value::Bool { value, .. } => value.to_string().into(),
+        Value::Number { digits: text, .. } | Value::Text(text) => text.into(),
+        Value::List(items) => items.into_iter().map(into_json).collect(),
+        Value::Map(entries) => entries.into_iter().map(|entry| (entry.key, into_json(entry.node))).collect(),
+    }
 }
 
 fn read_text(path: &Path) -> Result<String, String> {
-    // The read itself is bounded, because a pipe or a device has no size.
-    let (file, mut bytes) = (std::fs::File::open(path), Vec::new());
-    file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|error| error.to_string())?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("its bytes are more than a configuration has, {FILE_BYTES_MAX}"));
-    }
-    decode(bytes)
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte-order mark, which programs on Windows write.
-fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    let unit: fn([u8; 2]) -> u16 = match bytes.get(..2) {
-        Some([0xff, 0xfe]) => u16::from_le_bytes,
-        Some([0xfe, 0xff]) => u16::from_be_bytes,
-        _ => {
-            return String::from_utf8(bytes).map_err(|error| {
-                let (good, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
-                let line = good.iter().filter(|byte| **byte == b'\n').count() + 1;
-                format!("line {line} is not UTF-8, at the byte {:#04x}: save the file as UTF-8", rest[0])
-            });
-        }
-    };
-    let (pairs, rest) = bytes[2..].as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    match String::from_utf16(&units) {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err("it begins like UTF-16 and goes on as something else: save the file as UTF-8".into()),
-    }
+    text::read_file(path, FILE_MIB_MAX).map_err(|error| error.to_string())
 }
 
 /// Parses the content of a configuration file. Returns the same as [`read`].
 pub fn parse(text: &str) -> Result<(RawSettings, Vec<String>), String> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader { given: RawSettings::new(Source::File), warnings: Vec::new() };
-    let read = document(&json_as_yaml(text), &mut reader.warnings).and_then(|document| match document {
-        Node::Null => Ok(()),
-        Node::Map(entries) => reader.keys("", entries),
-        other => Err(format!("a configuration is a list of keys with values, not {}", other.kind())),
-    });
-    match read {
-        Ok(()) => Ok((reader.given, reader.warnings)),
-        Err(why) => Err(format!("{why}{}", lookalikes(text))),
-    }
-}
-
-/// If `text` is JSON, rewrites what the YAML parser would reject or misread, such as escaped surrogate pairs. Line
-/// numbers and repeated keys are preserved for error messages. Any other text is returned unchanged.
-pub fn json_as_yaml(text: &str) -> String {
-    if serde_json::from_str::<serde_json::Value>(text).is_err() {
-        return text.to_owned();
-    }
-    let mut yaml = String::new();
-    let mut rest = text;
-    loop {
-        let (between, quoted) = rest.split_at(rest.find('"').unwrap_or(rest.len()));
-        yaml += &between.replace('\t', " ");
-        let mut strings = serde_json::Deserializer::from_str(quoted).into_iter::<String>();
-        let Some(Ok(string)) = strings.next() else { return yaml };
-        yaml.push('"');
-        for character in string.chars() {
-            match character.is_ascii_alphanumeric() {
-                true => yaml.push(character),
-                false => yaml += &format!("\\U{:08x}", u32::from(character)),
-            }
+    yaml::read(text, |Document { root, second_line }| {
+        let mut reader = Reader { given: RawSettings::new(Source::File), warnings: Vec::new() };
+        match root.value {
+            Value::Null => {}
+            Value::Map(entries) => reader.keys("", entries)?,
+            other => return Err(format!("a configuration is a list of keys with values, not {}", other.kind())),
         }
-        yaml.push('"');
-        rest = &quoted[strings.byte_offset()..];
-    }
-}
-
-/// Returns a hint to append to an error if `text` has a character that only resembles a space, quote or dash.
-fn lookalikes(text: &str) -> String {
-    let found = text.lines().zip(1..).find_map(|(line, number)| {
-        let setting = line.split('#').next()?;
-        setting.chars().find_map(|character| Some((number, character, lookalike(character)?)))
-    });
-    found.map_or_else(String::new, |(number, character, name)| {
-        format!("; line {number} has {name} (U+{:04X}): type it anew", u32::from(character))
+        let ignored =
+            |line| format!("the configuration is ignored from line {line} on, where a second document begins");
+        reader.warnings.extend(second_line.map(ignored));
+        Ok((reader.given, reader.warnings))
     })
 }
 
@@ -128,10 +74,20 @@ struct Reader {
 impl Reader {
     /// Reads the entries of one mapping. `above` is the path of keys to the mapping, such as
     /// `discovery-config: client: `.
-    fn keys(&mut self, above: &str, entries: Vec<(String, Node)>) -> Result<(), String> {
-        for (key, node) in entries {
+    fn keys(&mut self, above: &str, entries: Vec<Entry>) -> Result<(), String> {
+        if entries.len() > KEYS_MAX {
+            return Err(format!("more than {KEYS_MAX} keys side by side"));
+        }
+        let mut known = Vec::new();
+        for Entry { key, line, node: Node { value: node, .. } } in entries {
             // As in etcd, case does not matter.
             let path = format!("{above}{}", key.to_ascii_lowercase());
+            if known.contains(&path) {
+                self.warnings.push(format!(
+                    "configuration key {key:?} is there twice, again in line {line}: the last one counts"
+                ));
+            }
+            known.push(path.clone());
             let below = format!("{path}: ");
             if let Some(flag) = table::settings().find(|flag| flag.key == path) {
                 match self.set(&path, flag, node) {
@@ -152,20 +108,20 @@ impl Reader {
         Ok(())
     }
 
-    fn set(&mut self, path: &str, flag: &'static Flag, node: Node) -> Result<(), String> {
-        let must = |what: &str, node: &Node| Err(format!("{path}: must be {what}, not {}", node.kind()));
+    fn set(&mut self, path: &str, flag: &'static Flag, node: Value) -> Result<(), String> {
+        let must = |what: &str, node: &Value| Err(format!("{path}: must be {what}, not {}", node.kind()));
         let value = match (flag.kind, node) {
             // A key without a value is not set.
-            (_, Node::Null) => return Ok(()),
-            (Kind::List, Node::List(items)) => texts(path, items)?.join(","),
+            (_, Value::Null) => return Ok(()),
+            (Kind::List, Value::List(items)) => texts(path, items)?.join(","),
             (Kind::List, node) => return must("a list, as in [a, b]", &node),
-            (Kind::Bool, Node::Bool(value)) => value.to_string(),
+            (Kind::Bool, Value::Bool { value, .. }) => value.to_string(),
             (Kind::Bool, node) => return must("true or false without quotes", &node),
-            (Kind::Unsigned | Kind::Unsigned32 | Kind::Signed, Node::Number(digits)) => digits,
+            (Kind::Unsigned | Kind::Unsigned32 | Kind::Signed, Value::Number { digits, .. }) => digits,
             (Kind::Unsigned | Kind::Unsigned32 | Kind::Signed, node) => {
                 return must("a whole number without quotes", &node);
             }
-            (Kind::Duration, Node::Number(digits)) => match parse_signed(&digits) {
+            (Kind::Duration, Value::Number { digits, .. }) => match parse_signed(&digits) {
                 Ok(nanos) => format!("{nanos}ns"),
                 Err(_) => return Err(format!("{path}: {digits} is no whole number of nanoseconds")),
             },
@@ -173,8 +129,8 @@ impl Reader {
                 return must("a whole number of nanoseconds without quotes, as in 600000000000 for 10m", &node);
             }
             // As in etcd, an empty text counts as missing here.
-            (kind, Node::Text(text)) if text.is_empty() && kind != Kind::Text => return Ok(()),
-            (_, Node::Text(text)) => text,
+            (kind, Value::Text(text)) if text.is_empty() && kind != Kind::Text => return Ok(()),
+            (_, Value::Text(text)) => text,
             // This error must not quote the value.
             _ if matches!(flag.name, "discovery-user" | "discovery-password" | "root-password") => {
                 return Err(format!("{path}: write the value in quotes"));
@@ -185,155 +141,20 @@ impl Reader {
     }
 }
 
-/// A value of a YAML text.
-#[derive(Debug, PartialEq)]
-enum Node {
-    Null,
-    Bool(bool),
-    /// A number as text. Whole numbers are converted to decimal digits.
-    Number(String),
-    Text(String),
-    List(Vec<Node>),
-    Map(Vec<(String, Node)>),
-}
-
-impl Node {
-    fn kind(&self) -> String {
-        match self {
-            Self::Null => "nothing".into(),
-            Self::Bool(value) => format!("the truth value {value}"),
-            Self::Number(digits) => format!("the number {digits}"),
-            Self::Text(text) => format!("the text {text:?}"),
-            Self::List(_) => "a list".into(),
-            Self::Map(_) => "keys with values".into(),
-        }
-    }
-
-    fn into_json(self) -> serde_json::Value {
-        match self {
-            Self::Null => serde_json::Value::Null,
-            Self::Bool(value) => value.to_string().into(),
-            Self::Number(text) | Self::Text(text) => text.into(),
-            Self::List(items) => items.into_iter().map(Self::into_json).collect(),
-            Self::Map(entries) => entries.into_iter().map(|(key, value)| (key, value.into_json())).collect(),
-        }
-    }
-}
-
-fn map(path: &str, node: Node) -> Result<Vec<(String, Node)>, String> {
+fn map(path: &str, node: Value) -> Result<Vec<Entry>, String> {
     match node {
-        Node::Null => Ok(Vec::new()),
-        Node::Map(entries) => Ok(entries),
+        Value::Null => Ok(Vec::new()),
+        Value::Map(entries) => Ok(entries),
         other => Err(format!("{path}: must be keys with values, not {}", other.kind())),
     }
 }
 
 fn texts(path: &str, nodes: Vec<Node>) -> Result<Vec<String>, String> {
-    let text = |node| match node {
-        Node::Text(text) => Ok(text),
+    let text = |node: Node| match node.value {
+        Value::Text(text) => Ok(text),
         other => Err(format!("{path}: each item must be a text, not {}", other.kind())),
     };
     nodes.into_iter().map(text).collect()
-}
-
-/// Reads the first document of a text. Warns of duplicate keys.
-fn document(text: &str, warnings: &mut Vec<String>) -> Result<Node, String> {
-    let mut events = Events { parser: Parser::new_from_str(text), line: 0, warnings };
-    loop {
-        match events.read()? {
-            None | Some(Event::StreamEnd) => return Ok(Node::Null),
-            Some(Event::StreamStart | Event::DocumentStart(_) | Event::Nothing) => {}
-            Some(event) => return node(event, &mut events, 0),
-        }
-    }
-}
-
-struct Events<'a> {
-    parser: Parser<'a, saphyr_parser::StrInput<'a>>,
-    /// The line of the last event.
-    line: usize,
-    warnings: &'a mut Vec<String>,
-}
-
-impl<'a> Events<'a> {
-    fn read(&mut self) -> Result<Option<Event<'a>>, String> {
-        match self.parser.next() {
-            None => Ok(None),
-            Some(Ok((event, span))) => {
-                self.line = span.start.line();
-                Ok(Some(event))
-            }
-            Some(Err(error)) => Err(format!("this is no YAML: {error}")),
-        }
-    }
-}
-
-fn node(event: Event<'_>, events: &mut Events<'_>, depth: usize) -> Result<Node, String> {
-    if depth > DEPTH_MAX {
-        return Err(format!("nested more than {DEPTH_MAX} deep"));
-    }
-    let cut = || "the text ends too early".to_owned();
-    match event {
-        Event::Scalar(text, style, _, tag) => Ok(scalar(&text, style == ScalarStyle::Plain && tag.is_none())),
-        Event::SequenceStart(..) => {
-            let mut items = Vec::new();
-            loop {
-                match events.read()?.ok_or_else(cut)? {
-                    Event::SequenceEnd => return Ok(Node::List(items)),
-                    event => items.push(node(event, events, depth + 1)?),
-                }
-            }
-        }
-        Event::MappingStart(..) => {
-            let mut entries: Vec<(String, Node)> = Vec::new();
-            loop {
-                let key = match events.read()?.ok_or_else(cut)? {
-                    Event::MappingEnd => return Ok(Node::Map(entries)),
-                    Event::Scalar(key, ..) => key.into_owned(),
-                    _ => return Err("a key must be a word".into()),
-                };
-                if entries.len() == KEYS_MAX {
-                    return Err(format!("more than {KEYS_MAX} keys side by side"));
-                }
-                if entries.iter().any(|(known, _)| known.eq_ignore_ascii_case(&key)) {
-                    let line = events.line;
-                    events.warnings.push(format!(
-                        "configuration key {key:?} is there twice, again in line {line}: the last one counts"
-                    ));
-                }
-                let event = events.read()?.ok_or_else(cut)?;
-                entries.push((key, node(event, events, depth + 1)?));
-            }
-        }
-        Event::Alias(_) => Err("aliases (*name) are not read; write the value out".into()),
-        other => Err(format!("unexpected {other:?}")),
-    }
-}
-
-/// Gives a scalar its type by the rules of YAML 1.1, as etcd's library does. Only a `plain` scalar, without quotes or a
-/// tag, can be anything but text.
-fn scalar(text: &str, plain: bool) -> Node {
-    if !plain {
-        return Node::Text(text.to_owned());
-    }
-    match text {
-        "" | "~" | "null" | "Null" | "NULL" => Node::Null,
-        "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" | "y" | "Y" => Node::Bool(true),
-        "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" | "n" | "N" => Node::Bool(false),
-        _ => number(text).map_or_else(|| Node::Text(text.to_owned()), Node::Number),
-    }
-}
-
-/// A number in decimal digits: `0x10` is 16 and `1e2` is 100.
-fn number(text: &str) -> Option<String> {
-    if let Ok(whole) = parse_signed(text) {
-        return Some(whole.to_string());
-    }
-    let starts = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c));
-    let float = text.parse::<f64>().ok().filter(|float| starts && float.is_finite())?;
-    // Above 2^53 a float is not exact. The text stays as it is, so that the check of the value refuses it.
-    let exact = float.fract() == 0.0 && float.abs() < 9_007_199_254_740_992.0;
-    Some(if exact { format!("{float:.0}") } else { text.to_owned() })
 }
 
 #[cfg(test)]
@@ -405,24 +226,12 @@ mod tests {
         assert!(warnings[0].starts_with("configuration key \"Name\" is there twice, again in line 5"), "{warnings:?}");
     }
 
-    /// Notepad and PowerShell can write UTF-16.
     #[test]
-    fn a_file_may_be_in_utf_16() {
-        let text = "\u{feff}name: städte-𝄞\r\n";
-        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        let utf8 = text.as_bytes().to_vec();
-        for bytes in [&little, &big, &utf8] {
-            assert_eq!(given(&decode(bytes.clone()).expect("decoded")).text("name"), "städte-𝄞");
-        }
-        for (bytes, words) in [
-            (&b"name: a\n# gr\xfcn\n"[..], "line 2 is not UTF-8, at the byte 0xfc"),
-            (&little[..little.len() - 1], "it begins like UTF-16"),
-            (b"\xff\xfe\x00\xd8", "it begins like UTF-16"),
-        ] {
-            let error = decode(bytes.to_vec()).expect_err(words);
-            assert!(error.starts_with(words), "{error}");
-        }
+    fn only_the_first_document_with_content_counts() {
+        assert_eq!(given("---\n# Source: a template\n---\nname: a\n---\n").text("name"), "a");
+        let (given, warnings) = parse("name: a\n---\nname: b\n").expect("parsed");
+        assert_eq!(given.text("name"), "a", "as in etcd");
+        assert!(warnings[0].contains("ignored from line 3 on"), "{warnings:?}");
     }
 
     /// Such characters come from web pages.

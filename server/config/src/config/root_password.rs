@@ -1,19 +1,17 @@
-//! The password with which a new cluster enables authentication: `--root-password` or `--root-password-file`. Their
+//! The password with which an unused store enables authentication: `--root-password` or `--root-password-file`. Their
 //! variables have the names that Bitnami's image of etcd uses. No message of this module contains the password.
 
 use std::fmt;
-use std::io::Read;
 use std::path::Path;
 
+use daymark_core::values::lookalike;
 use daymark_state::auth::password::PASSWORD_BYTES_MAX;
 
 use super::flags::RawSettings;
+use crate::saved::text;
 
-/// Enough to tell that a file is too long. A pipe or a device has no size.
-const FILE_BYTES_MAX: u64 = 4096;
-
-/// The configured password, or the reason why it is unusable. Only a new cluster needs it, so a member with data still
-/// starts after the file has been removed.
+/// The configured password, or the reason why it is unusable. Only an unused store needs it, so a member with data
+/// still starts after the file has been removed.
 #[derive(Clone)]
 pub struct RootPassword(Result<String, String>);
 
@@ -37,6 +35,18 @@ impl RootPassword {
                 return Err(why.clone());
             }
             warnings.push(why.clone());
+        }
+        // The password is not trimmed, because clients may already log in with all of it.
+        let is_invisible = |character: char| {
+            character.is_whitespace() || lookalike(character).is_some_and(|name| name.contains("invisible"))
+        };
+        if password.as_ref().is_ok_and(|password| password.trim_matches(is_invisible) != password.as_str()) {
+            warnings.push(
+                "the root password (ETCD_ROOT_PASSWORD or ETCD_ROOT_PASSWORD_FILE) begins or ends with a space or an \
+                 invisible character, which is part of the password; if that is a mistake, remove it, and if root \
+                 already has this password, run `daymark user passwd root`"
+                    .into(),
+            );
         }
         Ok(Some(Self(password)))
     }
@@ -79,9 +89,10 @@ fn read(given: &RawSettings) -> Result<String, String> {
     Err(format!("{source}: {fault}"))
 }
 
-/// The file's text, without the byte-order mark and the final line breaks that editors add.
+/// The file's text, without the blank lines around it. A password may consist of spaces, so a file that has nothing
+/// else only loses its line breaks.
 fn read_file(path: &str) -> std::io::Result<String> {
-    let mut text = String::new();
-    std::fs::File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    Ok(text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned())
+    let text = text::read_file(path.as_ref(), 1)?;
+    let lines = Vec::from_iter(text.lines().filter(|line| !line.trim().is_empty()));
+    Ok(if lines.is_empty() { text.trim_end_matches('\n').to_owned() } else { lines.join("\n") })
 }

@@ -84,7 +84,10 @@ impl EtcdSettings {
     }
 
     fn of_manifest(path: &str) -> Result<Self, String> {
-        let pod = file::read_as_json(path.as_ref())?;
+        file::read_as_json(path.as_ref(), |pod| Self::of_pod(&pod, path))
+    }
+
+    fn of_pod(pod: &Value, path: &str) -> Result<Self, String> {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let command = |container: &Value| {

@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_client::KeyRange;
 use daymark_core::error::Error as ServerError;
 use daymark_core::text;
+use daymark_member::saved;
 
 use super::arguments::RangeArgs;
 use super::exit::Exit;
@@ -75,7 +76,8 @@ struct PromptArgs {
 impl PromptArgs {
     fn password(&self, user: &str) -> anyhow::Result<String> {
         if self.interactive == Some(false) || !std::io::stdin().is_terminal() {
-            let line = std::io::stdin().lines().next().transpose().context("cannot read the password")?;
+            let line =
+                saved::text::lines(std::io::stdin().lock()).next().transpose().context("cannot read the password")?;
             let password = line.filter(|line| !line.is_empty()).context("standard input has no password")?;
             if password.contains(char::is_whitespace) {
                 errln!(

@@ -1,6 +1,6 @@
 //! `daymark txn`: reads a transaction in etcdctl's notation from standard input, and runs it.
 
-use std::io::{BufRead, IsTerminal, Read};
+use std::io::IsTerminal;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, CommandFactory, Parser};
 use daymark_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use daymark_api::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
-use daymark_backup::saved_text;
+use daymark_member::saved;
 
 use super::arguments::{lease_id, with_plain_switches};
 use super::go_strings::{unquote, words};
@@ -102,21 +102,11 @@ impl Input {
     fn of_stdin() -> Self {
         let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
-            let mut input = std::io::stdin().lock();
-            let mut read = || {
-                // In UTF-16 a byte of 10 does not end a line, so that is decoded as a whole.
-                if let [0xfe | 0xff | 0, ..] | [_, 0, ..] = input.fill_buf()? {
-                    let mut bytes = Vec::new();
-                    input.read_to_end(&mut bytes)?;
-                    saved_text::decode(&bytes)?.lines().for_each(|line| _ = sender.send(Ok(line.to_owned())));
+            for line in saved::text::lines(std::io::stdin().lock()) {
+                let has_failed = line.is_err();
+                if sender.send(line.map_err(Into::into)).is_err() || has_failed {
+                    break;
                 }
-                for line in input.by_ref().lines() {
-                    let _ = sender.send(Ok(line?.trim_start_matches('\u{feff}').to_owned()));
-                }
-                Ok(())
-            };
-            if let Err(error) = read() {
-                let _ = sender.send(Err(error));
             }
         });
         Self { lines }

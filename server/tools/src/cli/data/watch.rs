@@ -9,6 +9,7 @@ use clap::{Args, CommandFactory, Parser};
 use daymark_api::etcdserverpb as pb;
 use daymark_client::watch::{Update, WatchOptions, Watcher};
 use daymark_client::{ClientError, KeyRange};
+use daymark_member::saved;
 use daymark_undo::changes::key_range;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -98,7 +99,9 @@ fn parse_line(line: &str) -> anyhow::Result<Option<WatchLine>> {
 fn lines_of_stdin() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
-        std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
+        saved::text::lines(std::io::stdin().lock())
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.blocking_send(line))
     });
     lines
 }

@@ -1,6 +1,5 @@
 //! `daymark tenant apply`: reads a file that describes the tenants of a cluster, and shows the steps towards it.
 
-use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,11 +11,15 @@ use daymark_admin::tenants::apply::{self, Event, Options, Reason, Step};
 use daymark_client::Client;
 use daymark_client::tenant::TenantSettings;
 use daymark_core::tenant_settings::{with_access_of, with_defaults};
+use daymark_member::saved;
 use serde_json::{Value, json};
 
 use super::{file, settings_of, view};
 use crate::cli::output::Form;
 use crate::client_flags::ClientFlags;
+
+/// Over 2 KiB for each of 100,000 tenants.
+const FILE_MIB_MAX: u64 = 256;
 
 #[derive(Args)]
 pub struct ApplyArgs {
@@ -36,12 +39,12 @@ pub struct ApplyArgs {
 
 impl ApplyArgs {
     pub async fn run(&self, root: &Client, reach: &ClientFlags, form: Form) -> anyhow::Result<()> {
-        let mut bytes = Vec::new();
-        let read = match self.file.as_os_str() == "-" {
-            true => std::io::stdin().read_to_end(&mut bytes),
-            false => std::fs::File::open(&self.file).and_then(|mut file| file.read_to_end(&mut bytes)),
+        let text = match self.file.as_os_str() == "-" {
+            true => saved::text::read(std::io::stdin(), FILE_MIB_MAX),
+            false => saved::text::read_file(&self.file, FILE_MIB_MAX),
         };
-        let described = read.map_err(anyhow::Error::from).and_then(|_| file::parse(&bytes));
+        let described =
+            text.map_err(anyhow::Error::from).and_then(|text| file::parse(&text).map_err(anyhow::Error::msg));
         let described = described.with_context(|| format!("could not read {}", self.file.display()))?;
         let mut options = Options::default();
         options.prune = self.prune;
