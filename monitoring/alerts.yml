@@ -45,8 +45,8 @@ groups:
           finding: quorum-lost
           remedy: >-
             Bring back a majority of the voters: start the process, or repair the network to it. Only if they are lost
-            for good: restore a backup, or restart one surviving member with --force-new-cluster. Both may lose the
-            newest writes.
+            for good: restore a backup with `daymark backup restore`, or restart one surviving member with
+            --force-new-cluster, which removes all others from the cluster. Both may lose the newest writes.
 
       # The two critical alerts above leave replicas out, because the cluster does without them.
       - alert: DaymarkReplicaBehind
@@ -132,6 +132,18 @@ groups:
           remedy: >-
             Give these clients valid credentials, or create their users with `daymark user add` and grant them a role.
 
+      - alert: DaymarkRootPasswordIgnored
+        expr: max by (job) (daymark_root_password_ignored) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: ETCD_ROOT_PASSWORD has no effect in {{ $labels.job }}. The store is open to all clients.
+          finding: root-password-ignored
+          remedy: >-
+            Run `daymark user add root` if that user is missing, and then `daymark auth enable`. If the store is meant
+            to be open, remove the setting.
+
       - alert: DaymarkMemoryLow
         expr: daymark_memory_used_bytes / daymark_memory_limit_bytes >= 0.85 or daymark_memory_waiting_seconds >= 3
         for: 5m
@@ -205,8 +217,10 @@ groups:
           summary: The data of the member with the id {{ $labels.server_id }} differs. The cluster refuses writes.
           finding: corrupt
           remedy: >-
-            Stop that member and run `daymark alarm disarm`. Then remove the member, delete its data directory and add
-            it again.
+            Find the damaged member with `daymark alarm list`.
+            If its ID is 0, no majority agrees, so delete nothing yet.
+            Otherwise stop that member and run `daymark alarm disarm`. Then run `daymark member remove ID`,
+            delete the data directory of that member, and add it again with `daymark member add`.
 
   - name: daymark-space
     rules:
@@ -393,8 +407,11 @@ groups:
           summary: The data of a tenant of {{ $labels.job }} differs between members. The tenant refuses writes.
           finding: tenant-corrupt
           remedy: >-
-            Stop that member and run `daymark alarm disarm --tenant NAME`. Then remove the member, delete its data
-            directory and add it again.
+            Find the damaged member with `daymark alarm list --tenant NAME`.
+            If its ID is 0, no majority agrees, so delete nothing yet.
+            Otherwise stop that member and run `daymark alarm disarm --tenant NAME`.
+            Then run `daymark member remove ID`,
+            delete the data directory of that member, and add it again with `daymark member add`.
 
       - alert: DaymarkTenantBookmarkLost
         expr: min by (job) (daymark_tenants_lost_bookmarks) > 0

@@ -121,8 +121,8 @@ class Operator:
         if first := re.match(r"Unless the damaged member is among them, first bring back (.*?)\. ", remedy):
             own = [it for it in later if set(self.named(it["summary"])) & set(self.named(first[1]))]
             return bool(own) and self.follow(own[0])
-        if "Stop that member" in remedy:
-            return self.replace_damaged(re.findall(r"`daymark ([^`]*)`", remedy)[0])
+        if disarm := re.search(r"`daymark (alarm disarm[^`]*)`\. Then run `daymark member remove", remedy):
+            return self.replace_damaged(disarm[1])
         if "Stop that client" in remedy:
             return FLOODED in finding["cause"] and stage.stop_flood()
         actions: list[tuple[str, Callable[[Member], bool]]] = [

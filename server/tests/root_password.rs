@@ -1,18 +1,76 @@
-//! `ETCD_ROOT_PASSWORD` enables authentication in a new cluster, and changes no other.
+//! `ETCD_ROOT_PASSWORD` enables authentication in a store that never had keys or users, and changes no other.
 
 use daymark_tests::cluster::Cluster;
-use daymark_tests::command::{Run, daymark};
+use daymark_tests::command::{Outcome, Run, daymark};
 use daymark_tests::process::{Program, Server, http_get};
 
 const CHEAP: &str = "--bcrypt-cost=4";
 const WITH_PASSWORD: &[&str] = &[CHEAP, "--root-password=s3cret"];
 const OPEN: &str = "the store is open";
+const NO_EFFECT: &str = "ETCD_ROOT_PASSWORD has no effect";
 const SERVING: &str = "ready to serve client requests";
 
 fn assert_closed(cluster: &Cluster, member: usize, password: &str) {
     cluster.ask(member, "put k v").expect(1, &["user name is empty"]);
     cluster.ask(member, &format!("--user=root:{password} put k v")).expect(0, &[]);
     assert!(!cluster.log(member).contains(password) && !cluster.log(member).contains(OPEN));
+}
+
+/// `daymark check` with a root password, on the data directory of `member`.
+fn check(cluster: &Cluster, member: usize) -> Outcome {
+    let urls =
+        ["--listen-client-urls=unix://c:0", "--listen-peer-urls=unix://p:0", "--advertise-client-urls=unix://c:0"];
+    let mut check = daymark(&["check", "--for-restart", "--root-password=s3cret"]);
+    check.args(urls).arg("--data-dir").arg(cluster.data_dir(member)).current_dir(cluster.home()).run()
+}
+
+#[test]
+fn a_later_password_closes_an_unused_cluster() {
+    let mut cluster = Cluster::builder(3).start();
+    check(&cluster, 2).expect(0, &["ETCD_ROOT_PASSWORD will enable it"]);
+    cluster.terminate(2);
+    check(&cluster, 2).expect(0, &["ETCD_ROOT_PASSWORD will enable it"]);
+    cluster.set_flags(WITH_PASSWORD);
+    cluster.start(2);
+    (0..3).rev().for_each(|member| assert_closed(&cluster, member, "s3cret"));
+}
+
+#[test]
+fn a_member_that_has_missed_the_first_write_closes_nothing() {
+    let mut cluster = Cluster::builder(3).start();
+    cluster.terminate(2);
+    cluster.wait_healthy(0);
+    cluster.ask(0, "put k v").expect(0, &[]);
+    cluster.set_flags(WITH_PASSWORD);
+    cluster.start(2);
+    cluster.ask(2, "put k v").expect(0, &[]);
+    cluster.ask(0, "status").expect(0, &[NO_EFFECT]);
+}
+
+#[test]
+fn spaces_in_a_password_file_count_and_cause_a_warning() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "\u{feff}s3cret \r\n  \r\n";
+    std::fs::write(&file, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+    let variable = ("ETCD_ROOT_PASSWORD_FILE", file.path().to_str().unwrap());
+    let server = Server::start_with_variables(&Program::daymark(), &[variable], &[CHEAP]);
+    let as_user = |user: &str, line: &[&str]| {
+        let input = std::fs::read(&file).unwrap();
+        daymark(&["--endpoints", &server.endpoint(), "--user", user]).args(line).run_with_input(&input).expect(0, &[]);
+    };
+    as_user("root:s3cret ", &["get", "k"]);
+    assert!(server.log().contains("ends with a space") && !server.log().contains("s3cret"));
+
+    // The same file serves for a login, in both encodings.
+    as_user("root", &["get", "k"]);
+    std::fs::write(&file, text).unwrap();
+    as_user("root", &["get", "k"]);
+    // Up to 0.6.0, `user add` took the byte order mark as part of the password.
+    as_user("root:s3cret ", &["user", "add", "old:\u{feff}s3cret "]);
+    as_user("root:s3cret ", &["user", "add", "new"]);
+    for user in ["old", "new", "new:s3cret "] {
+        as_user(user, &["member", "list"]);
+    }
 }
 
 #[test]
@@ -82,6 +140,7 @@ fn a_restart_does_not_undo_auth_disable() {
         cluster.ask(0, line).expect(0, &[]);
     }
     cluster.kill(0);
+    check(&cluster, 0).expect(0, &[NO_EFFECT]);
     cluster.start(0);
     cluster.ask(0, "put k v").expect(0, &[]);
     cluster.wait_logged(0, &[OPEN]);
@@ -90,19 +149,29 @@ fn a_restart_does_not_undo_auth_disable() {
 #[test]
 fn an_existing_or_restored_store_stays_open_with_a_warning() {
     let mut cluster = Cluster::builder(1).start();
+    // The key is gone, but the store has had one.
+    for line in ["put k v", "del k"] {
+        cluster.ask(0, line).expect(0, &[]);
+    }
+    check(&cluster, 0).expect(0, &[NO_EFFECT]);
     cluster.kill(0);
     cluster.set_flags(WITH_PASSWORD);
     cluster.start(0);
     cluster.ask(0, "put k v").expect(0, &[]);
+    cluster.ask(0, "status").expect(0, &[NO_EFFECT]);
     let saved = cluster.home().join("saved.db").display().to_string();
     cluster.ask(0, &format!("snapshot save {saved}")).expect(0, &[]);
     cluster.terminate(0);
     cluster.restore(0, &["snapshot", "restore", &saved]);
+    check(&cluster, 0).expect(0, &[NO_EFFECT]);
     cluster.start(0);
     for advice in ["user add root:s3cret", "auth enable"] {
         cluster.ask(0, advice).expect(0, &[]);
     }
+    assert!(!cluster.ask(0, "--user=root:s3cret status").expect(0, &[]).says(NO_EFFECT));
+    check(&cluster, 0).expect(0, &["authentication: it is enabled"]);
     cluster.terminate(0);
+    check(&cluster, 0).expect(0, &["authentication: it is enabled"]);
     assert_eq!(cluster.log(0).matches(OPEN).count(), 2);
 }
 

@@ -189,6 +189,16 @@ tests:
         eval_time: 4m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: a root password has no effect in one of two clusters
+    interval: 1m
+    input_series:
+      - { series: 'daymark_root_password_ignored{job="j", instance="m:1"}', values: 1x9 }
+      - { series: 'daymark_root_password_ignored{job="k", instance="m:2"}', values: 0x9 }
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="DaymarkRootPasswordIgnored", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{job="j"}', value: 1 }]
+
   - name: clients are locked out, while another member sees only a scanner
     interval: 1m
     input_series:

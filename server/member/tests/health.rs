@@ -59,6 +59,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("ConnectionLimitNear", "connection-limit-near", remedies::CONNECTION_LIMIT.into()),
         ("ConnectionLimitReached", "connection-limit", remedies::CONNECTION_LIMIT.into()),
         ("FrequentElections", "frequent-elections", remedies::FREQUENT_ELECTIONS.into()),
+        ("RootPasswordIgnored", "root-password-ignored", remedies::ROOT_PASSWORD_IGNORED.into()),
         ("MemoryLow", "memory-low", remedies::MEMORY_LOW.into()),
         ("LogHangs", "log-hangs", remedies::log_hangs(member)),
         ("DataCorrupt", "corrupt", remedies::corrupt("")),
@@ -146,6 +147,28 @@ fn names_are_escaped_and_quoted_in_findings() {
         r"`daymark bookmark delete -- $'-\342\200\256'`",
     ] {
         assert!(text.contains(part), "{part} is missing: {text}");
+    }
+}
+
+#[test]
+fn only_a_member_that_is_known_as_damaged_is_to_be_deleted() {
+    for (members, damaged, words, deletes) in [
+        (3, 2, "Stop m2, and run `daymark alarm disarm`. Then run `daymark member remove 2`, delete", true),
+        (3, 0, "Delete nothing yet", false),
+        (1, 1, "keep the data directory", false),
+    ] {
+        let member = |id| {
+            let page = format!(
+                "etcd_server_id{{server_id=\"{id}\"}} 1\netcd_server_has_leader 1\n\
+                 etcd_debugging_server_alarms{{alarm_type=\"CORRUPT\",server_id=\"{damaged}\"}} 1\n"
+            );
+            let report = Some(Report { metrics: Metrics::parse(&page), ..Report::default() });
+            let listed = pb::Member { id, name: format!("m{id}"), ..Default::default() };
+            Member { listed, has_served: true, report, peer_certificate_expiry: None }
+        };
+        let survey = Survey { cluster_id: None, members: (1..=members).map(member).collect(), strays: Vec::new() };
+        let remedy = space::of_store(&survey).remove(0).remedy;
+        assert!(remedy.contains(words) && remedy.contains("delete the data") == deletes, "{remedy}");
     }
 }
 

@@ -290,7 +290,7 @@ fn a_member_that_differs_does_not_keep_the_others_from_starting_with_it() {
         [0, 1].into_iter().for_each(|number| cluster.wait_healthy(number));
         if one_is_late {
             assert!(cluster.log(2).contains("found data inconsistency with peers"));
-            assert!(cluster.log(0).contains("this member holds what a majority does"));
+            assert!(cluster.log(0).contains("differs from that of the majority"));
             [0, 1].into_iter().for_each(|number| cluster.kill(number));
         }
     }

@@ -226,7 +226,7 @@ const AUTH: &[Flag] = &[
     used   ("auth-token", Text, "simple", "token type: simple, or jwt with sign-method=, pub-key=, priv-key=, ttl=; empty: no logins with a password"),
     used   ("bcrypt-cost", Unsigned, "10", "cost of hashing a password, 4 to 31"),
     used   ("auth-token-ttl", Unsigned, "300", "lifetime of a simple token in seconds, from its last use"),
-    used   ("root-password", Text, "", "a new cluster creates the user root with this password and enables authentication; prefer the variable to the flag"),
+    used   ("root-password", Text, "", "a store that never had keys or users gets the user root with this password, and enables authentication; prefer the variable to the flag"),
     used   ("root-password-file", Text, "", "file that contains the password for --root-password"),
 ];
 

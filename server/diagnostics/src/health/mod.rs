@@ -16,6 +16,7 @@ pub mod peers;
 pub mod remedies;
 pub mod repairs;
 pub mod report;
+pub mod root_password;
 pub mod space;
 pub mod status_errors;
 pub mod stopped;
@@ -72,6 +73,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(space::findings(survey));
     findings.extend(memory::findings(survey));
     findings.extend(repairs::findings(survey, now_secs));
+    findings.extend(root_password::finding(survey));
     findings.extend(peers::findings(survey, has_expired, now_secs));
     findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));
     findings.extend(calls::findings(survey, top, tenant, &findings));

@@ -109,8 +109,10 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         explained.extend(others.iter().map(|(other, _)| other.listed.id));
         let (name, them) = (reporter.label(), listing(others.iter().map(|(other, _)| other.label())));
         let mut cause = "All founders need the same --initial-cluster and --initial-cluster-token.".to_owned();
-        let mut remedy =
-            format!("Stop the member whose flags differ, remove its data directory, and start it with {SAME_FLAGS}.");
+        let mut remedy = format!(
+            "Compare the flags of {name} with those of {them}. Stop the member whose flags are wrong. Unless \
+             clients have written to it, remove its data directory, and start it with {SAME_FLAGS}."
+        );
         if !series.label("cause").is_empty() {
             // The member has written this for its own log.
             let seen = series.label("cause").replace(" here", &format!(" on {name}"));
@@ -135,8 +137,8 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             "--endpoints is wrong, or that member was first started with a wrong --initial-cluster or \
              --initial-cluster-token.",
             format!(
-                "Correct --endpoints. Or stop that member, remove its data directory, and start it with \
-                 {SAME_FLAGS}."
+                "Correct --endpoints. Only if {strangers} was meant to join this cluster, and has no data that you \
+                 need: stop it, remove its data directory, and start it with {SAME_FLAGS}."
             ),
         ));
     }

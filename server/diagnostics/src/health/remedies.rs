@@ -24,20 +24,36 @@ pub const LOGINS_REJECTED: &str = "Give these clients valid credentials, or crea
                                    add` and grant them a role.";
 pub const FREQUENT_ELECTIONS: &str = "Look for members that crash, slow disks, a lack of CPU and lost packets. For \
                                       distant members, raise --election-timeout.";
+pub const ROOT_PASSWORD_IGNORED: &str = "Run `daymark user add root` if that user is missing, and then `daymark auth \
+                                         enable`. If the store is meant to be open, remove the setting.";
 /// Follows [`bring_back`] where it is safe.
-pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup, or restart one surviving member with \
-                               --force-new-cluster. Both may lose the newest writes.";
+pub const QUORUM_GONE: &str = "Only if they are lost for good: restore a backup with `daymark backup restore`, or \
+                               restart one surviving member with --force-new-cluster, which removes all others from \
+                               the cluster. Both may lose the newest writes.";
 
 const SHRINK: &str = "Run `daymark compact`, then `daymark defrag --cluster`";
 const KEEP_HISTORY: &str = "While a mistake is still to be undone, raise the quota and do not compact.";
 const SHRINK_MORE: &str = "If that frees too little, delete keys first, or raise --quota-backend-bytes on all members.";
 
-/// For the alarm CORRUPT. `flag` selects the tenant, if it is that of one.
+/// For the alarm CORRUPT, if its member is unknown here. `flag` selects the tenant, if it is that of one.
 pub fn corrupt(flag: &str) -> String {
     format!(
-        "Stop that member and run `daymark alarm disarm{flag}`. Then remove the member, delete its data directory and \
-         add it again."
+        "Find the damaged member with `daymark alarm list{flag}`. If its ID is 0, no majority agrees, so delete \
+         nothing yet. Otherwise stop that member and run `daymark alarm disarm{flag}`. Then {}.",
+        replace_members(&[("that member".into(), "ID".into())])
     )
+}
+
+/// The steps that give members an empty data directory, for the middle of a sentence. Each member is given by its name
+/// and its ID. The command has the ID, because two members may have the same name.
+pub fn replace_members(members: &[(String, String)]) -> String {
+    let steps = |(name, id): &(String, String)| {
+        format!(
+            "run `daymark member remove {id}`, delete the data directory of {name}, and add it again with \
+             `daymark member add`"
+        )
+    };
+    members.iter().map(steps).collect::<Vec<_>>().join("; when that member serves again, ")
 }
 
 /// For a lost quorum. `voters` says which are needed.

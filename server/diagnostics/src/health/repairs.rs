@@ -21,7 +21,9 @@ pub fn findings(survey: &Survey, now_secs: i64) -> Vec<Finding> {
             "member-repaired",
             format!("{name} has repaired its damaged database {} ago.", span(ago)),
             format!("It has fetched the data from another member. It does so at most {REPAIRS_MAX} times a day."),
-            format!("Check the disk of {name}. Then remove member/damaged-state in its data directory."),
+            format!(
+                "Check the disk of {name}. Then delete only the folder member/damaged-state in its data directory."
+            ),
         );
         (ago < REPAIRS_PERIOD_SECS).then(|| finding.about(member.listed.id))
     });

@@ -40,7 +40,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
 /// Returns the findings about the store outside the tenants: its quota and its alarms.
 pub fn of_store(survey: &Survey) -> Vec<Finding> {
     let stop = current(survey).filter_map(|(_, report)| Stop::of_report(report)).max();
-    stop.map(|stop| stop.finding(None)).into_iter().chain(quota(survey)).collect()
+    stop.map(|stop| stop.finding(survey, None)).into_iter().chain(quota(survey)).collect()
 }
 
 /// The members that follow the log, if any does. The others may show an alarm that has been disarmed since.

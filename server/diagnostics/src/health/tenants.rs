@@ -163,7 +163,7 @@ impl Totals {
             let bytes = row.used(|it| it.bytes);
             totals.suspended += u64::from(row.is_suspended());
             totals.at_quota += u64::from(row.is_at_quota());
-            totals.corrupt += u64::from(Stop::of_tenant(row) == Some(Stop::Corrupt));
+            totals.corrupt += u64::from(matches!(Stop::of_tenant(row), Some(Stop::Corrupt(_))));
             totals.lost_bookmarks += row.used(|it| it.lost_bookmarks as u64);
             totals.near_quota += u64::from(row.is_near_quota());
             totals.bytes += bytes as u64;
@@ -211,9 +211,10 @@ pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64
     let mut stops: Vec<_> = stops.collect();
     stops.sort();
     if tenants.is_none() && totals.corrupt > 0 {
-        stops.push((Stop::Corrupt, "NAME"));
+        stops.push((Stop::Corrupt(Default::default()), "NAME"));
     }
-    let mut findings: Vec<_> = stops.iter().take(NAMED_MAX).map(|(stop, name)| stop.finding(Some(name))).collect();
+    let mut findings: Vec<_> =
+        stops.iter().take(NAMED_MAX).map(|(stop, name)| stop.finding(survey, Some(name))).collect();
     if totals.at_quota > 0 {
         let rows = those(&|row| row.is_at_quota());
         findings.push(Warning.of(
@@ -252,7 +253,7 @@ pub fn from_within(survey: &Survey, name: &str) -> Vec<Finding> {
         return Vec::new();
     };
     let report = Report { status: Some(status), ..Report::default() };
-    let stop = Stop::of_report(&report).map(|stop| Finding { severity: Problem, ..stop.finding(Some(name)) });
+    let stop = Stop::of_report(&report).map(|stop| Finding { severity: Problem, ..stop.finding(survey, Some(name)) });
     let (bytes, quota) = (report.size_bytes().unwrap_or(0), report.quota_bytes());
     let percent = quota.map_or(0, |quota| bytes.saturating_mul(100) / quota);
     let figures = format!("It has {} of data, and its quota is {}.", size(bytes), quota.map_or("none".into(), size));

@@ -53,8 +53,12 @@ pub async fn step(cluster: &impl Cluster, source: HashSource, checked: &mut i64)
 }
 
 /// Why a replica stops after [`check_replica`], and the remedy.
-pub const REPLICA_DIFFERS: &str = "the data of this replica is corrupt: remove it with `daymark member remove`, delete its \
-                               data directory and add it again";
+pub fn replica_differs(member_id: u64) -> String {
+    format!(
+        "the data of this replica is corrupt: run `daymark member remove {member_id:x}`, delete the data directory of \
+         this replica, and add it again with `daymark member add --replica`"
+    )
+}
 
 /// Whether this replica may go on serving. It may not if its records are not what was written, or if a majority of
 /// the members that are no replicas agree on another hash. Those only read their kept hashes for this.

@@ -34,8 +34,8 @@ pub async fn check(published: &Published, raft: &Handle, tls: Option<&PeerTls>, 
     is_left_behind(&found).then(|| {
         format!(
             "a cluster without this replica now serves at {}. If the voters have lost their data, this may be the last \
-             copy: keep it, and see --force-new-cluster. If they were restored, move this data directory aside, and add \
-             the replica again with `daymark member add --replica`",
+             copy: keep it; --force-new-cluster makes a cluster of it. If they were restored, move this data \
+             directory aside, and add the replica again with `daymark member add --replica`",
             voter.peer_ur_ls.join(",")
         )
     })

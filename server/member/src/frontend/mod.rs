@@ -14,7 +14,7 @@ mod transport;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use daymark_api::etcdserverpb as pb;
@@ -89,6 +89,8 @@ pub struct SharedWork {
     pub member_changes: Arc<Mutex<()>>,
     /// How many writes that add data were applied when this member last raised the alarm about its quota.
     pub writes_at_alarm: Arc<AtomicU64>,
+    /// Set once the start has done what it can with a configured root password.
+    pub is_root_password_applied: Arc<AtomicBool>,
     pub defragmentations: LongWork,
     /// Runs compactions that a client has requested with `physical`.
     pub compactions: LongWork,

@@ -91,7 +91,7 @@ impl Supervisor {
                 let last = checked.entry(store.id()).or_insert(before.get(&store.id()).copied().unwrap_or(0));
                 match corruption::step(&CheckedCluster(entered.frontend.maintenance.clone()), source, last).await {
                     Ok(true) => {}
-                    Ok(false) => (shared.on_fatal)(corruption::REPLICA_DIFFERS.into()),
+                    Ok(false) => (shared.on_fatal)(corruption::replica_differs(shared.published.member_id).into()),
                     // Leadership may be lost, or the quorum busy: the next check is soon enough.
                     Err(error) => {
                         tracing::warn!(tenant = store.name(), %error, "comparing what members hold failed, to be tried again");

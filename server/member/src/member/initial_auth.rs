@@ -1,11 +1,13 @@
-//! Enables authentication in a new cluster that has a root password. A starting member does this after it has caught up
-//! and before it publishes its client URLs, and so before it serves clients.
+//! Enables authentication with the root password in a store that never had keys, users or tenants. A starting member
+//! does this after it has caught up and before it publishes its client URLs, and so before it serves clients.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_core::command::Kind;
 use daymark_core::error::Error;
+use daymark_diagnostics::health::remedies;
 use daymark_state::apply::registry::Registry;
 use daymark_state::auth::table::{self, AuthTable, ROOT_ROLE, ROOT_USER};
 use daymark_state::published::Published;
@@ -18,33 +20,37 @@ use crate::propose::batcher::Terms;
 /// The change consists of ordinary commands in a single log entry. So a crash cannot leave half of it, and members of
 /// all versions apply it. If several members propose it, the first entry wins: the commands of the others carry no
 /// identity, and are refused.
+///
+/// Other members may serve meanwhile, so a client's first write can come between the decision and the entry. That write
+/// stays, and the store is closed all the same: a client must not keep it open by being fast. The apply thread checks
+/// no condition, because members of 0.6.0 would not check it.
 #[derive(Clone)]
 pub(super) struct InitialAuth {
     pub(super) password: RootPassword,
     pub(super) tenants: Arc<Registry>,
     /// Whether this is the first start of an initial member.
     pub(super) is_founding: bool,
-    /// Whether `--initial-cluster-state` is `new`.
-    pub(super) is_declared_new: bool,
 }
 
 impl InitialAuth {
-    /// Enables authentication if the cluster is new. Otherwise warns if the password does not protect it.
+    /// Enables authentication if the store is unused. Otherwise warns if the password does not protect it.
     pub(super) async fn establish(&self, frontend: &Frontend) -> Result<(), Error> {
         let shared = &frontend.shared;
-        if self.is_new(&shared.published) {
+        if self.applies_to(&shared.published) {
             let password = self.password.expose().map_err(Error::internal)?;
             let hash = shared.passwords.hash(password, shared.settings.bcrypt_cost).await?;
-            while never_had_users(&shared.published) {
+            while never_had_users(&shared.published.auth.load()) {
                 match enable(frontend, &hash).await {
                     Ok(()) => {
                         tracing::info!("enabled authentication with the configured root password");
                         return Ok(());
                     }
                     Err(Error::Stopped) => return Err(Error::Stopped),
+                    // A move has stopped the store. Only a member that serves can end that.
+                    Err(Error::Frozen | Error::Moved) => break,
                     Err(error) => {
                         tokio::time::sleep(PUBLISH_RETRY_PAUSE).await;
-                        if never_had_users(&shared.published) {
+                        if never_had_users(&shared.published.auth.load()) {
                             tracing::warn!(%error, "failed to enable authentication; retrying");
                         }
                     }
@@ -52,28 +58,26 @@ impl InitialAuth {
             }
         }
         self.warn_if_ineffective(frontend).await;
+        shared.work.is_root_password_applied.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// A first start that was interrupted looks like a restart, as do a restore and a take-over. So the replicated
-    /// state decides: this member has never served, and the store is unused. At its very first start, an initial member
-    /// also closes a store that members without the password have already let clients write to.
-    fn is_new(&self, published: &Published) -> bool {
-        let list = published.members.load();
-        let has_served = |member: &pb::Member| !member.client_ur_ls.is_empty();
-        let is_initial = self.is_declared_new || !list.members.iter().any(has_served);
+    /// The replicated state decides, so a restart, a join, a restore and a take-over are alike. At its very first
+    /// start, an initial member also closes a store that members without the password have let clients write to.
+    fn applies_to(&self, published: &Published) -> bool {
+        let has_served =
+            published.members.load().get(published.member_id).is_some_and(|it| !it.client_ur_ls.is_empty());
         let is_unused = published.keyspace.current_revision() <= 1 && !self.tenants.is_used();
-        never_had_users(published)
-            && !list.get(published.member_id).is_some_and(has_served)
-            && (self.is_founding || (is_initial && is_unused))
+        never_had_users(&published.auth.load()) && (is_unused || (self.is_founding && !has_served))
     }
 
     async fn warn_if_ineffective(&self, frontend: &Frontend) {
         let table = frontend.shared.published.auth.load_full();
         if !table.is_enabled() {
             tracing::warn!(
-                remedy = "run `daymark user add root` if that user is missing, and `daymark auth enable`; or remove the setting",
-                "authentication is disabled, so the store is open to all clients: ETCD_ROOT_PASSWORD applies only to a new cluster"
+                remedy = remedies::ROOT_PASSWORD_IGNORED,
+                "authentication is disabled, so the store is open to all clients: ETCD_ROOT_PASSWORD applies only to a \
+                 store that never had keys, users or tenants"
             );
             return;
         }
@@ -89,8 +93,8 @@ impl InitialAuth {
 }
 
 /// Every change of users raises the auth revision, and so does `auth disable`.
-fn never_had_users(published: &Published) -> bool {
-    published.auth.load().revision() <= AuthTable::default().revision()
+pub(super) fn never_had_users(table: &AuthTable) -> bool {
+    table.revision() <= AuthTable::default().revision()
 }
 
 async fn enable(frontend: &Frontend, hash: &str) -> Result<(), Error> {

@@ -14,6 +14,7 @@ use daymark_core::metrics::exposition::{Exposition, Labels};
 use daymark_core::metrics::{HistogramSample, MemberMetrics, memory};
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_diagnostics::health::peers;
+use daymark_diagnostics::health::root_password;
 use daymark_diagnostics::health::survey::TAKING_OVER;
 use daymark_state::apply::state::bookmarks::rows::Listing;
 use daymark_state::published::members::Role;
@@ -159,6 +160,9 @@ pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, ou
         .row(&[("name", &address.name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
     replicas(shared, out);
     super::repair::expose(out);
+    let is_ignored =
+        shared.work.is_root_password_applied.load(Ordering::Relaxed) && !published.auth.load().is_enabled();
+    out.gauge(root_password::IGNORED, "1: a root password is set, but the store is open", u8::from(is_ignored));
     let log = published.diagnosis.log_health(Instant::now());
     out.gauge("daymark_log_is_full", "1: the disk has no space for the next segment of the log", u8::from(log.is_full));
     out.gauge("daymark_log_unsynced_entries", "entries and votes that are not durable yet", log.unsynced_entries);

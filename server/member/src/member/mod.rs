@@ -27,6 +27,7 @@ mod settings;
 mod start_log;
 mod storage;
 #[cfg(feature = "rocksdb")]
+pub mod stored_auth;
 pub mod stored_voters;
 mod tenant_metrics;
 pub mod traffic;
@@ -41,6 +42,7 @@ use daymark_core::limits;
 use daymark_core::machine;
 use daymark_core::memory::Use;
 use daymark_core::values::Url;
+use daymark_diagnostics::health::remedies;
 use daymark_net::listen::listener::{self, Role};
 use daymark_net::listen::tls::Tls;
 use daymark_raft::{AppliedProgress, Bootstrap, End, Handle, PeerOptions, RaftOptions};
@@ -309,7 +311,7 @@ impl Member {
         // A majority of members runs by now, which this comparison needs.
         if let Some(held) = held {
             start_log.wait_for("the hashes of the other members, for the initial corruption check");
-            compare_at_start(held, &raft, config.election)?;
+            compare_at_start(held, &published, &raft, config.election)?;
         }
         let timers = scrub.into_iter().chain([key_counts, upkeep, disk_space]).collect();
         drop(start_log);
@@ -410,24 +412,34 @@ fn hashes_at_start(stores: &[Store]) -> Result<Vec<HashAtStart>, StartError> {
         "starting initial corruption check; reading all records, which takes a while if there are many"
     );
     let hash = |store: &Store| {
-        corruption::hash_at_start(&*store.open()?).map_err(|error| {
+        let published = store.open()?;
+        corruption::hash_at_start(&published).map_err(|error| {
             let failure = Failure::from(error);
-            StartError { kind: failure.cause, ..check_failed(failure.facts) }
+            StartError { kind: failure.cause, ..check_failed(published.member_id, failure.facts) }
         })
     };
     stores.iter().map(hash).collect()
 }
 
 /// The second half of that check, before clients are served.
-fn compare_at_start(held: Vec<HashAtStart>, raft: &Handle, election: Duration) -> Result<(), StartError> {
-    let runtime = current_thread_runtime().map_err(check_failed)?;
+fn compare_at_start(
+    held: Vec<HashAtStart>,
+    zero: &Published,
+    raft: &Handle,
+    election: Duration,
+) -> Result<(), StartError> {
+    let runtime = current_thread_runtime().map_err(|error| StartError::new(error, "start the member again"))?;
     let timeout = limits::HASH_WAIT + 2 * election;
-    runtime.block_on(corruption::compare_at_start(held, raft, timeout)).map_err(check_failed)
+    let compared = runtime.block_on(corruption::compare_at_start(held, zero, raft, timeout));
+    compared.map_err(|why| check_failed(zero.member_id, why))
 }
 
-fn check_failed(why: impl fmt::Display) -> StartError {
-    let remedy = "start the other members, too; if they serve without this one, take it out of the cluster, remove its data \
-                  directory and add it again";
+fn check_failed(member_id: u64, why: impl fmt::Display) -> StartError {
+    let replace = remedies::replace_members(&[("this member".into(), format!("{member_id:x}"))]);
+    let remedy = format!(
+        "start the other members, too. Only if they serve without this one, {replace}. Otherwise keep all data \
+         directories"
+    );
     StartError::new(format!("the initial corruption check failed: {why}"), remedy)
 }
 

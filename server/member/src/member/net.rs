@@ -132,7 +132,6 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
         password,
         tenants: parts.registry.clone(),
         is_founding: parts.is_new_cluster,
-        is_declared_new: config.cluster_is_new,
     });
     let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();

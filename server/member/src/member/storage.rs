@@ -238,7 +238,13 @@ pub(super) fn state_snapshots(
         if members.iter().any(|member| member.id != published.member_id && !member.client_ur_ls.is_empty()) {
             return on_fatal(Failure::from(error).in_part("snapshot"));
         }
-        let remedy = "remove the new members, and restore this one from a backup";
+        let others = members.iter().filter(|member| member.id != published.member_id);
+        let removals: Vec<_> = others.map(|member| format!("`daymark member remove {:x}`", member.id)).collect();
+        let remedy = format!(
+            "remove the members that wait for it, with {}. Keep this member's data directory, and restore a backup \
+             into a new one with `daymark backup restore`",
+            removals.join(" and ")
+        );
         tracing::error!(%error, remedy, "the state is damaged, and no other member has one: it is sent to nobody");
     });
     store

@@ -22,6 +22,9 @@ use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::Context;
+use daymark_core::text;
+use daymark_diagnostics::health::finding::listing;
+use daymark_diagnostics::health::remedies;
 use daymark_raft::Handle;
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
@@ -103,10 +106,15 @@ fn place(tenant: &Option<(u64, String)>) -> String {
 }
 
 /// Compares each of `held` with the other members. Fails if this member must not serve one of them.
-pub(crate) async fn compare_at_start(held: Vec<HashAtStart>, raft: &Handle, timeout: Duration) -> Result<(), String> {
+pub(crate) async fn compare_at_start(
+    held: Vec<HashAtStart>,
+    zero: &Published,
+    raft: &Handle,
+    timeout: Duration,
+) -> Result<(), String> {
     let (tenants, hanging) = (held.len() - 1, RefCell::default());
     let mut comparisons =
-        stream::iter(held).map(|held| compare_one(held, raft, timeout, &hanging)).buffered(COMPARED_MAX);
+        stream::iter(held).map(|held| compare_one(held, zero, raft, timeout, &hanging)).buffered(COMPARED_MAX);
     // Tenant zero comes first, and stands for all in the log.
     let of_zero = comparisons.next().await.transpose()?.flatten();
     let mut is_equal = true;
@@ -131,6 +139,7 @@ pub(crate) async fn compare_at_start(held: Vec<HashAtStart>, raft: &Handle, time
 /// for its hash meanwhile. Members that agree thus find each other, even if some of them give up and are restarted.
 async fn compare_one(
     HashAtStart { tenant, own }: HashAtStart,
+    zero: &Published,
     raft: &Handle,
     timeout: Duration,
     hanging: &RefCell<BTreeSet<u64>>,
@@ -139,6 +148,10 @@ async fn compare_one(
     let question = PeerRequest::Hash { revision: own.revision, source: HashSource::Kept }.about(id);
     let status = raft.status();
     let votes = |ids: &[u64]| ids.iter().filter(|id| status.voters.contains(id)).count();
+    let label = |id: u64| match zero.member_name(id).filter(|name| !name.is_empty()) {
+        Some(name) => format!("{} ({id:x})", text::name(name)),
+        None => format!("{id:x}"),
+    };
     // A replica that is down would delay the start, and its answer would decide nothing.
     let members = raft.members().into_iter().filter(|member| !member.is_replica).map(|member| member.id);
     // At revision 1 there is no data yet. The others would read all of their history to hash it.
@@ -164,7 +177,7 @@ async fn compare_one(
                         theirs,
                         "found different hash values from remote peer{place}"
                     );
-                    differ.push(id);
+                    differ.push(peer);
                 }
                 Ok(other) => return Err(other.unexpected().to_string()),
                 // The peer is behind, has compacted the revision, or does not run.
@@ -186,23 +199,30 @@ async fn compare_one(
         if !not_compared.is_empty() {
             tracing::warn!(peers = ?not_compared, "cannot fetch hash from remote peers");
         }
-        let members = differ.join(", ");
+        let members = differ.iter().map(|peer| format!("{peer:x}")).collect::<Vec<_>>().join(", ");
+        let labelled: Vec<_> = differ.iter().map(|peer| (label(*peer), format!("{peer:x}"))).collect();
+        let names = listing(labelled.iter().map(|(name, _)| name.clone()));
         match may_serve(status.voters.len(), votes(&agree), votes(&silent)) {
             Some(true) => {
                 tracing::warn!(
                     members,
-                    "this member holds what a majority does, others do not: remove them from the cluster, delete their data \
-                     directories and add them again"
+                    remedy = format!("stop {names}; then {}", remedies::replace_members(&labelled)),
+                    "the data of {names}{place} differs from that of the majority, to which this member belongs"
                 );
                 return Ok(None);
             }
             None if Instant::now() < give_up => {
-                tracing::warn!(members, "members differ: waiting for the others to tell what a majority holds");
+                tracing::warn!(
+                    members,
+                    "members differ: this member has other data than {names}{place}, and waits for the remaining hashes"
+                );
                 tokio::time::sleep(HASH_AGAIN_PAUSE).await;
             }
             _ => {
                 return Err(format!(
-                    "found data inconsistency with peers {members}{place}, and no majority is known to hold what this member does"
+                    "found data inconsistency with peers {names}{place}, and no majority is known to have the data of \
+                     this member, {}",
+                    label(status.member_id)
                 ));
             }
         }

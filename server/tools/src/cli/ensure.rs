@@ -205,7 +205,8 @@ impl EnsureArgs {
         let member_dir = data_dir.join("member");
         ensure!(
             !snapshot::exists(&disk, &member_dir)? && Wal::identity_on_disk(&disk, &member_dir.join("wal"))?.is_none(),
-            "{} has data, but there is no log in {}: correct --wal-dir; if the log is lost, empty the data directory",
+            "{} has data, but there is no log in {}: correct --wal-dir; only if the log is lost and other members \
+             have the data, empty this data directory",
             data_dir.display(),
             self.member.wal_dir().display()
         );

@@ -55,7 +55,8 @@ impl EnsureReplicaArgs {
             let (id, old_name) = (old.id, text::name(member_name(old)));
             ensure!(
                 replicas.contains(&id),
-                "{old_name} ({id:x}) has this peer URL and is no replica: if its data is lost, remove it with `daymark member remove`"
+                "{old_name} ({id:x}) has this peer URL and is no replica: if its data is lost, run \
+                 `daymark member remove {id:x}`"
             );
             if old.client_ur_ls.is_empty() {
                 let text = format!("Replica {id:x} was added before, and has not started yet.\n");

@@ -8,6 +8,7 @@
 mod env_file;
 mod etcd_settings;
 mod machine;
+mod root_password;
 mod scratch;
 mod settings;
 
@@ -221,6 +222,7 @@ impl DryRun {
         }
         let is_copy = is_running && inspection.has_stopped_etcd();
         self.checks.extend(inspection.checks);
+        self.checks.extend(root_password::check(&config));
         if is_copy {
             let dir = config.data_dir.display();
             let text =
