@@ -17,6 +17,7 @@ mod manual;
 mod migration;
 mod operation;
 mod security;
+mod shadow;
 mod status;
 mod tenants;
 mod undo;

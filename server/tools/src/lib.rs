@@ -21,6 +21,8 @@ mod fleet;
 pub mod migrate;
 #[allow(clippy::disallowed_methods, reason = "it is not simulated")]
 mod page_server;
+#[allow(clippy::disallowed_methods, reason = "it measures a lag")]
+mod shadow;
 #[allow(clippy::disallowed_methods, reason = "it waits for a cluster")]
 pub mod tenant_fill;
 mod times;

@@ -18,6 +18,7 @@ use crate::client_flags::{ClientFlags, TargetFlags};
 use crate::etcd_snapshot::progress::Progress as Bar;
 use crate::etcd_snapshot::save::NEEDS_ROOT;
 use crate::etcd_snapshot::{output, progress};
+use crate::shadow::ShadowFlags;
 use crate::tenant_fill;
 
 /// The flags of `daymark migrate`.
@@ -28,6 +29,8 @@ pub struct MigrateArgs {
     snapshot: Option<PathBuf>,
     #[command(flatten)]
     switch: SwitchFlags,
+    #[command(flatten, next_help_heading = "Shadow")]
+    shadow: Option<ShadowFlags>,
     #[command(flatten, next_help_heading = "New cluster")]
     target: TargetFlags,
     #[command(flatten, next_help_heading = "Old cluster")]
@@ -59,12 +62,15 @@ impl MigrateArgs {
     pub fn run(&self) -> anyhow::Result<()> {
         let runtime = Background::start()?;
         let seed = self.snapshot.as_ref().map_or(Seed::Existing, |path| self.saving_to(path, &runtime));
-        self.run_with(seed, &runtime)
+        let Some(shadow) = self.shadow.as_ref().filter(|shadow| shadow.is_wanted) else {
+            return self.run_with(seed, &runtime);
+        };
+        shadow.run(self.migration(seed)?, self.source.command_timeout(), &runtime, |error| self.explain(error, false))
     }
 
     /// The arguments of `daymark tenant move`. `target` must name a tenant.
     pub fn of_tenant(source: ClientFlags, target: TargetFlags, switch: SwitchFlags) -> Self {
-        Self { snapshot: None, switch, target, source }
+        Self { snapshot: None, switch, shadow: None, target, source }
     }
 
     /// As [`run`](Self::run), but creates the `new` tenant from the snapshot instead of waiting for a restore.

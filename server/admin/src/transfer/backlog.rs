@@ -21,7 +21,9 @@ use crate::{Context, Result};
 
 /// The memory for buffered revisions: a quarter of an hour at 1,000 writes of 1 KiB a second. When it is full, the
 /// watch is no longer read, and later revisions stay in the history of the old cluster.
-const BACKLOG_BYTES_MAX: u32 = 1 << 30;
+pub const BACKLOG_BYTES_MAX: u32 = 1 << 30;
+/// The same for a shadow, which may share a machine with the old cluster, and is cheap to start again.
+pub const SHADOW_BACKLOG_BYTES_MAX: u32 = 256 << 20;
 /// How often a quiet watch is looked at for a break, and the pause before a check is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -45,8 +47,8 @@ pub struct WatchedHistory {
 
 impl Backlog {
     /// Starts a task that watches all keys of the cluster `old` and queues every revision after `revision`.
-    /// `cluster_id` is the id that this cluster has to keep.
-    pub async fn after(old: &Client, cluster_id: u64, revision: i64) -> Result<Self> {
+    /// `cluster_id` is the id that this cluster has to keep, and `bytes_max` bounds the queue.
+    pub async fn after(old: &Client, cluster_id: u64, revision: i64, bytes_max: u32) -> Result<Self> {
         let options = WatchOptions { start_revision: revision + 1, ..WatchOptions::default() };
         let watcher = old.watch().start(KeyRange::All, options).await.context("the old cluster")?;
         let mut fingerprint = Fingerprint::default();
@@ -56,7 +58,7 @@ impl Backlog {
         let ((sender, revisions), watched) = (mpsc::unbounded_channel(), history.clone());
         tokio::spawn(async move {
             tokio::select! {
-                Err(error) = watched.follow(watcher, &sender) => drop(sender.send(Err(error))),
+                Err(error) = watched.follow(watcher, &sender, bytes_max) => drop(sender.send(Err(error))),
                 () = sender.closed() => {}
             }
         });
@@ -83,8 +85,8 @@ impl WatchedHistory {
     }
 
     /// Queues revisions until the queue is dropped.
-    async fn follow(&self, mut watcher: Watcher, queue: &mpsc::UnboundedSender<Queued>) -> Result<()> {
-        let memory = Arc::new(Semaphore::new(BACKLOG_BYTES_MAX as usize));
+    async fn follow(&self, mut watcher: Watcher, queue: &mpsc::UnboundedSender<Queued>, bytes_max: u32) -> Result<()> {
+        let memory = Arc::new(Semaphore::new(bytes_max as usize));
         while !queue.is_closed() {
             let update = timeout(CHECK_INTERVAL, watcher.next()).await;
             if self.epoch.swap(watcher.epoch(), Ordering::Relaxed) != watcher.epoch() || matches!(update, Ok(Err(_))) {
@@ -101,7 +103,7 @@ impl WatchedHistory {
             };
             self.fingerprint.lock().advance(&events);
             for revision in Revision::split(events) {
-                let bytes = u32::try_from(revision.bytes()).unwrap_or(u32::MAX).min(BACKLOG_BYTES_MAX);
+                let bytes = u32::try_from(revision.bytes()).unwrap_or(u32::MAX).min(bytes_max);
                 let permit = memory.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
                 let _ = queue.send(Ok((revision, permit)));
             }

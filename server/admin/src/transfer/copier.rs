@@ -15,13 +15,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::arrival::{Arrival, check_no_tenants, check_splittable};
-use super::backlog::{Backlog, WatchedHistory};
+use super::backlog::{BACKLOG_BYTES_MAX, Backlog, SHADOW_BACKLOG_BYTES_MAX, WatchedHistory};
+use super::compare::Comparison;
 use super::leases::Leases;
 use super::replay::Replay;
+use super::shadow::{Audit, Shadow};
 use super::site::Site;
 use super::state::{Identity, Phase, Store};
 use super::users::Users;
-use super::{Event, POLL_INTERVAL, REPORT_INTERVAL, Seed, bookmarks, compare, is_transient, target};
+use super::{Event, POLL_INTERVAL, REPORT_INTERVAL, Seed, bookmarks, is_transient, target};
 use crate::snapshot::EtcdFile;
 use crate::tenants::sieve::{PADDING_KEY, Sieve};
 use crate::{Context, Error, ErrorKind, Progress, Remedy, Result, source};
@@ -48,6 +50,8 @@ pub struct Ends {
     /// Set if the new store gets only the keys of this part.
     pub prefix: Option<Bytes>,
     pub seed: Seed,
+    /// Set if the copy is a shadow.
+    pub shadow: Option<Shadow>,
     pub progress: Progress<Event>,
 }
 
@@ -61,6 +65,8 @@ pub struct Copier {
     hold: Duration,
     /// The time that leases and bookmarks add to the cutover.
     extra: Duration,
+    /// The comparisons of a shadow.
+    audit: Option<Audit>,
 }
 
 /// What establishes that the new store equals the old one, while the replay runs.
@@ -102,7 +108,7 @@ impl Copier {
         let mut saved = None;
         if from_snapshot {
             // The watch begins first, so a compaction during the restore does no harm.
-            let backlog = Backlog::after(&old.store, source.cluster_id, source.revision).await?;
+            let backlog = ends.backlog_after(source.revision).await?;
             let file = ends.snapshot().await?;
             users = Users::copied(file.auth()?);
             saved = Some((backlog, file.revision()?));
@@ -144,7 +150,7 @@ impl Copier {
                 found.revision
             ),
             None => {
-                let backlog = Backlog::after(&old.store, source.cluster_id, found.revision).await?;
+                let backlog = ends.backlog_after(found.revision).await?;
                 let epoch = backlog.history.epoch();
                 (backlog, ends.compare_unwritten(found.revision).await?.then_some(epoch))
             }
@@ -160,6 +166,7 @@ impl Copier {
             replay.sift(Sieve::new(prefix.clone(), padding));
         }
         Ok(Self {
+            audit: ends.shadow.map(|shadow| Audit::new(shadow, compared.is_some())),
             checks: Checks {
                 ends: Arc::new(ends),
                 copy,
@@ -182,8 +189,13 @@ impl Copier {
         (self.checks.copy.id, self.checks.copy.epoch)
     }
 
-    /// Compares the stores, waits for the caller's signal, and copies what can be copied before writes stop.
-    pub async fn prepare(&mut self) -> Result<Phase> {
+    /// The last revision that was replayed.
+    pub fn revision(&self) -> i64 {
+        *self.checks.applied.borrow()
+    }
+
+    /// Starts the replay, unless it runs.
+    fn follow(&mut self) {
         if self.following.is_empty() {
             let replay = self.replay.clone();
             let ends = self.checks.ends.clone();
@@ -196,6 +208,23 @@ impl Copier {
                 }
             });
         }
+    }
+
+    /// Lets a shadow follow and compare for a few seconds. If this `is_last`, it compares all keys once more instead.
+    pub async fn audit(&mut self, is_last: bool) -> Result<()> {
+        self.follow();
+        let Some(audit) = &mut self.audit else { fail!(Internal, "the copy is not a shadow") };
+        let Checks { ends, applied, .. } = &self.checks;
+        if is_last {
+            beside(&mut self.following, audit.conclude(ends, applied.clone())).await
+        } else {
+            beside(&mut self.following, audit.advance(ends, applied)).await
+        }
+    }
+
+    /// Compares the stores, waits for the caller's signal, and copies what can be copied before writes stop.
+    pub async fn prepare(&mut self) -> Result<Phase> {
+        self.follow();
         if !std::mem::take(&mut self.is_first_attempt) {
             sleep(ATTEMPT_INTERVAL).await;
         }
@@ -305,8 +334,13 @@ impl Ends {
         if let Seed::Tenant(options) = &self.seed { Some(Arrival { ends: self, options }) } else { None }
     }
 
+    async fn backlog_after(&self, revision: i64) -> Result<Backlog> {
+        let bytes_max = if self.shadow.is_some() { SHADOW_BACKLOG_BYTES_MAX } else { BACKLOG_BYTES_MAX };
+        Backlog::after(&self.old.store, self.source.cluster_id, revision, bytes_max).await
+    }
+
     async fn snapshot(&self) -> Result<EtcdFile> {
-        let alarms = self.old.store.maintenance().alarm_list().await?.alarms;
+        let alarms = self.old.alarms().await?;
         // A tenant is filled without alarms, and may be on its way to more space.
         require!(
             alarms.iter().all(|alarm| self.arrival().is_some() && alarm.alarm() == AlarmType::Nospace),
@@ -342,7 +376,8 @@ impl Ends {
     /// Compares all keys that the new cluster gets, at `revision`.
     async fn compare(&self, revision: i64) -> Result<()> {
         let keys = self.prefix.as_ref().map_or(KeyRange::All, |prefix| KeyRange::prefix([&prefix[..], b"/"].concat()));
-        compare::all_keys(&self.old.store, &self.new.store, keys, revision, &self.progress).await
+        let comparison = Comparison::new(keys, self.shadow.map(|shadow| shadow.compare_rate));
+        comparison.require_equal(&self.old.store, &self.new.store, revision, &self.progress).await
     }
 
     /// Compares the clusters before anything is written. Returns false if a compaction has ended the comparison.

@@ -9,7 +9,7 @@ use daymark_proxy::directory::Stored;
 use daymark_proxy::records::Tenant as Record;
 
 use super::site::is_unavailable_to_caller;
-use super::state::{Edit, Identity, Intent, Observed, Phase, Run, Side, Step, Store, Transfer};
+use super::state::{Edit, Identity, Intent, Observed, Phase, Run, Side, Step, Store, Target, Transfer};
 use super::{Event, Outcome, POLL_INTERVAL};
 use crate::{Context, Error, ErrorKind, Progress, Remedy, Result};
 
@@ -225,15 +225,22 @@ impl<C: Clusters> Driver<'_, C> {
         );
         let is_conflict = error.kind() == ErrorKind::Conflict;
         let is_following = self.run.pair.is_some() && self.run.failure.is_none();
+        // A shadow that is continued may start before its clusters, as after a reboot.
+        let is_continued_shadow = matches!(self.intent, Intent::Shadow(Target::Existing, _));
         let is_retried = match step {
             Some(Step::Check) => return Err(error),
+            _ if is_continued_shadow => error.is_retryable(),
             Some(Step::Copy { .. }) => false,
             Some(Step::Prepare | Step::Synchronize) => is_conflict,
             Some(_) => error.is_retryable(),
             None => is_conflict || (error.is_retryable() && (is_following || self.run.may_have_switched)),
         };
         // A copy may have taken hours, and waits for either cluster while nothing is in doubt.
-        let is_patient = is_following && !self.run.may_have_switched && matches!(self.intent, Intent::Migrate(_));
+        let is_patient = match self.intent {
+            Intent::Migrate(_) => is_following && !self.run.may_have_switched,
+            Intent::Shadow(..) => true,
+            Intent::TakeBack { .. } | Intent::Fleet { .. } => false,
+        };
         let is_first = self.outage.is_none();
         if is_retried && (self.outage.get_or_insert_with(Instant::now).elapsed() < OUTAGE_MAX || is_patient) {
             if is_cutover && (is_first || is_following) {

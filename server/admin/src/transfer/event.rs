@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use bytes::Bytes;
+
 use crate::{Error, tenants};
 
 /// What a transfer reports while it runs. `Display` gives a line for a log.
@@ -32,6 +34,16 @@ pub enum Event {
     Comparing { keys: i64, total: i64 },
     /// All keys are equal on both sides.
     Compared { keys: usize, revision: i64 },
+    /// A shadow has found that `key` differs. It names only the first few keys of each comparison.
+    KeyDiffers { key: Bytes, revision: i64 },
+    /// A shadow has compared all keys, and found this many `differences`.
+    ComparedUnequal { keys: usize, differences: usize, revision: i64 },
+    /// A shadow was stopped, but could not compare all keys once more.
+    NotConcluded(Error),
+    /// A shadow has paused its copy, so that no lease expires there.
+    Paused,
+    /// It could not do that.
+    NotPaused(Error),
     /// Users or roles have changed since the first snapshot.
     CopyingUsers,
     /// This many bookmarks were copied.
@@ -86,6 +98,23 @@ impl fmt::Display for Event {
             Self::Comparing { keys, total } => write!(f, "comparing: {keys} of {total} keys"),
             Self::Compared { keys, revision } => {
                 write!(f, "compared: all {keys} keys are equal at revision {revision}")
+            }
+            Self::KeyDiffers { key, revision } => {
+                write!(f, "the clusters differ in the key {} at revision {revision}", key.escape_ascii())
+            }
+            Self::ComparedUnequal { keys, differences, revision } => {
+                write!(f, "compared: {differences} of {keys} keys differ at revision {revision}")
+            }
+            Self::NotConcluded(error) => write!(f, "warning: the final comparison is incomplete: {error}"),
+            Self::Paused => f.write_str(
+                "paused the copy, so that its leases do not expire: it serves only serializable reads until `daymark \
+                 migrate` continues it",
+            ),
+            Self::NotPaused(error) => {
+                write!(
+                    f,
+                    "warning: the copy is not paused, and cannot be continued once a lease expires there: {error}"
+                )
             }
             Self::CopyingUsers => f.write_str("reading users and roles from another snapshot"),
             Self::BookmarksCopied(count) => write!(f, "copied {count} bookmarks"),

@@ -37,6 +37,7 @@ const NOWHERE: &str = "nowhere: the transfer was given up";
 pub fn next(intent: &Intent, run: &Run, seen: &Observed) -> Result<Step> {
     match intent {
         Intent::Migrate(target) => migrate(*target, run, seen),
+        Intent::Shadow(target, _) => shadow(*target, run, seen),
         Intent::TakeBack { is_target_lost } => take_back(*is_target_lost, run, seen),
         Intent::Fleet { whole, goal } => {
             let Some(stored) = &seen.record else { fail!(NotFound, "the tenant {whole} was deleted") };
@@ -69,6 +70,44 @@ fn migrate(kind: Target, run: &Run, seen: &Observed) -> Result<Step> {
     }
     require!(!is_split(&source.tenant), TenantSplit, "{place} has only some of the keys of a split tenant");
     advance(kind, source, run, seen)
+}
+
+/// Has no step that changes the source, and never ends by itself.
+fn shadow(kind: Target, run: &Run, seen: &Observed) -> Result<Step> {
+    let Some(source) = seen.source.as_ref().filter(|source| !source.tenant.filling) else {
+        return missing_source(None);
+    };
+    check_not_stopped(source)?;
+    if let Some(failure) = &run.failure {
+        return Err(failure.clone());
+    }
+    require!(!is_split(&source.tenant), TenantSplit, "{} has only some of the keys of a split tenant", source.place);
+    // With the sides swapped by mistake, the shadow would renew etcd's leases.
+    if let Some(Store { place, .. }) = seen.target.as_ref().filter(|it| !it.has_fence && !it.is_tenant) {
+        fail!(FailedPrecondition, "the copy at {place} must be a Daymark cluster, and the caller its root");
+    }
+    let Some([original, _]) = run.pair else { return Ok(follow(kind, source, seen)) };
+    require!(source.identity() == original, FailedPrecondition, "the old tenant was replaced");
+    Ok(Step::Audit)
+}
+
+/// Fails unless the `source` of a shadow serves. After a cutover, the copy has clients and must be left alone.
+pub fn check_not_stopped(source: &Store) -> Result<()> {
+    require!(
+        source.is_resident() && source.alarm.is_none(),
+        FailedPrecondition,
+        "{} does not serve, because of a migration or a CORRUPT alarm, so it cannot have a shadow",
+        source.place
+    );
+    Ok(())
+}
+
+/// The next step of letting a copy follow `source` that the operator provides.
+fn follow(kind: Target, source: &Store, seen: &Observed) -> Step {
+    match seen.target.as_ref().filter(|copy| copy.is_paused_shadow_of(source)) {
+        Some(copy) => Step::Open(Side::Target, copy.opening(false)),
+        None => Step::Copy { from_snapshot: kind == Target::Awaited },
+    }
 }
 
 fn missing_source(target: Option<&Store>) -> Result<Step> {
@@ -139,7 +178,7 @@ fn advance(kind: Target, source: &Store, run: &Run, seen: &Observed) -> Result<S
     let Some([original, copy]) = run.pair else {
         return match kind {
             Target::Created { exists } => claim_name(exists, source, run, seen),
-            Target::Existing | Target::Awaited => Ok(Step::Copy { from_snapshot: kind == Target::Awaited }),
+            Target::Existing | Target::Awaited => Ok(follow(kind, source, seen)),
         };
     };
     require!(source.identity() == original, FailedPrecondition, "the old tenant was replaced");

@@ -1,19 +1,25 @@
 //! [`Migration`]: the transfer of a cluster or a tenant outside a fleet, from etcd to Daymark or back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use daymark_client::Client;
 use daymark_client::tenant::{FenceState, Tenant, TenantSettings};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::driver::drive;
 use super::session::Session;
+use super::shadow::{self, RESPONSE_TIMEOUT, Shadow, ShadowEnd};
 use super::site::Site;
 use super::state::{Intent, Side, Store, Target};
 use super::{Event, Outcome, machine};
 use crate::snapshot::EtcdFile;
-use crate::{Access, Progress, Result};
+use crate::{Access, Error, ErrorKind, Progress, Result};
+
+/// How long the last comparison may delay the end of a shadow. systemd kills a service after 90 seconds.
+const CONCLUSION_MAX: Duration = Duration::from_secs(20);
 
 /// Copies a running store, follows its writes, and cuts over to the copy. `examples/move_tenant.rs` shows its use.
 #[derive(Clone)]
@@ -100,6 +106,44 @@ impl Migration {
         Ok(Completion { outcome, revision, _session: session })
     }
 
+    /// Follows and compares until `stop` is ready, without a cutover and without changing the source. Another shadow or
+    /// [`run`](Self::run) can continue with the copy, unless the source has compacted the revisions that it lacks.
+    pub async fn shadow(&self, shadow: Shadow, stop: impl Future<Output = ()>) -> Result<ShadowEnd> {
+        let intent = match &self.seed {
+            Seed::Existing => Intent::Shadow(Target::Existing, shadow),
+            Seed::Snapshot(_) => Intent::Shadow(Target::Awaited, shadow),
+            Seed::Tenant(_) => fail!(InvalidArgument, "a shadow needs a snapshot, or an existing copy"),
+        };
+        let mut session = self.session(&intent)?;
+        let old = session.site(Side::Source)?.clone();
+        let new = session.site(Side::Target)?.clone();
+        let mut failure = tokio::select! {
+            ended = Box::pin(drive(&mut session, &intent, machine::next, &self.progress)) => ended.err(),
+            () = stop => None,
+        };
+        let Ok(copier) = session.copier() else {
+            return Err(failure.unwrap_or(Error::new(ErrorKind::Canceled, "stopped before the shadow had begun")));
+        };
+        if failure.is_none() {
+            match within(CONCLUSION_MAX, Box::pin(copier.audit(true))).await {
+                Err(error) if error.is_retryable() => self.progress.report(Event::NotConcluded(error)),
+                concluded => failure = concluded.err(),
+            }
+        }
+        let applied = copier.revision();
+        session.stop_copying();
+        match failure.take() {
+            Some(error) => failure = Some(shadow::with_stray_change(error, &new, applied).await),
+            None => match within(2 * RESPONSE_TIMEOUT, shadow::pause(&old, &new)).await {
+                Ok(true) => self.progress.report(Event::Paused),
+                Ok(false) => {}
+                Err(error) => self.progress.report(Event::NotPaused(error)),
+            },
+        }
+        let (source, target) = join(shadow::footprints(&old), shadow::footprints(&new)).await;
+        Ok(ShadowEnd { failure, source, target })
+    }
+
     /// Lets the source serve again after the cutover, and returns its revision. The target is stopped first, and must be
     /// unchanged. If it is lost for good, it is not contacted, and the source continues at a far higher revision.
     pub async fn take_back(&self, is_target_lost: bool) -> Result<i64> {
@@ -111,10 +155,17 @@ impl Migration {
         let mut session = Session::new(intent.clone(), self.seed.clone(), self.progress.clone());
         let mut target = Site::new(self.target.clone(), false)?;
         target.needs_root = matches!(intent, Intent::Migrate(Target::Created { .. }));
-        session.sites = [Some(Site::new(self.source.clone(), false)?), Some(target)];
+        let mut source = Site::new(self.source.clone(), false)?;
+        source.is_read_only = matches!(intent, Intent::Shadow(..));
+        session.sites = [Some(source), Some(target)];
         session.cutover = self.cutover.clone();
         Ok(session)
     }
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let Ok(result) = timeout(limit, work).await else { fail!(Unavailable, "it has taken more than {limit:?}") };
+    result
 }
 
 /// Lets the copy of a tenant serve that is arriving or has moved, because the other side of its move is lost for good.

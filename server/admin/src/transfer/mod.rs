@@ -1,5 +1,6 @@
 //! Transfers a running store to another cluster, and preserves every revision. A migration from etcd, the move of a
-//! tenant, the split of a fleet's tenant and their rollbacks are all intents of one state machine.
+//! tenant, the split of a fleet's tenant and their rollbacks are all intents of one state machine. So is a
+//! [`Shadow`], which only follows and compares.
 //!
 //! ```text
 //! directory   intent ------------------------------> result ------------> done      (only in a fleet)
@@ -27,6 +28,7 @@ mod migration;
 mod pace;
 mod replay;
 pub(crate) mod session;
+mod shadow;
 pub(crate) mod site;
 pub(crate) mod state;
 mod target;
@@ -42,6 +44,7 @@ use daymark_client::{ClientError, Refusal};
 pub(crate) use arrival::check_splittable;
 pub use event::Event;
 pub use migration::{Completion, Migration, NewTenant, SaveSnapshot, Seed, adopt};
+pub use shadow::{Footprint, Shadow, ShadowEnd};
 
 use crate::{Error, ErrorKind};
 

@@ -12,9 +12,12 @@ use super::copier::{Copier, Ends};
 use super::driver::{Clusters, Reply};
 use super::site::Site;
 use super::state::{Intent, Observed, Phase, Side, Step, Store, Transfer};
-use super::{Event, Seed};
+use super::{Event, POLL_INTERVAL, Seed};
 use crate::tenants::Profile;
 use crate::{Context, Progress, Result, source};
+
+/// Each retry observes the source, which should not notice that the copy of a shadow is down.
+const SHADOW_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The connections and the running copy of one operation.
 pub struct Session {
@@ -44,7 +47,7 @@ impl Session {
         self.copier = None;
     }
 
-    fn copier(&mut self) -> Result<&mut Copier> {
+    pub fn copier(&mut self) -> Result<&mut Copier> {
         let Some(copier) = &mut self.copier else { fail!(Canceled, "another command has ended this transfer") };
         Ok(copier)
     }
@@ -57,6 +60,7 @@ impl Session {
             source: seen.store(Side::Source)?.clone(),
             prefix: seen.transfer.as_ref().and_then(|transfer| transfer.prefix.clone()).map(Into::into),
             seed: self.seed.clone(),
+            shadow: if let Intent::Shadow(_, shadow) = self.intent { Some(shadow) } else { None },
             progress: self.progress.clone(),
         };
         let existing = seen.target.clone().map(|target| target.tenant);
@@ -131,6 +135,11 @@ impl Clusters for Session {
         self.site(side)?.observe().await.context(cluster_of(side))
     }
 
+    async fn back_off(&mut self) {
+        let is_shadowing = matches!(self.intent, Intent::Shadow(..)) && self.copier.is_some();
+        tokio::time::sleep(if is_shadowing { SHADOW_RETRY_PAUSE } else { POLL_INTERVAL }).await;
+    }
+
     async fn execute(&mut self, step: &Step, seen: &Observed) -> Result<Reply> {
         let is_take_back = matches!(self.intent, Intent::TakeBack { .. });
         let side = match step {
@@ -147,6 +156,7 @@ impl Clusters for Session {
             }
             Step::Prepare => return Box::pin(self.copier()?.prepare()).await.map(Reply::Reached),
             Step::Synchronize => return Box::pin(self.copier()?.synchronize()).await.map(Reply::Reached),
+            Step::Audit => return Box::pin(self.copier()?.audit(false)).await.map(|()| Reply::Done),
             Step::KeepAlarm => return Ok(Reply::Done),
             Step::Freeze(side, _) | Step::HandOver(side, _) | Step::Open(side, _) | Step::Thaw(side, _) => *side,
             Step::RaiseAlarm(side) | Step::DisarmAlarm(side) | Step::Delete(side) => *side,

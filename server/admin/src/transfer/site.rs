@@ -4,14 +4,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+use daymark_api::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader, StatusResponse};
 use daymark_client::kv::GetOptions;
 use daymark_client::tenant::{
     CreateTenantRequest, FenceAction, FenceRequest, ListTenantsRequest, ListedTenant, Tenant,
 };
 use daymark_client::{Client, ClientError, Config, KeyRange, Refusal};
 use daymark_core::error::Code;
+use daymark_diagnostics::health::status_errors::StatusError;
 use daymark_state::apply::state::auth::StoredAuth;
+use prost::Message;
 
 use super::driver::Reply;
 use super::state::{Step, Store};
@@ -33,6 +35,8 @@ pub struct Site {
     pub in_fleet: bool,
     /// Whether the caller has to be root of its cluster.
     pub needs_root: bool,
+    /// Whether it is the source of a shadow, whose Raft log must get no entry.
+    pub is_read_only: bool,
     access: Access,
     place: String,
 }
@@ -61,7 +65,8 @@ impl Site {
             place = format!("the tenant {name} at {place}");
         }
         let store = connect(&access, in_fleet)?;
-        Ok(Self { store, root: connect(&access.outside(), in_fleet)?, in_fleet, needs_root: in_fleet, access, place })
+        let root = connect(&access.outside(), in_fleet)?;
+        Ok(Self { store, root, in_fleet, needs_root: in_fleet, is_read_only: false, access, place })
     }
 
     /// Reaches its members one by one.
@@ -137,8 +142,23 @@ impl Site {
             return Ok(Store { cluster_id: header.cluster_id, revision, ..store });
         }
         let header = source::header(&self.store).await?;
-        let alarm = corruption(&self.store.maintenance().alarm_list().await?.alarms);
+        let alarm = corruption(&self.alarms().await?);
         Ok(Store { cluster_id: header.cluster_id, revision: header.revision, alarm, ..store })
+    }
+
+    /// The active alarms. etcd lists them through its log, so a read-only site settles for what one member knows.
+    pub async fn alarms(&self) -> Result<Vec<AlarmMember>> {
+        if !self.is_read_only {
+            return Ok(self.store.maintenance().alarm_list().await?.alarms);
+        }
+        let status = self.store.raw().read("/etcdserverpb.Maintenance/Status", Bytes::new()).await?;
+        let alarm = |text: &String| match StatusError::decode(text) {
+            StatusError::Alarm { member_id, name } => {
+                Some(AlarmMember { member_id, alarm: AlarmType::from_str_name(name)?.into() })
+            }
+            _ => None,
+        };
+        Ok(StatusResponse::decode(status)?.errors.iter().filter_map(alarm).collect())
     }
 
     /// The current entry of the tenant that was observed as `known`. It is empty if that has no readable record.
@@ -156,6 +176,7 @@ impl Site {
     pub async fn execute(&self, step: &Step, seen: Result<&Store>, progress: &Progress<Event>) -> Result<Reply> {
         let tenants = self.root.tenants();
         let place = self.place.clone();
+        require!(!self.is_read_only, Internal, "a shadow must not change {place}");
         match step {
             Step::Freeze(_, request) | Step::HandOver(_, request) | Step::Open(_, request) | Step::Abandon(request) => {
                 return Ok(Reply::Fence(Box::new(tenants.fence(request.clone()).await?)));

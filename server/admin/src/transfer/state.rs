@@ -7,7 +7,7 @@ use daymark_proxy::directory::Stored;
 use daymark_proxy::records::{Part, Place, Stage, Tenant as Record};
 use daymark_state::published::tenancy::{departures, fence_state};
 
-use super::Outcome;
+use super::{Outcome, Shadow};
 use crate::{Error, Result};
 
 /// What the caller wants.
@@ -15,6 +15,8 @@ use crate::{Error, Result};
 pub enum Intent {
     /// Copy a store to another cluster, and cut over to the copy.
     Migrate(Target),
+    /// Copy a store to another cluster, and keep comparing the two. The source is only read.
+    Shadow(Target, Shadow),
     /// Let the source of a migration serve again.
     TakeBack { is_target_lost: bool },
     /// Reach `goal` for the tenant `whole` of a fleet.
@@ -178,6 +180,8 @@ pub enum Step {
     Copy {
         from_snapshot: bool,
     },
+    /// Go on following and comparing for a few seconds.
+    Audit,
     /// Do all that need not wait until writes are stopped.
     Prepare,
     /// Stop the writes of a store, until the freeze expires.
@@ -222,7 +226,9 @@ impl Intent {
     /// Whether the store on `side` can be read.
     pub fn reads(&self, side: Side, transfer: Option<&Transfer>, run: &Run) -> bool {
         match self {
-            Self::Migrate(target) => side == Side::Source || *target != Target::Awaited || run.pair.is_some(),
+            Self::Migrate(target) | Self::Shadow(target, _) => {
+                side == Side::Source || *target != Target::Awaited || run.pair.is_some()
+            }
             Self::TakeBack { is_target_lost } => side == Side::Source || !is_target_lost,
             Self::Fleet { goal, .. } => transfer.is_some_and(|transfer| !goal.has_lost(transfer.address(side))),
         }
@@ -332,6 +338,16 @@ impl Store {
     /// Whether it is a copy that has never served.
     pub fn is_unopened(&self) -> bool {
         self.tenant.filling || self.state() == FenceState::Arriving || self.is_abandoned()
+    }
+
+    /// The fence of a paused shadow of this store. Clients of the shadow see its destination.
+    pub fn pause_of_shadow(&self) -> Fence {
+        let destination = "nowhere: this shadow is paused until `daymark migrate` continues it".into();
+        Fence { attempt: self.cluster_id, destination, ..Fence::default() }
+    }
+
+    pub fn is_paused_shadow_of(&self, source: &Self) -> bool {
+        self.is_abandoned() && self.moved().is_some_and(|fence| fence.attempt == source.cluster_id)
     }
 
     pub fn is_copy_of(&self, source: &Self) -> bool {

@@ -102,6 +102,7 @@ backup restore --from /var/backups/daymark --time '2026-03-01 14:05' --data-dir 
 backup run --to s3://backups/cluster-a --once
 backup verify --from /var/backups/daymark
 migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --snapshot etcd.db
+migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --shadow --listen-metrics 127.0.0.1:2384
 mirror config/ --endpoints 10.0.0.1:2379 --to cloud.example.org:2379 --to-namespace east/
 bench compare --etcd /usr/bin/etcd
 bench compare --preset incidents --etcd /usr/bin/etcd

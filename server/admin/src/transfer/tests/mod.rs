@@ -5,6 +5,7 @@
 //!
 //! `DAYMARK_TRANSFERS` (10,000) sets how many transfers run, and `DAYMARK_SEED` the first seed.
 
+mod shadow;
 mod world;
 
 use std::collections::BTreeMap;
