@@ -21,6 +21,7 @@ ELSEWHERE = {
     "operations": "job_checks.py",
     "kubernetes": "harness/nodes",
     "helm": "harness/nodes",
+    "evaluate": "harness/nodes",
     "install": "harness/packaging and the system tests of `install`, with commands of their own",
     "client": "its Rust code is a doctest; its commands need Cargo",
 }

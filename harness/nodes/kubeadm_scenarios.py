@@ -44,6 +44,10 @@ def works(cluster: Cluster) -> None:
     """Each node has a member and a ready API server, and controllers, scheduler and kubelets start new Pods."""
     count = len(on_all(cluster, 'until kubectl --server "https://$ADDRESS:6443" get --raw /readyz; do sleep 3; done'))
     assert len(json.loads(cluster.run(CONNECTION + "etcdctl member list -w json"))["members"]) == count
+    starts_pods(cluster)
+
+
+def starts_pods(cluster: Cluster) -> None:
     cluster.apply({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "probe"}, "spec": {
         "selector": {"matchLabels": {"app": "probe"}}, "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
         "template": {"metadata": {"labels": {"app": "probe", "at": str(time.time())}},

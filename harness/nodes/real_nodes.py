@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from harness.fixtures.members import default_daymark
-from harness.nodes import chart_scenarios, kube_cluster, kubeadm_scenarios, node_images, undo_scenario
+from harness.nodes import chart_scenarios, evaluation_scenario, kube_cluster, kubeadm_scenarios, node_images, undo_scenario
 from harness.nodes.kube_cluster import Cluster, say
 
 SCENARIOS: dict[str, Callable[[Cluster], None]] = {
@@ -31,6 +31,7 @@ SCENARIOS: dict[str, Callable[[Cluster], None]] = {
     "chart-on-one-node": chart_scenarios.chart_on_one_node,
     "chart-tenants": chart_scenarios.chart_tenants,
     "take-over-alone": kubeadm_scenarios.take_over_alone,
+    "evaluate": evaluation_scenario.evaluate,
 }
 
 
