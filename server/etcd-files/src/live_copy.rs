@@ -1,11 +1,14 @@
 //! Copies the database of a running etcd without its help, and so without a client's credentials.
 //!
 //! bbolt never overwrites a page of its last committed transaction. So whatever was read between two looks at the file
-//! is valid if both have found the same transaction. etcd commits about every 100 ms, which is too short for a whole
-//! database. The first step therefore reads only the small buckets and the last revision. Short steps then copy the
-//! records up to that revision, each step from the transaction of its moment. These records are the same in all
-//! transactions, unless a compaction removes some. The copy then starts again.
+//! is valid if both have found the same transaction. etcd commits about every 100 ms, and after each revoked lease, which is
+//! too short for a whole database. The first step therefore reads only the small buckets and the last revision. Short steps
+//! then copy the records up to that revision, each step from the transaction of its moment. These records are the same in
+//! all transactions, unless a compaction removes some. The copy then starts again.
+//!
+//! Leases that do not fit into the first step are read in the next ones, and so may be slightly newer than the keys.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +21,7 @@ use daymark_storage::disk::{Disk, DiskFile, OpenMode, unnamed_file};
 
 use crate::{Checksum, Error, EtcdFile, Result};
 
-/// A step reads this much at first, and half as much after each failure.
+/// A step reads this much at most. The amount is halved after each failure, and doubled after each success.
 const STEP_BYTES: usize = 256 << 10;
 /// A step fails after so many attempts. Each one brings more of its pages into the page cache.
 const ATTEMPTS_MAX: u32 = 1000;
@@ -27,12 +30,13 @@ const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The buckets that are read in steps. etcd never changes the second one.
 const LARGE_BUCKETS: [&[u8]; 2] = [b"key", TENANTS_BUCKET.as_bytes()];
+const LEASE_BUCKET: &[u8] = b"lease";
 
 /// How much of a database is copied.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Scope {
     Whole,
-    /// The small buckets, and the last revision without its value.
+    /// The small buckets, some of the leases, and the last revision without its value.
     Summary,
 }
 
@@ -43,13 +47,15 @@ struct Moment {
     small_buckets: BTreeMap<Vec<u8>, Rows>,
     /// The last key of each large bucket.
     last_keys: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The leases among the small buckets may end before this one.
+    last_lease: Option<Vec<u8>>,
 }
 
 /// Copies the database at `path`, as it is at one moment, into a file without a name in the directory `scratch`.
 pub fn copy(disk: &dyn Disk, path: &Path, scratch: &Path, scope: Scope) -> Result<EtcdFile> {
     let deadline = Instant::now() + COMPACTION_TIMEOUT;
     while Instant::now() < deadline {
-        let source = Source { file: disk.open(path, OpenMode::Read)?, path };
+        let source = Source::new(disk.open(path, OpenMode::Read)?, path);
         let target = unnamed_file(disk, scratch)?;
         if source.copy(&*target, scope)? {
             return Ok(EtcdFile::of([target.clone(), target], path, Checksum::Ignored)?.0);
@@ -62,13 +68,22 @@ pub fn copy(disk: &dyn Disk, path: &Path, scratch: &Path, scope: Scope) -> Resul
 struct Source<'a> {
     file: Arc<dyn DiskFile>,
     path: &'a Path,
+    /// How much the next step reads.
+    step_bytes: Cell<usize>,
 }
 
-impl Source<'_> {
+impl<'a> Source<'a> {
+    fn new(file: Arc<dyn DiskFile>, path: &'a Path) -> Self {
+        Self { file, path, step_bytes: Cell::new(STEP_BYTES) }
+    }
+
     /// Returns false if a compaction has interfered.
     fn copy(&self, target: &dyn DiskFile, scope: Scope) -> Result<bool> {
-        let (first, Moment { small_buckets, last_keys }) =
-            self.step(|reader, _| Ok((reader.transaction(), Moment::read(reader)?)))?;
+        let (first, Moment { mut small_buckets, last_keys, last_lease }) =
+            self.step(|reader, bytes| Ok((reader.transaction(), Moment::read(reader, bytes)?)))?;
+        if let (Scope::Whole, Some(leases)) = (scope, small_buckets.get_mut(LEASE_BUCKET)) {
+            self.complete_leases(leases, last_lease.as_ref())?;
+        }
         let [scheduled, finished] = compaction(small_buckets.get(&b"meta"[..]).unwrap_or(&Rows::new()));
         let mut writer = BboltWriter::without_draft();
         let mut written = 0;
@@ -109,29 +124,48 @@ impl Source<'_> {
         Ok(true)
     }
 
+    /// Adds the leases up to `last`, unless they are revoked meanwhile.
+    fn complete_leases(&self, leases: &mut Rows, last: Option<&Vec<u8>>) -> Result<()> {
+        while let Some(after) = leases.keys().next_back().filter(|after| Some(*after) < last) {
+            let rows = self.step(|reader, bytes| rows_of(reader, LEASE_BUCKET, Some(after), bytes))?;
+            if rows.is_empty() {
+                break;
+            }
+            leases.extend(rows);
+        }
+        leases.retain(|id, _| Some(id) <= last);
+        Ok(())
+    }
+
     /// Repeats `read` until no transaction was committed meanwhile. Its second argument says how much to read.
     fn step<T>(&self, read: impl Fn(&BboltReader, usize) -> daymark_storage::Result<T>) -> Result<T> {
         let open = || BboltReader::of(self.file.clone(), self.path, self.file.len()?);
         // The file may grow between the look at its length and that at its first pages.
         let open = || open().or_else(|_| open());
-        for attempt in 0..ATTEMPTS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let reader = open()?;
             // Overwritten pages look like damage, so an error counts only for an unchanged file, too.
-            let result = read(&reader, STEP_BYTES.checked_shr(attempt).unwrap_or(0));
+            let bytes = self.step_bytes.get();
+            let result = read(&reader, bytes);
             if open()?.transaction() == reader.transaction() {
+                self.step_bytes.set(STEP_BYTES.min(2 * bytes));
                 return Ok(result?);
             }
+            self.step_bytes.set(bytes.div_ceil(2));
         }
         Err(Error::Changing(self.path.into()))
     }
 }
 
 impl Moment {
-    fn read(reader: &BboltReader) -> daymark_storage::Result<Self> {
-        let mut moment = Self { small_buckets: BTreeMap::new(), last_keys: BTreeMap::new() };
+    fn read(reader: &BboltReader, lease_bytes_max: usize) -> daymark_storage::Result<Self> {
+        let mut moment = Self { small_buckets: BTreeMap::new(), last_keys: BTreeMap::new(), last_lease: None };
         for bucket in reader.buckets()? {
             if LARGE_BUCKETS.contains(&&bucket.name[..]) {
                 moment.last_keys.insert(bucket.name.clone(), reader.last_key(&bucket)?);
+            } else if bucket.name == LEASE_BUCKET {
+                moment.last_lease = reader.last_key(&bucket)?;
+                moment.small_buckets.insert(bucket.name, rows_of(reader, LEASE_BUCKET, None, lease_bytes_max)?);
             } else {
                 moment.small_buckets.insert(bucket.name.clone(), rows_of(reader, &bucket.name, None, usize::MAX)?);
             }
@@ -175,6 +209,8 @@ mod tests {
     use super::*;
 
     const FIRST_RECORDS: u64 = 300;
+    /// They take more pages than can be read between two commits.
+    const LEASES: u64 = 8000;
 
     /// A database that gets another record after every so many reads. Each transaction moves all pages.
     struct Running {
@@ -187,6 +223,10 @@ mod tests {
         ([&revision.to_be_bytes()[..], b"_", &[0; 8]].concat(), vec![revision as u8; 3000])
     }
 
+    fn lease(id: u64) -> (Vec<u8>, Vec<u8>) {
+        (id.to_be_bytes().into(), vec![id as u8; 20])
+    }
+
     fn version(transaction: u64, compact: u64) -> Vec<u8> {
         let mut writer = BboltWriter::without_draft();
         let mut meta = writer.bucket(b"meta");
@@ -197,6 +237,9 @@ mod tests {
         let mut keys = writer.bucket(b"key");
         (compact..FIRST_RECORDS + transaction).map(record).for_each(|(key, value)| keys.put(&key, &value));
         keys.finish();
+        let mut leases = writer.bucket(LEASE_BUCKET);
+        (0..LEASES).map(lease).for_each(|(key, value)| leases.put(&key, &value));
+        leases.finish();
         let (extent, mut bytes) = writer.finish();
         bytes[..2 * PAGE_BYTES].copy_from_slice(&extent.meta_pages());
         let meta = &mut bytes[PAGE_BYTES + 16..];
@@ -237,25 +280,31 @@ mod tests {
         }
     }
 
-    fn copy_of(versions: Vec<Vec<u8>>) -> Option<Rows> {
+    /// The records and the leases.
+    fn copy_of(versions: Vec<Vec<u8>>) -> Option<[Rows; 2]> {
         let disk = SimDisk::new(1);
         disk.create_dir_all("/tmp".as_ref()).unwrap();
         let target = disk.open("/tmp/copy".as_ref(), OpenMode::CreateNew).unwrap();
         let file = Arc::new(Running { versions, reads: AtomicU64::new(0), reads_per_commit: 60 });
-        Source { file, path: "db".as_ref() }.copy(&*target, Scope::Whole).unwrap().then(|| {
+        Source::new(file, "db".as_ref()).copy(&*target, Scope::Whole).unwrap().then(|| {
             let reader = BboltReader::of(target.clone(), "copy".as_ref(), target.len().unwrap()).unwrap();
-            rows_of(&reader, b"key", None, usize::MAX).unwrap()
+            [&b"key"[..], LEASE_BUCKET].map(|name| rows_of(&reader, name, None, usize::MAX).unwrap())
         })
     }
 
     #[test]
     fn a_copy_shows_one_moment_of_a_changing_database() {
-        let copied = copy_of((0..40).map(|transaction| version(transaction, 2)).collect());
-        assert!(copied == Some((2..FIRST_RECORDS).map(record).collect()));
+        let [records, leases] = copy_of((0..40).map(|transaction| version(transaction, 2)).collect()).unwrap();
+        // The first step is repeated until it is short enough.
+        let count = records.len() as u64;
+        assert!((FIRST_RECORDS..FIRST_RECORDS + 5).contains(&(count + 2)), "{count}");
+        assert!(records == (2..count + 2).map(record).collect());
+        assert!(leases == (0..LEASES).map(lease).collect());
     }
 
     #[test]
     fn a_compaction_voids_the_copy() {
-        assert!(copy_of(vec![version(0, 2), version(1, 2), version(2, 200)]).is_none());
+        let versions = (0..7).map(|transaction| version(transaction, if transaction < 6 { 2 } else { 200 }));
+        assert!(copy_of(versions.collect()).is_none());
     }
 }
