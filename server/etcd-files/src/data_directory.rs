@@ -106,14 +106,19 @@ impl EtcdData {
             }
             changes.push(change);
         }
-        if data.database.minor_version == 6 {
+        if data.database.minor_version <= 6 {
             let conf_state = match data.log.conf_state.clone() {
                 Some(conf_state) => conf_state,
                 None if snapshot.index == 0 => ConfState::default(),
                 None => read_snapshot()?.1,
             };
-            let followed = data.members.follow_raft(&conf_state, &changes, applied > data.log.last().index);
-            followed.ok_or_else(|| lost("its Raft has a member that its database does not list".into()))?;
+            let may_be_newer = members_index > data.log.last().index;
+            if data.database.minor_version == 6 {
+                let followed = data.members.follow_raft(&conf_state, &changes, may_be_newer);
+                followed.ok_or_else(|| lost("its Raft has a member that its database does not list".into()))?;
+            }
+            let taken = data.members.take_roles(&conf_state, &changes, may_be_newer);
+            taken.ok_or_else(|| lost("a membership change cannot be decoded".into()))?;
         }
         // A member that was added announces its name in an ordinary entry.
         for (id, stored) in data.database.members.take().unwrap_or_default().current {
@@ -122,6 +127,19 @@ impl EtcdData {
             }
         }
         Ok(data)
+    }
+
+    /// Counts all membership changes in the log as committed, and applies them. Returns whether that was unknown for any.
+    pub fn assume_members_committed(&mut self, learners_max: usize) -> Result<bool> {
+        let committed = self.committed();
+        let mut last = None;
+        for entry in self.log.after(committed).iter().filter(|entry| entry.is_membership_change) {
+            let applied = self.members.apply(self.log.data(entry)?, learners_max);
+            require!(applied.is_some(), "the membership change {} cannot be decoded", entry.id);
+            last = Some(entry.id.index);
+        }
+        self.log.commit = last.unwrap_or(self.log.commit);
+        Ok(last.is_some())
     }
 
     /// The last entry that this member has. etcd may apply an entry before it has written it to its own log.

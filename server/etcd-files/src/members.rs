@@ -3,7 +3,8 @@
 //! Up to 3.5, the member list in etcd's database is not the one that etcd uses: it can lack promotions, and keep the
 //! members from before a restore. So the list comes from the newest Raft snapshot and the changes in the log after it.
 //! From 3.6 on it comes from the database. But 3.6 still takes its voters from Raft's snapshot and log, so it serves
-//! although its list has members from before a restore. These are left out.
+//! although its list has members from before a restore. These are left out. The roles always come from Raft before 3.7,
+//! because most of these versions list a learner as a voter after `member update`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,10 +147,27 @@ impl EtcdMembers {
         let is_new = |member: &MemberInfo| added.contains(&member.id) || may_be_newer && member.name.is_empty();
         let left_over = self.current.extract_if(.., |id, member| !ids.contains(id) && !is_new(member));
         self.left_over = left_over.map(|(id, _)| id).collect();
-        for voter in self.current.values_mut().filter(|member| snapshot.voters.contains(&member.id)) {
-            (voter.is_learner, voter.has_vote) = (false, true);
-        }
         ids.iter().all(|id| self.current.contains_key(id) || self.removed.contains(id)).then_some(())
+    }
+
+    /// Gives each member the role that it has in Raft. The arguments are those of [`Self::follow_raft`].
+    pub(crate) fn take_roles(&mut self, snapshot: &ConfState, changes: &[Bytes], may_be_newer: bool) -> Option<()> {
+        let mut learners: BTreeSet<_> = snapshot.learners.iter().copied().collect();
+        for change in changes {
+            match ConfChange::decode(change.clone()).ok()? {
+                ConfChange { kind: ADD_LEARNER, member_id, .. } => _ = learners.insert(member_id),
+                ConfChange { kind: ADD_VOTER, member_id, .. } => _ = learners.remove(&member_id),
+                _ => {}
+            }
+        }
+        for member in self.current.values_mut() {
+            if snapshot.voters.contains(&member.id) {
+                (member.is_learner, member.has_vote) = (false, true);
+            } else if learners.contains(&member.id) && !may_be_newer {
+                (member.is_learner, member.has_vote) = (true, false);
+            }
+        }
+        Some(())
     }
 
     /// The voters, with their peer URLs.
@@ -227,11 +245,24 @@ mod tests {
         members
             .follow_raft(&snapshot, &[change(ADD_LEARNER, 2), change(ADD_VOTER, 5), change(REMOVE, 4)], false)
             .unwrap();
-        assert_eq!(
-            members.current.values().map(|it| (it.id, it.is_learner)).collect::<Vec<_>>(),
-            [(1, false), (2, true)]
-        );
+        assert_eq!(members.current.keys().copied().collect::<Vec<_>>(), [1, 2]);
         assert_eq!(members.left_over, [3].into());
         assert_eq!(listed().follow_raft(&snapshot, &[], false), None);
+    }
+
+    #[test]
+    fn the_roles_are_those_of_raft() {
+        let change =
+            |(kind, member_id)| Bytes::from(ConfChange { kind, member_id, context: Bytes::new() }.encode_to_vec());
+        let changes = [(ADD_VOTER, 3), (ADD_LEARNER, 4), (UPDATE, 4)].map(change);
+        let snapshot = ConfState { voters: vec![1], learners: vec![2, 3] };
+        let row = |id: u64| {
+            (id.to_string().into_bytes(), format!(r#"{{"peerURLs":[],"isLearner":{}}}"#, id == 1).into_bytes())
+        };
+        for (may_be_newer, voters) in [(false, vec![1, 3]), (true, vec![1, 2, 3, 4])] {
+            let mut members = EtcdMembers::of_buckets(&[1, 2, 3, 4].map(row).into(), &BTreeMap::new()).unwrap();
+            members.take_roles(&snapshot, &changes, may_be_newer).unwrap();
+            assert_eq!(members.voters().into_keys().collect::<Vec<_>>(), voters);
+        }
     }
 }

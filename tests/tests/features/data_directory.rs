@@ -1,6 +1,7 @@
 //! The data directory as installers treat it: etcd's data and traces in it, copies of it, and etcd's program names.
 //! `harness/models/take_overs.py` takes over whole clusters of a real etcd.
 
+use std::os::unix::{fs::symlink, net::UnixListener};
 use std::{fs, path::Path, process::Command};
 
 use daymark_tests::{
@@ -205,6 +206,36 @@ fn a_preflight_converts_a_copy_and_leaves_nothing_behind() {
     run(&cluster.home().join("mistyped")).expect(1, &["no data of etcd"]);
     assert_eq!(fs::read_dir(&scratch).expect("listed").count(), 0);
     Command::new("diff").arg("-r").args([cluster.home().join("killed"), cluster.data_dir(0)]).run().expect(0, &[]);
+}
+
+#[test]
+fn a_check_for_a_restart_accepts_a_socket_in_use() {
+    let cluster = members(1).build();
+    let _socket = UnixListener::bind(cluster.home().join("c:0")).expect("bound");
+    check(&cluster, &["--for-restart"]).run().expect(0, &["c:0 is in use now"]);
+    check(&cluster, &["--socket-reuse-port"]).run().expect(1, &["c:0 is in use;"]);
+}
+
+#[test]
+fn a_preflight_sees_paths_as_the_pod_does() {
+    let cluster = members(1).build();
+    unpack(&cluster);
+    let home = cluster.home();
+    fs::create_dir_all(home.join("work/default.etcd")).expect("created");
+    fs::rename(home.join("killed/member/snap/db"), home.join("killed/db")).expect("moved");
+    for (link, target) in [("work/default.etcd/member", "/volume/member"), ("killed/member/snap/db", "/volume/db")] {
+        symlink(target, home.join(link)).expect("linked");
+    }
+    let pod = format!(
+        "kind: Pod\nspec:\n  containers:\n  - command: [etcd, '--log-outputs=stderr,logs/etcd.log']\n    workingDir: /work\n    \
+         volumeMounts: [{{name: a, mountPath: /work}}, {{name: b, mountPath: /volume}}, {{name: c, mountPath: /work/logs}}]\n  \
+         volumes:\n  - {{name: a, hostPath: {{path: {0}/work}}}}\n  - {{name: b, hostPath: {{path: {0}/killed}}}}\n  \
+         - {{name: c, emptyDir: {{}}}}\n",
+        home.display()
+    );
+    fs::write(home.join("etcd.yaml"), pod).expect("written");
+    let printed = [r#""/work/default.etcd""#, r#""/work/default.etcd/member/wal""#, r#""stderr,/work/logs/etcd.log""#];
+    check(&cluster, &["--from-etcd=etcd.yaml"]).run().expect(0, &[&printed[..], &["was converted"]].concat());
 }
 
 #[test]

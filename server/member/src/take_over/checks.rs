@@ -8,10 +8,12 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::limits;
 use daymark_etcd_files::{Checksum, Error, EtcdData, EtcdFile, log_files};
 use daymark_storage::StorageError;
+use daymark_storage::disk::OpenMode;
 use daymark_storage::wal::Wal;
 use rustix::fs::Access;
 
 use super::directory::Directory;
+use super::mounts::Mounts;
 use crate::bootstrap::etcd_files::EtcdFiles;
 use crate::bootstrap::identity;
 use crate::bootstrap::start_error::StartError;
@@ -23,7 +25,9 @@ pub(super) const LET_ETCD_SETTLE: &str = "etcd's files are unchanged: start etcd
 
 /// Reads the data of a stopped etcd, with the members that it will have.
 pub(super) fn read(config: &Config, directory: &Directory) -> Result<EtcdData, StartError> {
-    let mut data = read_with(config, directory, &|path| Ok(EtcdFile::open(path, Checksum::Ignored)?.0))?;
+    let open = |path: &Path| directory.disk.open(path, OpenMode::Read);
+    let mut data =
+        read_with(config, directory, &|path| Ok(EtcdFile::of([open(path)?, open(path)?], path, Checksum::Ignored)?.0))?;
     if config.force_new_cluster {
         if data.members.current.len() > 1 {
             tracing::warn!("--force-new-cluster removes all other members, which must never run again");
@@ -123,9 +127,9 @@ fn is_marked_corrupt(alarms: &[pb::AlarmMember], id: u64, cluster_size: usize) -
 
 /// Fails unless etcd's files can be set aside, and the state and the log fit beside them, with the reserve below which
 /// a member refuses writes.
-pub(super) fn volumes(directory: &Directory, database_bytes: u64) -> Result<(), StartError> {
+pub(super) fn volumes(directory: &Directory, mounts: &Mounts, database_bytes: u64) -> Result<(), StartError> {
     let disk = &*directory.disk;
-    let snap = directory.member().join("snap");
+    let snap = mounts.resolve(&directory.member()).join("snap");
     if is_mount_point(&snap) {
         return Err(StartError::new(
             format!("{} is a mount point, which a take-over cannot rename", snap.display()),
@@ -156,7 +160,8 @@ pub(super) fn volumes(directory: &Directory, database_bytes: u64) -> Result<(), 
         }
     }
     for (dir, state_bytes) in [(directory.member(), database_bytes), (directory.wal_dir.clone(), 0)] {
-        rustix::fs::access(&dir, Access::WRITE_OK).map_err(|error| StorageError::io("writing", &dir, error.into()))?;
+        rustix::fs::access(mounts.resolve(&dir), Access::WRITE_OK)
+            .map_err(|error| StorageError::io("writing", &dir, error.into()))?;
         let (reserve, _) = limits::disk_reserves(disk.volume_bytes(&dir)?);
         let needed = state_bytes + 2 * directory.segment_bytes + reserve;
         let free = disk.free_bytes(&dir)?;

@@ -97,6 +97,12 @@ impl EtcdPeer<'_> {
         Ok(Sample { index: None, revision: revision.unwrap_or(latest), hashes: vec![hash] })
     }
 
+    /// Whether [`Self::sample`] can work, which it does from etcd 3.4.4 on. etcd rejects this revision before it computes a hash.
+    pub async fn has_hash(self) -> Result<bool, String> {
+        let request = json!({"revision": i64::MAX}).to_string();
+        Ok(!self.get(HASH_PATH, "", &request, self.dialer.answer_timeout).await?.has_code("404"))
+    }
+
     /// Whether something between here and etcd reads HTTP, and so would not pass Daymark's protocol.
     pub async fn is_behind_http_proxy(self) -> Result<bool, String> {
         let limit = self.dialer.answer_timeout;

@@ -17,6 +17,7 @@ mod comparison;
 mod convert;
 mod directory;
 mod etcd_peer;
+pub mod mounts;
 mod ports;
 pub mod preflight;
 mod survey;
@@ -175,8 +176,8 @@ impl<'a> TakeOver<'a> {
             pledge: pledged.as_ref().and_then(|status| status.pledge),
             presence: None,
         };
-        // 0.5.0 has counted the members that etcd 3.6 only lists.
-        let is_listed = |id: &u64| status.voters.contains_key(id) || data.members.left_over.contains(id);
+        // 0.5.0 has counted the members that etcd 3.6 only lists, and 0.6.0 the learners that etcd lists as voters.
+        let is_listed = |id: &u64| data.members.current.contains_key(id) || data.members.left_over.contains(id);
         let counted =
             pledged.as_ref().map(|pledged| &pledged.voters).filter(|voters| voters.len() > status.voters.len());
         if let Some(voters) = counted.filter(|voters| voters.keys().all(is_listed)) {
@@ -198,7 +199,7 @@ impl<'a> TakeOver<'a> {
         // etcd may have run since an earlier conversion, unless this member had pledged.
         directory.discard(&if is_converted { directory.fetched() } else { directory.scratch() })?;
         if status.pledge.is_none() {
-            checks::volumes(directory, data.database.file.reader.byte_len())?;
+            checks::volumes(directory, &mounts::Mounts::default(), data.database.file.reader.byte_len())?;
         }
         tracing::info!(
             "local-member-id" = format!("{id:x}"),

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daymark_core::values::{Url, parse_url};
@@ -11,13 +12,14 @@ use daymark_etcd_files::live_copy::{self, Scope};
 use daymark_etcd_files::{EtcdData, History, MINOR_VERSION_MAX, Sample, Verdict};
 use daymark_storage::StorageError;
 use daymark_storage::bbolt::BboltReader;
-use daymark_storage::disk::unnamed_file;
+use daymark_storage::disk::{Disk, RealDisk, unnamed_file};
 use daymark_storage::wal::Wal;
 use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
 use super::directory::Directory;
 use super::etcd_peer::EtcdPeer;
+use super::mounts::Mounts;
 use super::survey::{Answer, Dialer};
 use super::tally::{Standing, Tally, label};
 use super::{checks, convert, directory, lock, refuse_wrong_directory, restored_cluster_id, runtime};
@@ -40,6 +42,15 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// The estimate of the pause assumes a network of 1 Gbit/s.
 const TRANSFERRED_BYTES_PER_SEC: f64 = 100e6;
 
+/// What an etcd before 3.7 may allow and Daymark refuses. `harness/models/preflight_logins.py` tests each sentence.
+const STRICTER_CALLS: [&str; 4] = [
+    "All lease calls need a valid login, so a client that renews with its old simple token loses the lease.",
+    "Listing members or alarms, and asking for a member's status, need a login.",
+    "Compacting, raising or disarming alarms, moving the leader and downgrading need the role root.",
+    "Nested transactions, previous values, open-ended watches and the keys of leases are checked against the user's \
+     permissions.",
+];
+
 /// The remedy for a scratch directory that cannot be used.
 pub const CHOOSE_SCRATCH: &str = "set TMPDIR to a writable directory with room for two copies of etcd's database";
 
@@ -57,7 +68,10 @@ pub enum Outlook<'a> {
 pub struct Preflight<'a> {
     config: &'a Config,
     directory: Directory,
+    mounts: Arc<Mounts>,
     is_running: bool,
+    /// Whether the log of a running etcd ends with a membership change that it does not show as committed.
+    has_pending_change: bool,
     /// Of a running etcd, it has only a summary of the database.
     data: EtcdData,
     database_bytes: u64,
@@ -68,6 +82,7 @@ enum Peer {
     Etcd {
         url: String,
         voters: BTreeSet<u64>,
+        has_hash: bool,
     },
     TakingOver(Option<Sample>),
     /// Whether its Raft has removed this member, or has seen it run.
@@ -79,9 +94,14 @@ enum Peer {
 }
 
 /// Fails if a start would refuse this member's files. etcd may be running only if `may_run`. Temporary files without names
-/// go to the directory `scratch`.
-pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<Outlook<'a>, StartError> {
-    let directory = directory(config);
+/// go to the directory `scratch`. The paths in `config` have been translated with `mounts`.
+pub fn outlook<'a>(
+    config: &'a Config,
+    mounts: Arc<Mounts>,
+    may_run: bool,
+    scratch: &Path,
+) -> Result<Outlook<'a>, StartError> {
+    let directory = Directory { disk: mounts.clone(), ..directory(config) };
     let disk = &*directory.disk;
     match EtcdFiles::find(disk, &config.data_dir)? {
         EtcdFiles::TakeOver => return directory.read_record().map(|_| Outlook::Continues),
@@ -100,7 +120,7 @@ pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<
         }
     }
     let database = directory.member().join("snap/db");
-    let is_running = match lock(&database) {
+    let is_running = match lock(&mounts.resolve(&database)) {
         Err(StorageError::InUse { .. }) if !config.takes_over => {
             EtcdFiles::Data.refuse(&config.data_dir).map(|()| true)?
         }
@@ -109,8 +129,11 @@ pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<
         }
         locked => matches!(locked, Err(StorageError::InUse { .. })),
     };
+    let mut has_pending_change = false;
     let (data, database_bytes) = if is_running {
-        let data = read_running(config, &directory, scratch, Scope::Summary)?;
+        let mut data = read_running(config, &directory, &mounts, scratch, Scope::Summary)?;
+        // An idle etcd writes its commit index only when it stops. `run` confirms the result with the running members.
+        has_pending_change = data.assume_members_committed(config.learners_max)?;
         if config.force_new_cluster && data.members.current.len() > 1 {
             return Err(StartError::new(
                 "--force-new-cluster is set, so this member would leave the others and split the cluster",
@@ -126,13 +149,29 @@ pub fn outlook<'a>(config: &'a Config, may_run: bool, scratch: &Path) -> Result<
     };
     checks::may_vote(&data, config)?;
     checks::v2_keys(&data, config)?;
-    checks::volumes(&directory, database_bytes)?;
-    Ok(Outlook::Begins(Box::new(Preflight { config, directory, is_running, data, database_bytes })))
+    checks::volumes(&directory, &mounts, database_bytes)?;
+    Ok(Outlook::Begins(Box::new(Preflight {
+        config,
+        directory,
+        mounts,
+        is_running,
+        has_pending_change,
+        data,
+        database_bytes,
+    })))
 }
 
-fn read_running(config: &Config, directory: &Directory, scratch: &Path, scope: Scope) -> Result<EtcdData, StartError> {
-    unnamed_file(&*directory.disk, scratch).map_err(|error| StartError::new(error, CHOOSE_SCRATCH))?;
-    let read = || checks::read_with(config, directory, &|path| live_copy::copy(&*directory.disk, path, scratch, scope));
+fn read_running(
+    config: &Config,
+    directory: &Directory,
+    mounts: &Mounts,
+    scratch: &Path,
+    scope: Scope,
+) -> Result<EtcdData, StartError> {
+    let disk = RealDisk::new();
+    unnamed_file(&disk, scratch).map_err(|error| StartError::new(error, CHOOSE_SCRATCH))?;
+    let read =
+        || checks::read_with(config, directory, &|path| live_copy::copy(&disk, &mounts.resolve(path), scratch, scope));
     for _ in 1..READ_ATTEMPTS {
         if let Ok(data) = read() {
             return Ok(data);
@@ -152,7 +191,7 @@ impl Preflight<'_> {
         let tls = self.peer_tls(scratch)?;
         let dialer = Dialer::once(self.config, tls.as_deref());
         let voters = self.data.members.voters();
-        let is_alone = voters.keys().eq([&self.data.log.identity.member_id]);
+        let is_alone = voters.keys().eq([&self.data.log.identity.member_id]) && !self.has_pending_change;
         let probes =
             voters.iter().filter(|_| !is_alone).map(async |(id, urls)| (*id, self.probe(dialer, *id, urls).await));
         let mut peers: BTreeMap<_, _> = runtime.block_on(join_all(probes)).into_iter().collect();
@@ -170,17 +209,36 @@ impl Preflight<'_> {
         }
         self.check_connections(&peers)?;
         peers.remove(&self.data.log.identity.member_id);
+        let without_hash = peers.extract_if(.., |_, peer| matches!(peer, Peer::Etcd { has_hash: false, .. }));
+        let without_hash: Vec<_> = without_hash.map(|(id, _)| id).collect();
+        // Such a member will be compared once it runs Daymark. Until then, nothing speaks against it.
+        let may_be_confirmed = |tally: &Tally| {
+            let assumed = without_hash.iter().map(|id| (*id, Verdict::Agrees));
+            match self.standing(tally) {
+                Standing::Unconfirmed => {
+                    self.standing(&Tally(tally.0.clone().into_iter().chain(assumed).collect())) == Standing::Confirmed
+                }
+                standing => standing == Standing::Confirmed,
+            }
+        };
         let mut attempt = 1;
         let (conversion, tally) = loop {
             let (conversion, tally) =
                 self.rehearse(&runtime, dialer, &peers, CATCH_UP_TIME * (attempt - 1), scratch)?;
-            if self.standing(&tally) == Standing::Confirmed || !self.is_running || attempt == COMPARISON_ATTEMPTS {
+            if may_be_confirmed(&tally) || !self.is_running || attempt == COMPARISON_ATTEMPTS {
                 break (conversion, tally);
             }
             attempt += 1;
         };
         let agreeing = tally.0.iter().filter(|(_, verdict)| **verdict == Verdict::Agrees);
         let agreeing: Vec<_> = agreeing.map(|(id, _)| label(&self.data, *id)).collect();
+        if !without_hash.is_empty() {
+            let members: Vec<_> = without_hash.iter().map(|id| label(&self.data, *id)).collect();
+            tracing::warn!(
+                "only the take-over can compare the data of {}, because etcd before 3.4.4 gives its peers no hash",
+                members.join(" and ")
+            );
+        }
         match (self.standing(&tally), tally.differences(&self.data)) {
             (Standing::Disputed, differences) => {
                 return Err(StartError::new(
@@ -189,6 +247,7 @@ impl Preflight<'_> {
                      other members. If this member was only behind, check it again; otherwise replace those with wrong data",
                 ));
             }
+            (Standing::Unconfirmed, _) if may_be_confirmed(&tally) => {}
             (Standing::Unconfirmed, _) if self.is_running => {
                 let cause = "the data could not be compared with that of a majority";
                 return Err(StartError::new(cause, "check again while all members serve, and between two compactions"));
@@ -228,10 +287,9 @@ impl Preflight<'_> {
     }
 
     fn check_scratch_space(&self, scratch: &Path) -> Result<(), StartError> {
-        let disk = &*self.directory.disk;
         // The scratch directory may share its volume with etcd, which must not find it full.
         let needed = (1 + u64::from(self.is_running)) * self.database_bytes + 4 * self.directory.segment_bytes;
-        let free = disk.free_bytes(scratch)?;
+        let free = RealDisk::new().free_bytes(scratch)?;
         if free < needed {
             let (needed, free, dir) = (needed.div_ceil(1 << 20), free >> 20, scratch.display());
             let cause = format!("a trial conversion in {dir} needs {needed} MiB, and {free} MiB are free");
@@ -245,11 +303,7 @@ impl Preflight<'_> {
         let EtcdData { database, members, .. } = &self.data;
         let has_users = database.file.auth().is_ok_and(|users| users.is_enabled);
         if has_users && database.minor_version < MINOR_VERSION_MAX {
-            tracing::warn!(
-                "Daymark authorizes as etcd 3.7 does. Listing members or alarms and asking for the status need a login, \
-                 and a compaction needs the role root. Nested transactions, previous values and the keys of leases are \
-                 checked against the user's permissions"
-            );
+            tracing::warn!("Daymark authorizes as etcd 3.7 does. {}", STRICTER_CALLS.join(" "));
         }
         if self.config.root_password.is_some() && !has_users && database.revision > 1 {
             tracing::warn!("the store stays open to all clients: ETCD_ROOT_PASSWORD applies only to a new cluster");
@@ -259,6 +313,12 @@ impl Preflight<'_> {
             tracing::warn!(
                 "etcd lists members that its Raft does not have, which Daymark leaves out: {}",
                 ids.join(", ")
+            );
+        }
+        if self.has_pending_change {
+            tracing::warn!(
+                "etcd's log does not show yet that its last membership change is committed: stop etcd with SIGTERM, or \
+                 write any key first"
             );
         }
         if let Some(key) = &self.data.v2_key {
@@ -271,7 +331,7 @@ impl Preflight<'_> {
     }
 
     /// A self-signed certificate is made in `scratch`, because the one in the data directory may have expired.
-    fn peer_tls(&self, scratch: &Path) -> Result<Option<std::sync::Arc<PeerTls>>, StartError> {
+    fn peer_tls(&self, scratch: &Path) -> Result<Option<Arc<PeerTls>>, StartError> {
         let Some(mut options) = self.config.peer_tls.clone() else { return Ok(None) };
         if let CertificateSource::SelfMade { directory, .. } = &mut options.server.certificate {
             *directory = scratch.join("certificate");
@@ -306,7 +366,11 @@ impl Preflight<'_> {
                     match etcd.is_behind_http_proxy().await? {
                         _ if listing.cluster_id != cluster_id => Err(foreign()),
                         true => Ok(Peer::BehindProxy(url.clone())),
-                        false => Ok(Peer::Etcd { url: url.clone(), voters: listing.voters }),
+                        false => Ok(Peer::Etcd {
+                            url: url.clone(),
+                            voters: listing.voters,
+                            has_hash: etcd.has_hash().await?,
+                        }),
                     }
                 }
             }
@@ -323,6 +387,9 @@ impl Preflight<'_> {
                                  change the peer URL with `etcdctl member update`";
         let own_id = self.data.log.identity.member_id;
         let own_voters: BTreeSet<_> = self.data.members.voters().into_keys().collect();
+        // etcd may list a learner as a voter, too.
+        let learners = self.data.members.current.values().filter(|member| member.is_learner).map(|learner| &learner.id);
+        let uncounted: BTreeSet<_> = learners.chain(&self.data.members.left_over).copied().collect();
         let mut obstacles = Vec::new();
         for (id, peer) in peers {
             let member = label(&self.data, *id);
@@ -341,7 +408,13 @@ impl Preflight<'_> {
                 Peer::Unreachable(why) => {
                     tracing::warn!("{member} was not checked, because it does not answer ({why})")
                 }
-                Peer::Etcd { voters, .. } if voters - &self.data.members.left_over != own_voters => {
+                Peer::Etcd { voters, .. } if voters - &uncounted != own_voters => {
+                    if self.has_pending_change {
+                        return Err(StartError::new(
+                            format!("etcd's log has a membership change that {member} has not applied"),
+                            "check again once the cluster serves writes",
+                        ));
+                    }
                     let cause = format!("{member} has other voters than this member");
                     if self.is_running {
                         return Err(StartError::new(
@@ -371,15 +444,20 @@ impl Preflight<'_> {
         lead: Duration,
         scratch: &Path,
     ) -> Result<(Conversion, Tally), StartError> {
-        let samples_at = |revision: Option<i64>| {
+        // For a stopped member, etcd is first asked for the revision of its history. But etcd may have compacted that
+        // revision, or answer with a hash that it has stored before a compaction.
+        let take_samples = |stopped: Option<&History>| {
             let sample = async |(id, peer): (&u64, &Peer)| match peer {
                 Peer::TakingOver(sample) => Some((*id, sample.clone()?)),
                 Peer::Etcd { url, .. } => {
                     let etcd = EtcdPeer { dialer, url };
-                    let sample = match etcd.sample(revision, self.database_bytes).await {
-                        Err(_) if revision.is_some() => etcd.sample(None, self.database_bytes).await,
-                        sample => sample,
-                    };
+                    if let Some(history) = stopped
+                        && let Ok(sample) = etcd.sample(Some(history.revision()), self.database_bytes).await
+                        && history.judge(&sample) != Verdict::Unknown
+                    {
+                        return Some((*id, sample));
+                    }
+                    let sample = etcd.sample(None, self.database_bytes).await;
                     let member = label(&self.data, *id);
                     Some((*id, sample.inspect_err(|why| tracing::warn!("{member} was not compared ({why})")).ok()?))
                 }
@@ -392,16 +470,16 @@ impl Preflight<'_> {
             let (conversion, history) = self.convert(&self.data, self.data.committed(), runtime, scratch)?;
             let judge =
                 |sample| Some(history.judge(&sample)).filter(|it| *it != Verdict::Ahead).unwrap_or(Verdict::Unknown);
-            let verdicts = samples_at(Some(history.revision())).into_iter().map(|(id, sample)| (id, judge(sample)));
+            let verdicts = take_samples(Some(&history)).into_iter().map(|(id, sample)| (id, judge(sample)));
             return Ok((conversion, Tally(verdicts.collect())));
         }
         // Each sample has to reach the revision of the summary, and the copy has to reach that of each sample.
         std::thread::sleep(if peers.is_empty() { Duration::ZERO } else { CATCH_UP_TIME });
         let mut attempt = 1;
         let (samples, data) = loop {
-            let samples = samples_at(None);
+            let samples = take_samples(None);
             std::thread::sleep(lead);
-            let data = read_running(self.config, &self.directory, scratch, Scope::Whole)?;
+            let data = read_running(self.config, &self.directory, &self.mounts, scratch, Scope::Whole)?;
             let compact = data.database.file.compact_revision()?;
             let is_outdated =
                 |(_, it): &(u64, Sample)| it.index.is_none() && it.hashes.iter().all(|(at, _)| *at < compact);
@@ -429,9 +507,11 @@ impl Preflight<'_> {
         runtime: &Runtime,
         scratch: &Path,
     ) -> Result<(Conversion, History), StartError> {
-        let disk = &*self.directory.disk;
+        let disk = RealDisk::new();
         let state = scratch.join("state");
-        self.directory.discard(&state)?;
+        if disk.exists(&state)? {
+            disk.remove_dir(&state)?;
+        }
         let begun = Instant::now();
         let converted = convert::convert(data, &state, self.config, runtime)?;
         let took = begun.elapsed();

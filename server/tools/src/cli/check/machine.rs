@@ -7,7 +7,7 @@
 use std::fmt::{Debug, Write};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use daymark_core::failure::Cause;
@@ -23,11 +23,12 @@ use daymark_member::member::WAL_SEGMENT_BYTES;
 use daymark_member::member::wal_dir;
 use daymark_member::peers;
 use daymark_member::peers::tls::PeerTls;
+use daymark_member::take_over::mounts::{Mounts, UNREACHABLE};
 use daymark_member::take_over::preflight::{self, Outlook, Preflight};
 use daymark_net::listen::listener::{Role, bind};
 use daymark_net::listen::tls::Tls;
 use daymark_net::listen::tls::own_certs::UNLISTED;
-use daymark_storage::disk::{Disk, LOCK_FILE, RealDisk};
+use daymark_storage::disk::{Disk, LOCK_FILE};
 use daymark_storage::wal::Wal;
 use daymark_tls::{Certificate, Time};
 use indicatif::BinaryBytes;
@@ -63,7 +64,8 @@ pub struct Inspection<'a> {
     config: &'a Config,
     /// Whether `--for-restart` is given: the member may be running now, and hold its ports and its data directory.
     for_restart: bool,
-    disk: RealDisk,
+    /// The paths of files in `config` have been translated with it, but not those of sockets.
+    disk: Arc<Mounts>,
     /// The directory for temporary files.
     scratch: &'a Path,
     /// Set if the data directory is one of etcd that can be taken over.
@@ -77,11 +79,11 @@ pub struct Inspection<'a> {
 impl<'a> Inspection<'a> {
     /// Runs all checks. `for_restart` says that the member may still be running, so its ports and its data directory
     /// may be in use.
-    pub fn run(config: &'a Config, for_restart: bool, scratch: &'a Path) -> Self {
+    pub fn run(config: &'a Config, mounts: Arc<Mounts>, for_restart: bool, scratch: &'a Path) -> Self {
         let mut this = Self {
             config,
             for_restart,
-            disk: RealDisk::new(),
+            disk: mounts,
             scratch,
             preflight: None,
             checks: Vec::new(),
@@ -175,9 +177,9 @@ impl<'a> Inspection<'a> {
                 return Err(StartError::new(format!("{} is no directory", nearest.display()), "choose another one"));
             }
             // A restore by root leaves files that the member's user cannot write.
-            check_writable(nearest, if nearest == dir { 3 } else { 0 })?;
+            check_writable(&self.disk, &nearest, if nearest == dir { 3 } else { 0 })?;
         }
-        match preflight::outlook(self.config, self.for_restart, self.scratch)? {
+        match preflight::outlook(self.config, self.disk.clone(), self.for_restart, self.scratch)? {
             Outlook::NoTakeOver => {}
             Outlook::Continues => {
                 self.is_initialized = true;
@@ -189,11 +191,11 @@ impl<'a> Inspection<'a> {
                 return Ok(Some(format!("{} holds etcd's data, which the member will take over", dir.display())));
             }
         }
-        identity::refuse_unusable(&self.disk, dir)?;
-        let identity = Wal::identity_on_disk(&self.disk, &wal_dir(self.config))?;
+        identity::refuse_unusable(&*self.disk, dir)?;
+        let identity = Wal::identity_on_disk(&*self.disk, &wal_dir(self.config))?;
         if let Some(identity) = identity {
-            identity::refuse_second_log(self.config, &self.disk, identity)?;
-            Pairing::new(&self.disk, dir, &wal_dir(self.config)).check(identity)?;
+            identity::refuse_second_log(self.config, &*self.disk, identity)?;
+            Pairing::new(&*self.disk, dir, &wal_dir(self.config)).check(identity)?;
         }
         self.is_initialized = identity.is_some();
         let lock = File::open(dir.join(LOCK_FILE));
@@ -219,7 +221,7 @@ impl<'a> Inspection<'a> {
         for dir in self.config.written_directories() {
             // The state is in `member`, which may be a link or a mount point.
             let used = if dir == self.config.data_dir { dir.join("member") } else { dir.clone() };
-            let volume = nearest_existing(&used);
+            let volume = &nearest_existing(&self.disk.resolve(&used));
             let free = self.disk.free_bytes(volume)?;
             let (reserve, _) = limits::disk_reserves(self.disk.volume_bytes(volume)?);
             let text = format!("{} are free for {}", BinaryBytes(free), dir.display());
@@ -255,19 +257,25 @@ impl<'a> Inspection<'a> {
             urls.sort_by_key(|url| &url.address);
             urls.dedup_by_key(|url| url.address.clone());
             for url in urls {
-                let outcome = match url.scheme.is_unix() {
-                    // Binding would replace the file.
-                    true if UnixStream::connect(&url.address).is_ok() => {
-                        Err(StartError::new(format!("{url} is in use"), "stop the process that listens there"))
+                let socket = url.scheme.is_unix().then(|| self.disk.translate(url.address.as_ref()));
+                let outcome = match &socket {
+                    Some(socket) if socket.starts_with(UNREACHABLE) => {
+                        texts.push(format!("{} is inside the Pod", url.address));
+                        continue;
                     }
-                    true => check_writable(parent(Path::new(&url.address)), 0),
+                    // Binding would replace the file.
+                    Some(socket) if UnixStream::connect(socket).is_ok() => Err(StartError {
+                        kind: Cause::System(rustix::io::Errno::ADDRINUSE),
+                        ..StartError::new(format!("{url} is in use"), "stop the process that listens there")
+                    }),
+                    Some(socket) => check_writable(&self.disk, parent(socket), 0),
                     // With `reuse_port`, this would take connections from a running member.
-                    false => bind(std::slice::from_ref(url), Role::Client, SocketOptions::default())
+                    None => bind(std::slice::from_ref(url), Role::Client, SocketOptions::default())
                         .map(|listeners| bound.extend(listeners))
                         .map_err(StartError::from),
                 };
                 let is_twice = texts.iter().any(|text| text.split(' ').next() == Some(&url.address));
-                let may_be_used = (self.for_restart || config.socket.reuse_port) && !is_twice;
+                let may_be_used = (self.for_restart || config.socket.reuse_port && socket.is_none()) && !is_twice;
                 match outcome {
                     Ok(()) => texts.push(format!("{} is free", url.address)),
                     Err(error) if may_be_used && error.kind == Cause::System(rustix::io::Errno::ADDRINUSE) => {
@@ -282,9 +290,12 @@ impl<'a> Inspection<'a> {
 
     fn log_files(&mut self) -> Result<Option<String>, StartError> {
         for output in &self.config.log.outputs {
-            if let LogOutput::File(path) = output {
+            // A file inside a Pod cannot be checked from its manifest.
+            if let LogOutput::File(path) = output
+                && !path.starts_with(UNREACHABLE)
+            {
                 let refused = |error: StartError| StartError::new(error.cause, "correct --log-outputs");
-                check_writable(if path.exists() { path } else { parent(path) }, 0).map_err(refused)?;
+                check_writable(&self.disk, if path.exists() { path } else { parent(path) }, 0).map_err(refused)?;
             }
         }
         Ok(None)
@@ -334,7 +345,7 @@ impl<'a> Inspection<'a> {
             answers
         };
         let start =
-            identity::bootstrap(config, &self.disk, &wal_dir(config), &mut ask, &mut ask_founders, &mut resolve)?;
+            identity::bootstrap(config, &*self.disk, &wal_dir(config), &mut ask, &mut ask_founders, &mut resolve)?;
         let founders = config.initial_cluster.iter();
         let foreign = founders.filter(|(_, urls)| urls.iter().any(|url| foreign_urls.contains(&url.to_string())));
         let foreign: Vec<_> = foreign.map(|(name, _)| name.as_str()).collect();
@@ -379,12 +390,12 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
     tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::default(), work)
 }
 
-fn nearest_existing(path: &Path) -> &Path {
-    path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
+fn nearest_existing(path: &Path) -> PathBuf {
+    path.ancestors().find(|path| path.exists()).unwrap_or(Path::new(".")).into()
 }
 
 /// Checks that this user may write a file or a directory, and what lies up to `depth` levels below it.
-fn check_writable(path: &Path, depth: u32) -> Result<(), StartError> {
+fn check_writable(mounts: &Mounts, path: &Path, depth: u32) -> Result<(), StartError> {
     rustix::fs::access(path, Access::WRITE_OK).map_err(|error| {
         let remedy = "run this check as the user of the member, and give that user the files, as by chown -R";
         StartError::new(format!("{} cannot be written: {error}", path.display()), remedy)
@@ -393,7 +404,8 @@ fn check_writable(path: &Path, depth: u32) -> Result<(), StartError> {
     // A running member deletes files meanwhile. The root of a file system has a directory that only root can write.
     let mut entries = entries.map(|entry| entry.path()).filter(|entry| !entry.ends_with("lost+found"));
     entries.try_for_each(|entry| {
-        check_writable(&entry, depth - 1).or_else(|error| if entry.exists() { Err(error) } else { Ok(()) })
+        let entry = mounts.resolve(&entry);
+        check_writable(mounts, &entry, depth - 1).or_else(|error| if entry.exists() { Err(error) } else { Ok(()) })
     })
 }
 

@@ -4,10 +4,12 @@
 //! The module `settings` lists the effective value of each setting and where that value comes from. It also lists the
 //! settings that are ignored. The module `machine` checks certificates, directories, ports and peers. The module
 //! `env_file` reads a file of variables, and `etcd_settings` the settings of an etcd that is to be taken over.
+//! `paths` finds that etcd's files.
 
 mod env_file;
 mod etcd_settings;
 mod machine;
+mod paths;
 mod root_password;
 mod scratch;
 mod settings;
@@ -16,14 +18,16 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{Args, Parser};
 use daymark_member::config::flags::{self, ParseError, Parsed};
 use daymark_member::config::{self, Config, table};
+use daymark_member::take_over::mounts::Mounts;
 use serde::Serialize;
 
 use super::output::{self, Form, paragraph};
-use etcd_settings::{EtcdSettings, Mounts};
+use etcd_settings::EtcdSettings;
 use machine::{Check, Inspection, Outcome};
 use settings::{Ignored, Setting, without_passwords};
 
@@ -67,7 +71,7 @@ struct Invocation {
     flags: Vec<String>,
     variables: Vec<(OsString, OsString)>,
     /// `Some` if these are the settings of an etcd.
-    mounts: Option<Mounts>,
+    mounts: Option<Arc<Mounts>>,
     /// Whether that etcd is known to run.
     is_running: bool,
 }
@@ -119,6 +123,7 @@ impl CheckArgs {
                 is_running: false,
             }),
         };
+        let mounts = invocation.as_ref().ok().and_then(|invocation| invocation.mounts.clone()).unwrap_or_default();
         let inspected = invocation.and_then(|invocation| dry_run.inspect(invocation, for_restart, &scratch));
         if misses_service {
             dry_run
@@ -128,7 +133,7 @@ impl CheckArgs {
         if let Err(text) = inspected {
             dry_run.checks.push(Check { outcome: Outcome::Failed, subject: "settings", text });
         }
-        dry_run.checks.iter_mut().for_each(|check| check.text = without_passwords(&check.text));
+        dry_run.checks.iter_mut().for_each(|check| check.text = without_passwords(&mounts.without_root(&check.text)));
         dry_run.settings.iter_mut().for_each(|setting| setting.value = without_passwords(&setting.value));
         dry_run.ok = dry_run.checks.iter().all(|check| check.outcome != Outcome::Failed);
         let form = late.write_out.or(self.options.write_out).unwrap_or(Form::Simple);
@@ -175,7 +180,7 @@ impl DryRun {
             subject: "settings",
             text: format!("they are those of {origin}"),
         });
-        Ok(Invocation { flags: [flags, more_flags].concat(), variables, mounts: Some(mounts), is_running })
+        Ok(Invocation { flags: [flags, more_flags].concat(), variables, mounts: Some(mounts.into()), is_running })
     }
 
     /// Goes through the steps of a member's start and records the results. Returns an error if the settings are
@@ -194,26 +199,40 @@ impl DryRun {
         let mut flags: Vec<_> = given.names().collect();
         if let Some(mounts) = &mounts {
             flags.push("daymark-take-over");
-            mounts.translate_settings(&mut given, |name| name == "config-file")?;
-            for (_, path) in variables.iter_mut().filter(|(name, _)| name == config::env::CONFIG_FILE) {
-                *path = mounts.translate(&path.to_string_lossy()).into();
+            paths::translate(&mut given, mounts, |name| name == "config-file")?;
+            for (_, path) in
+                variables.iter_mut().filter(|(name, path)| name == config::env::CONFIG_FILE && !path.is_empty())
+            {
+                *path = mounts.translate(path.as_ref()).into();
             }
         }
         let config::Sources { mut given, mut warnings, .. } = config::Sources::read(given, variables.iter().cloned())?;
-        if let Some(mounts) = &mounts {
-            mounts.translate_settings(&mut given, |name| name != "config-file")?;
+        let is_of_etcd = mounts.is_some();
+        let mounts = mounts.unwrap_or_default();
+        let has_data_dir = given.has("data-dir");
+        let mut absolute = paths::absolute(&given, &mounts);
+        if is_of_etcd {
+            paths::translate(&mut given, &mounts, |name| name != "config-file")?;
             table::find("daymark-take-over").map(|flag| given.set(flag, "true".into())).transpose()?;
         }
         self.ignored = settings::ignored(&given, &flags, &variables);
         let (config, more) = Config::parse(&given)?;
         self.settings = settings::effective(&given, &flags, &config);
+        for setting in self.settings.iter_mut().filter(|_| config.takes_over) {
+            if let Some(value) = absolute.remove(setting.name) {
+                setting.value = value;
+            }
+            if setting.name == "data-dir" && !has_data_dir {
+                setting.source = "default";
+            }
+        }
         warnings.extend(more);
         self.checks.extend(warnings.into_iter().map(|text| Check {
             outcome: Outcome::Warning,
             subject: "settings",
             text,
         }));
-        let inspection = Inspection::run(&config, for_restart, scratch);
+        let inspection = Inspection::run(&config, mounts, for_restart, scratch);
         for name in ["initial-cluster", "initial-cluster-state", "initial-cluster-token"] {
             if inspection.is_initialized && given.has(name) {
                 let why = "it counts at the first start only, and the data directory holds a member".into();
