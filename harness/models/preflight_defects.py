@@ -261,6 +261,12 @@ class HttpOnly(socketserver.BaseRequestHandler):
         super().__init__(client, address, server)
 
     def handle(self) -> None:
+        with contextlib.suppress(OSError):
+            if self.request.recv(4, socket.MSG_PEEK | socket.MSG_WAITALL) not in (b"GET ", b"POST"):
+                return self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            self.relay()
+
+    def relay(self) -> None:
         def pump(source: socket.socket, target: socket.socket) -> None:
             with contextlib.suppress(OSError):
                 while data := source.recv(65536):
@@ -268,14 +274,11 @@ class HttpOnly(socketserver.BaseRequestHandler):
             with contextlib.suppress(OSError):
                 target.shutdown(socket.SHUT_WR)
 
-        with contextlib.suppress(OSError):
-            if self.request.recv(4, socket.MSG_PEEK | socket.MSG_WAITALL) not in (b"GET ", b"POST"):
-                return self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-            with socket.create_connection(self.target) as member:
-                for end in (member, self.request):
-                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                threading.Thread(target=pump, args=(self.request, member), daemon=True).start()
-                pump(member, self.request)
+        with socket.create_connection(self.target) as member:
+            for end in (member, self.request):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            threading.Thread(target=pump, args=(self.request, member), daemon=True).start()
+            pump(member, self.request)
 
 
 class ProxyServer(socketserver.ThreadingTCPServer):
