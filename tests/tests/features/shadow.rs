@@ -42,7 +42,7 @@ async fn a_shadow_pauses_its_copy_and_becomes_a_migration() {
     shadow.says("all 2 keys are equal", 1).await;
     shadow.terminate();
     ends_with(shadow, 0, &["all 2 keys were equal", "paused the copy", "MEMORY", "MiB"]).await;
-    new.ask(0, "put stray 1").expect(1, &["this shadow is paused"]);
+    new.ask(0, "put stray 1").expect(1, &["has moved"]);
 
     ok(&old, "put b 1");
     let mut shadow = start(&old, &new, "--shadow --compare-every 1s");

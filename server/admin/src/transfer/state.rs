@@ -340,7 +340,7 @@ impl Store {
         self.tenant.filling || self.state() == FenceState::Arriving || self.is_abandoned()
     }
 
-    /// The fence of a paused shadow of this store. Clients of the shadow see its destination.
+    /// The fence of a paused shadow of this store. `daymark status` shows its destination.
     pub fn pause_of_shadow(&self) -> Fence {
         let destination = "nowhere: this shadow is paused until `daymark migrate` continues it".into();
         Fence { attempt: self.cluster_id, destination, ..Fence::default() }
