@@ -142,14 +142,12 @@ macro_rules! errors {
                     Self::Compression(name) => {
                         format!("grpc: Decompressor is not installed for grpc-encoding \"{name}\"").into()
                     }
-                    Self::AnswerTooLarge(limit) => format!(
-                        "daymark: the answer needs more than {limit} bytes of memory: ask for less, with a limit or with \
-                         RangeStream"
-                    )
-                    .into(),
+                    Self::AnswerTooLarge(limit) => {
+                        format!("daymark: the answer needs more than {limit} bytes of memory: ask for fewer keys").into()
+                    }
                     Self::AnswersTooLarge(limit) => format!(
                         "daymark: the answers under way need more than {limit} bytes of memory: try again later, or ask \
-                         for less"
+                         for fewer keys if it is a long list"
                     )
                     .into(),
                     Self::DeleteTooLarge(limit) => format!(

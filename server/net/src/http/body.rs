@@ -3,7 +3,6 @@
 //! same code serves both HTTP/1 and HTTP/2.
 
 use std::cell::Cell;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -12,7 +11,7 @@ use daymark_core::error::Error;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
 use http_body_util::BodyStream;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, Incoming};
 
 use crate::http2::RecvWindow;
 
@@ -94,29 +93,6 @@ impl ResponseBody {
             Self::Whole(bytes) => Some(bytes.len() as u64),
             Self::Stream { .. } => None,
         }
-    }
-}
-
-/// The body as `hyper` sends it over HTTP/1. Each item of a stream becomes one HTTP chunk.
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let data = match &mut *self {
-            Self::Stream { text, rest } if text.is_empty() => ready!(rest.poll_next_unpin(cx)),
-            Self::Stream { text, .. } => Some(Ok(std::mem::take(text))),
-            body => ready!(body.poll_piece(cx)).transpose(),
-        };
-        Poll::Ready(data.map(|data| data.map(Frame::data)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.length() == Some(0)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.length().map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
 

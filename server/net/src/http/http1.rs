@@ -9,22 +9,23 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ::http::header::CONNECTION;
 use ::http::{HeaderValue, Request};
 use bytes::Bytes;
+use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::response::ResponseMemory;
-use futures_util::FutureExt;
-use hyper::body::Incoming;
+use futures_util::{FutureExt, StreamExt};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::server::conn::http1::{Builder, Connection};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::body;
+use super::body::{self, ResponseBody};
 use super::gateway::websocket::{self, Upgrade};
 use super::routes;
 use crate::handler::Handler;
@@ -40,6 +41,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long a client may take to read the end of its last response.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Short pieces of a response share a write until they have this size.
+const GATHER_BYTES: usize = 8 << 10;
 
 /// A client that leaves so much of one line unread for so long is disconnected if others wait for that memory.
 const LONG_LINE_BYTES: usize = 256 << 10;
@@ -87,7 +90,7 @@ pub(crate) async fn serve<D: Handler>(
                 if !has_body_ended.get() {
                     response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response)
+                Ok::<_, Infallible>(response.map(|body| Http1Body { body, socket }))
             };
             response.boxed_local()
         })
@@ -161,6 +164,44 @@ pub(crate) async fn serve<D: Handler>(
     }
 }
 
+/// The body as `hyper` sends it. Each item of a stream becomes one HTTP chunk.
+///
+/// The next piece is made only when the socket has taken the last. Otherwise `hyper` would hold [`HEAD_BYTES_MAX`] and a
+/// piece for each slow client, and TLS as much again. That memory cannot be taken back.
+struct Http1Body {
+    body: ResponseBody,
+    socket: Http1Socket,
+}
+
+impl Body for Http1Body {
+    type Data = Bytes;
+    type Error = Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        if self.socket.0.borrow().unflushed_bytes >= GATHER_BYTES {
+            // The library now flushes the socket, which wakes this task.
+            return Poll::Pending;
+        }
+        let data = match &mut self.body {
+            ResponseBody::Stream { text, rest } if text.is_empty() => ready!(rest.poll_next_unpin(cx)),
+            ResponseBody::Stream { text, .. } => Some(Ok(std::mem::take(text))),
+            body => ready!(body.poll_piece(cx)).transpose(),
+        };
+        if let Some(Ok(piece)) = &data {
+            self.socket.0.borrow_mut().unflushed_bytes += piece.len();
+        }
+        Poll::Ready(data.map(|data| data.map(Frame::data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.length() == Some(0)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.length().map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
 /// The socket that `hyper` reads and writes. Meanwhile, this file checks whether the client has closed its side or
 /// stopped reading.
 #[derive(Clone)]
@@ -181,6 +222,8 @@ struct SocketState {
     unread_for: Duration,
     /// The bytes that were written since the connection last let others run.
     turn_bytes: usize,
+    /// What `hyper` has taken from an [`Http1Body`] since it last flushed the socket.
+    unflushed_bytes: usize,
 }
 
 impl Http1Socket {
@@ -196,6 +239,7 @@ impl Http1Socket {
             has_long_line: false,
             unread_for: Duration::ZERO,
             turn_bytes: 0,
+            unflushed_bytes: 0,
         })))
     }
 
@@ -227,9 +271,9 @@ impl Http1Socket {
     ) -> Poll<io::Result<usize>> {
         if self.0.borrow().turn_bytes >= limits::TURN_WRITE_BYTES_MAX {
             self.0.borrow_mut().turn_bytes = 0;
-            std::task::ready!(std::pin::pin!(daymark_core::threads::yield_turn()).poll(cx));
+            ready!(std::pin::pin!(daymark_core::threads::yield_turn()).poll(cx));
         }
-        let written = std::task::ready!(self.poll_write_by(cx, write))?;
+        let written = ready!(self.poll_write_by(cx, write))?;
         self.0.borrow_mut().turn_bytes += written;
         Poll::Ready(Ok(written))
     }
@@ -249,7 +293,7 @@ impl Http1Socket {
         loop {
             let interval = state.unread_timeout.min(LONG_LINE_TIMEOUT);
             let timer = state.unread.get_or_insert_with(|| Box::pin(sleep(interval)));
-            std::task::ready!(timer.as_mut().poll(cx));
+            ready!(timer.as_mut().poll(cx));
             state.unread_for += interval;
             let is_late = state.unread_for >= state.unread_timeout && state.memory.is_tight();
             if !state.is_of_write && (is_late || (state.has_long_line && state.memory.has_waiters())) {
@@ -291,7 +335,11 @@ impl AsyncWrite for Http1Socket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_write_by(cx, |socket, cx| socket.poll_flush(cx))
+        ready!(self.poll_write_by(cx, |socket, cx| socket.poll_flush(cx)))?;
+        if std::mem::take(&mut self.0.borrow_mut().unflushed_bytes) >= GATHER_BYTES {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -302,10 +350,34 @@ impl AsyncWrite for Http1Socket {
 #[cfg(test)]
 mod tests {
     use daymark_test_support::HANG_TIMEOUT;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixStream;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_is_made_only_as_fast_as_its_client_reads() {
+        let (mut client, socket) = tokio::io::duplex(1000);
+        let (socket, made) = (Http1Socket::new(Box::new(socket), Bytes::new(), Arc::default()), Rc::new(Cell::new(0)));
+        let service = hyper::service::service_fn(|_| {
+            let made = made.clone();
+            let pieces = futures_util::stream::repeat(Ok(Bytes::from(vec![b'~'; GATHER_BYTES]))).take(100);
+            let rest = pieces.inspect(move |_| made.set(made.get() + 1)).boxed_local();
+            let body = Http1Body { body: ResponseBody::Stream { text: Bytes::new(), rest }, socket: socket.clone() };
+            std::future::ready(Ok::<_, Infallible>(::http::Response::new(body)))
+        });
+        let read = async {
+            client.write_all(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n").await.expect("written");
+            // The paused clock advances only when the connection can do no more.
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(made.get(), 1);
+            let mut text = String::new();
+            timeout(HANG_TIMEOUT, client.read_to_string(&mut text)).await.expect("it goes on").expect("read");
+            assert_eq!(text.matches('~').count(), 100 * GATHER_BYTES);
+        };
+        let (served, ()) = tokio::join!(Builder::new().serve_connection(TokioIo::new(socket.clone()), service), read);
+        served.expect("served");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_long_line_soon_gives_way_to_others() {

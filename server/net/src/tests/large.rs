@@ -41,6 +41,7 @@ fn a_long_answer_ends_well_only_if_all_of_it_was_read() {
             write!(socket, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).expect("write");
             socket.read_to_string(&mut text).expect("read");
             assert_eq!((text.starts_with("HTTP/1.1 200"), text.ends_with("\r\n0\r\n\r\n")), (broken != 1, broken == 0));
+            assert!(text.lines().all(|chunk| chunk.len() <= 16 << 10), "a slow client would keep a whole chunk");
             eventually("it counts no more", || server.answers.used() == 0).await;
         }
     });

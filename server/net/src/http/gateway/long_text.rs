@@ -13,10 +13,12 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use super::print::{Value, take_field};
 use crate::http::body::TextStream;
 
-/// So much of a message is printed at once.
-const SLICE_BYTES: usize = 24 << 10;
-/// The text that the HTTP library holds while a client does not read: its write buffer, and one piece.
-pub(super) const BUFFERED_BYTES: usize = 96 << 10;
+/// A piece of text ends once it has this size. It is small, because text that a client does not read cannot be taken back.
+const TEXT_BYTES: usize = 12 << 10;
+/// So much of a message is printed at once. The text of short pairs is several times as long.
+const SLICE_BYTES: usize = TEXT_BYTES / 4;
+/// The text that a connection holds while its client does not read: one piece, or two with HTTP/2.
+pub(super) const BUFFERED_BYTES: usize = 32 << 10;
 
 /// The text of the message in `window`, between the two texts of `around`.
 pub(super) fn print(descriptor: MessageDescriptor, window: Window, around: [&'static str; 2]) -> TextStream {
@@ -24,12 +26,12 @@ pub(super) fn print(descriptor: MessageDescriptor, window: Window, around: [&'st
     printer.text.splice(..0, around[0].bytes());
     let pieces = stream::try_unfold(Some((printer, window)), move |state| async move {
         let Some((mut printer, window)) = state else { return Ok::<_, Error>(None) };
-        while printer.text.len() < SLICE_BYTES && window.bytes_left() > 0 {
+        while printer.text.len() < TEXT_BYTES && window.bytes_left() > 0 {
             printer.print(&window.next(SLICE_BYTES).await?);
         }
         let (mut text, has_more) = (std::mem::take(&mut printer.text), window.bytes_left() > 0);
         text.extend(around[1].bytes().filter(|_| !has_more));
-        // A slow connection holds several pieces, and each has grown to up to twice its length.
+        // A slow connection holds this piece, which has grown to up to twice its length.
         text.shrink_to_fit();
         Ok(Some((Bytes::from(text), has_more.then_some((printer, window)))))
     });
