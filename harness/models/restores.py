@@ -1,13 +1,17 @@
 """Generates histories of a cluster with tenants under `daymark backup`, and exits with 1 if a restore differs from a model.
 
 A history changes keys, users, passwords, alarms, tenants and their settings, and compacts. It is backed up continuously or by
-single runs, sometimes encrypted or in bundles. In most histories, uploads fail for a while and files go missing. Then the newest
-state, a time and a revision are restored, and a member is started on each result. The model demands:
+single runs, sometimes encrypted or in bundles. In most histories, uploads fail for a while, and files go missing or are
+truncated. In some, the cluster enables authentication meanwhile. Then the newest state, a time and a revision are restored, and a
+member is started on each result. The model demands:
 
 - The cluster and each tenant have the keys, logins and settings of one moment, and no alarm. That moment is the requested one,
   within the resolution that the manual states. The newest one is no older than status, the metric and the last run have claimed.
-- `verify` passes exactly if the restore succeeds, except that it also reports a tenant that only the cluster's full backup has.
-- If status or the metric is green, the restore of the newest state succeeds. `list` agrees with status.
+- `verify` passes exactly if the restore succeeds, except that it also reports a damaged file that the restore can avoid, and a
+  tenant that only the cluster's full backup has.
+- If status is green, the newest state is restored and verified. If not, `verify` fails, unless a full backup has the lost users.
+  The metric and `list` agree with status.
+- With `--allow-incomplete`, no store has authentication disabled and a key that has always needed a login.
 - Without faults, every state that a run has saved is restored."""
 import argparse
 import collections
@@ -81,13 +85,16 @@ class Member(Server):
         return call(self, path, request, store, token=self.token)
 
     def log_in(self) -> None:
-        self.token = call(self, "auth/authenticate", {"name": "root", "password": "root"})["token"]
+        with contextlib.suppress(Failed):
+            self.token = call(self, "auth/authenticate", {"name": "root", "password": "root"})["token"]
 
     def enable_auth(self, store: str) -> None:
         if "root" not in self.ask(store, "auth/user/list").get("users", []):
             self.ask(store, "auth/user/add", name="root", password=f"root{store}")
         self.ask(store, "auth/user/grant", user="root", role="root")
         self.ask(store, "auth/enable")
+        if store == CLUSTER:
+            self.log_in()
 
     def password(self, store: str, user: str) -> str:
         for password in PASSWORDS:
@@ -96,20 +103,28 @@ class Member(Server):
                 return password
         return "unknown"
 
+    def tenants(self) -> dict[str, dict[str, Any]]:
+        return {it["tenant"]["name"]: it["tenant"]["settings"] for it in self.ask(CLUSTER, "tenant/list").get("tenants", [])}
+
+    def keys(self, store: str) -> dict[str, str]:
+        return {decoded(it["key"]): decoded(it["value"]) for it in self.ask(store, "kv/range", **prefix("k")).get("kvs", [])}
+
+    def is_enabled(self, store: str) -> bool:
+        return bool(self.ask(store, "auth/status").get("enabled"))
+
     def states(self) -> dict[str, State]:
         """Reads all stores. To try passwords, it enables authentication in them."""
-        tenants = {it["tenant"]["name"]: it["tenant"]["settings"] for it in self.ask(CLUSTER, "tenant/list").get("tenants", [])}
+        tenants = self.tenants()
         states = {}
         for store in [CLUSTER, *tenants]:
             settings = tenants.get(store, {})
             assert not self.ask(store, "maintenance/alarm").get("alarms"), f"an alarm has returned in {store!r}"
-            keys = {decoded(it["key"]): decoded(it["value"]) for it in self.ask(store, "kv/range", **prefix("k")).get("kvs", [])}
-            is_enabled = self.ask(store, "auth/status").get("enabled", False)
+            is_enabled = self.is_enabled(store)
             users = set(self.ask(store, "auth/user/list").get("users", [])) - {"root"}
-            if users and not is_enabled:
+            if (users or store == CLUSTER) and not is_enabled:
                 self.enable_auth(store)
             logins = (is_enabled, {user: self.password(store, user) for user in users})
-            states[store] = State(keys, logins, (settings.get("open", False), int(settings.get("max_leases", 0))))
+            states[store] = State(self.keys(store), logins, (settings.get("open", False), int(settings.get("max_leases", 0))))
         return states
 
 
@@ -146,13 +161,14 @@ class History:
         self.connection = [f"--endpoints={self.source.address()}", "--user=root:root", "--dial-timeout=1m"]
         self.back_up = [self.program, "backup", "run", f"--to={self.place}", *self.connection]
         self.back_up += [f"--encrypt-to={PUBLIC_KEY}"] * (self.choose.random() < 0.25)
-        self.past = {CLUSTER: [Change(0, 0, State({}, (True, {}), (False, 0)))]}
+        self.past = {CLUSTER: [Change(0, 0, State({}, (self.choose.random() < 0.6, {}), (False, 0)))]}
         # The change that has made each revision of the cluster.
         self.revisions = {1: self.past[CLUSTER][0]}
         self.alarmed: set[str] = set()
         # The times and revisions that a run has claimed to have saved, and the last such time since a file was lost.
         self.saved: list[tuple[float, int]] = []
         self.promised = 0.0
+        self.has_lost_users = False
         # A time long after one single run, and before the next.
         self.unobserved = 0.0
         self.log: list[str] = []
@@ -176,7 +192,7 @@ class History:
     def create_tenant(self) -> None:
         name = f"t{len(self.past)}"
         begun = time.time()
-        self.source.ask(CLUSTER, "tenant/create", name=name, settings={"max_leases": 1})
+        self.source.ask(CLUSTER, "tenant/create", name=name, settings={"max_leases": 1}, allow_unprotected=True)
         self.record(name, begun, State({}, (False, {}), (False, 1)))
 
     def toggle_alarm(self, store: str) -> None:
@@ -187,9 +203,11 @@ class History:
         choose = self.choose
         stores = [(store, state) for store, changes in self.past.items() if (state := changes[-1].state)]
         store, state = choose.choice(stores[:1] * 2 + stores[1:][-2:])
-        kinds = ["key"] * 5 + ["user"] * 5 + ["compact"] + (["settings", "auth"] * 2 + ["delete"] if store else ["create"] * 2)
-        kind = kind or choose.choice(kinds)
+        kinds = ["key"] * 5 + ["user"] * 5 + ["compact"] + (["settings"] * 2 + ["delete"] if store else ["create"] * 2)
         is_enabled, users = state.logins
+        # Until the cluster has authentication, it has no root that could enter a protected tenant.
+        toggles = 3 * bool(self.source.token) if store else 4 * (not is_enabled)
+        kind = kind or choose.choice(kinds + ["auth"] * toggles)
         ask = self.source.ask
         begun = time.time()
         if kind == "create":
@@ -245,17 +263,25 @@ class History:
         return self.choose.choice(FAILING_SIZES) if self.has_faults and self.choose.random() < 0.4 else resource.RLIM_INFINITY
 
     def lose_file(self) -> None:
-        """May delete a file, most likely a recent one."""
-        is_due = self.has_faults and self.choose.random() < 0.4
+        """May delete or truncate a file, most likely a recent one."""
+        is_due = self.has_faults and self.choose.random() < 0.5
         pattern = self.choose.choice(["*.db", "*.changes", "*.users", "*/**/*.db", "*/**/*.changes", "*/**/*.users", "**/2*Z-*"])
         share = self.choose.random() ** 3
         files = sorted(self.place.glob(pattern), key=lambda file: file.name, reverse=True)
         if is_due and files:
             file = files[int(share * len(files))]
-            file.unlink(missing_ok=True)
+            kind = self.choose.choice(["lost", "truncated", "truncated"])
+            kept_share = self.choose.choice([self.choose.random(), 0.5, 0.999999])
+            # It may have expired, or be a part that has got its final name.
+            with contextlib.suppress(FileNotFoundError):
+                if kind == "lost":
+                    file.unlink()
+                elif file.suffix != ".part":
+                    os.truncate(file, int(file.stat().st_size * kept_share))
             self.promised = 0
-            self.note(f"lost {file}")
-            self.counts["files lost"] += 1
+            self.has_lost_users |= file.suffix == ".users"
+            self.note(f"{kind} {file}")
+            self.counts[f"files {kind}"] += 1
 
     def promise(self, moment: float) -> None:
         self.promised = moment
@@ -322,7 +348,7 @@ class History:
             resource.prlimit(recorder.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
             wait_until(lambda: (self.status() or 0) > max(it[-1].ended for it in self.past.values()), "the backup does not recover")
             catch_up()
-        wait_until(lambda: metric() == 0 or self.status() is not None, "the metric stays green, although status is not")
+        wait_until(lambda: (metric() > 0) == (self.status() is not None), "the metric and status disagree")
         recorder.kill()
         recorder.wait()
 
@@ -335,20 +361,44 @@ class History:
         backup = json.loads(done.stdout).get("backup")
         return datetime.datetime.fromisoformat(backup["time"]).timestamp() if backup else None
 
-    def check(self, flags: list[str], must_succeed: bool, earliest: tuple[float, float], latest: float) -> None:
-        """Restores and compares one state. `earliest` has a bound for the cluster, and one for its tenants."""
+    def restore(self, flags: list[str]) -> tuple[Member, subprocess.CompletedProcess[str]]:
         member = Member(self.program, self.directory, "restored")
         self.cleanup.callback(member.kill)
+        return member, self.command(self.program, "backup", "restore", f"--from={self.place}", *flags, f"--data-dir={member.dir}",
+                                    "--name=restored", f"--initial-advertise-peer-urls={member.peer_url()}",
+                                    f"--initial-cluster=restored={member.peer_url()}")
+
+    def check_incomplete(self, flags: list[str]) -> None:
+        """Restores what is left of a state that was refused, which must not open any keys."""
+        member, restored = self.restore([*flags, "--allow-incomplete"])
+        if restored.returncode:
+            return
+        self.counts["restored in part"] += 1
+        member.start()
+        member.log_in()
+        is_protected = member.is_enabled(CLUSTER)
+        if not is_protected:
+            member.enable_auth(CLUSTER)
+        found = {store: (member.keys(store), member.is_enabled(store)) for store in member.tenants()}
+        found[CLUSTER] = (member.keys(CLUSTER), is_protected)
+        member.remove()
+        for store, (keys, is_enabled) in found.items():
+            opened = {item for it in self.past[store] if it.state and not it.state.logins[0] for item in it.state.keys.items()}
+            assert is_enabled or set(keys.items()) <= opened, f"{flags}: {store!r} has {keys} without authentication"
+
+    def check(self, flags: list[str], must_succeed: bool, earliest: tuple[float, float], latest: float) -> bool:
+        """Restores and compares one state, and returns whether it is verified. `earliest` has a bound for the cluster, and one
+        for its tenants."""
         verified = self.command(self.program, "backup", "verify", f"--from={self.place}", *flags)
-        restored = self.command(self.program, "backup", "restore", f"--from={self.place}", *flags, f"--data-dir={member.dir}",
-                                "--name=restored", f"--initial-advertise-peer-urls={member.peer_url()}",
-                                f"--initial-cluster=restored={member.peer_url()}")
+        member, restored = self.restore(flags)
         self.counts["refused" if restored.returncode else "restored"] += 1
         if restored.returncode:
             assert verified.returncode, "verify passes, but the restore fails"
             assert not must_succeed, "a state that was reported as saved is not restored"
-            return
-        assert not verified.returncode or "of the cluster's full backup" in restored.stderr, "verify fails, but the restore succeeds"
+            self.check_incomplete(flags)
+            return False
+        has_avoided = "of the cluster's full backup" in restored.stderr or "damaged" in verified.stderr or "cannot be used" in verified.stderr
+        assert not verified.returncode or has_avoided, "verify fails, but the restore succeeds"
         member.start()
         member.log_in()
         found = member.states()
@@ -356,12 +406,13 @@ class History:
         for store, changes in self.past.items():
             is_right = is_moment(changes, found.get(store), earliest[bool(store)], latest, RESOLUTION_SECONDS * self.is_continuous)
             assert is_right, f"{flags or 'the newest state'}: {store!r} was not {found.get(store)} at that moment"
+        return not verified.returncode
 
     def play(self) -> None:
         choose = self.choose
         self.source.start()
-        self.source.enable_auth(CLUSTER)
-        self.source.log_in()
+        if self.past[CLUSTER][0].state == State({}, (True, {}), (False, 0)):
+            self.source.enable_auth(CLUSTER)
         # More than eight tenants are saved in bundles.
         for _ in range(choose.choice([0, 0, 1, 1, 1, 2, 2, 2, 2, 10])):
             self.create_tenant()
@@ -374,7 +425,9 @@ class History:
         claimed = self.status()
         self.source.remove()
         newest = max(claimed or 0, self.promised)
-        self.check([], claimed is not None or self.promised > 0, (max(newest, self.last_file_time()), newest), math.inf)
+        is_verified = self.check([], claimed is not None or self.promised > 0, (max(newest, self.last_file_time()), newest), math.inf)
+        assert is_verified == (claimed is not None) or (is_verified and self.has_lost_users), "status does not predict verify"
+        self.counts["green" if claimed else "red"] += 1
 
         is_saved = bool(self.saved) and choose.random() < 0.4
         anywhere = (self.unobserved or choose.uniform(begun, ended), choose.choice(list(self.revisions)))

@@ -154,7 +154,10 @@ impl fmt::Display for Event {
                 write!(f, "warning: tenant {name}: it is NOT RESTORED, because no backup has its data")
             }
             Self::TenantClosed { name } => {
-                write!(f, "warning: tenant {name}: its restored state has no authentication, so it is not opened")
+                write!(
+                    f,
+                    "warning: tenant {name}: its restored state lacks the users that protected it, so it is not opened"
+                )
             }
             Self::ClientNamesWithheld { name, client_names } => write!(
                 f,
@@ -232,7 +235,7 @@ pub enum RecorderEvent {
     UpkeepFailed(Error),
     /// A restore of the newest state would fail, although it was possible before.
     NotRestorable(Error),
-    /// Files of the current series have disappeared.
+    /// Files of the current series have disappeared, or are damaged.
     FilesLost { location: String },
     /// The cluster does not list its tenants.
     TenantsUnlisted(Error),
@@ -267,7 +270,7 @@ impl fmt::Display for RecorderEvent {
             Self::UpkeepFailed(error) => write!(f, "{error}"),
             Self::NotRestorable(error) => write!(f, "the newest state cannot be restored: {error}"),
             Self::FilesLost { location } => {
-                write!(f, "files of the backup have gone from {location}, so a full one follows")
+                write!(f, "files of the backup in {location} are gone or damaged, so a full one follows")
             }
             Self::TenantsUnlisted(error) => {
                 write!(f, "tenants are not backed up, because they cannot be listed: {error}")

@@ -1,5 +1,5 @@
 //! Checks the state that a restore would give now, for `daymark status --backups`, `daymark backup list` and the metric.
-//! This reads the names of all files, the indexes of the bundles, and each store's last file of changes and of users.
+//! This reads the names and sizes of all files, the indexes of the bundles, and each store's last file of changes and of users.
 
 use daymark_admin::{Context, ErrorKind, Progress, Result, fail, require};
 use daymark_client::history::Fingerprint;
@@ -9,6 +9,7 @@ use crate::files::catalog::Catalog;
 use crate::files::changes::{NOTED_TENANTS_MAX, Position};
 use crate::files::place::Place;
 use crate::files::roster::{TenantKey, TenantRecord, in_parallel};
+use crate::files::sizes::Sizes;
 use crate::location::Location;
 use crate::restore::choice::Wanted;
 use crate::restore::moment::Moment;
@@ -57,7 +58,7 @@ pub(crate) fn newest_in(place: &Place) -> Result<NewestBackup> {
     // A restore is as old as the tenant that is furthest behind.
     let saved_secs = last.as_ref().and_then(|last| last.tenants_saved_secs);
     if let Some(file) = file.filter(|_| saved_secs.is_some() && !(1..NOTED_TENANTS_MAX).contains(&records.len()))
-        && place.note(&file.name())?.is_some()
+        && place.envelope(file)?.is_some()
     {
         check_folders(&place)?;
     }
@@ -74,9 +75,12 @@ pub(crate) fn newest_in(place: &Place) -> Result<NewestBackup> {
 
 /// Finds the damage that shows without reading the keys of one store.
 fn check_files(place: &Place, catalog: &Catalog, wanted: &Wanted) -> Result<()> {
-    if let Some(file) = catalog.full_backups(wanted.series).last().and_then(|full| catalog.empty_file(full)) {
-        fail!(Corrupt, "{} is damaged: it is empty", file.name());
+    let mut sizes = Sizes::default();
+    if let Some(last) = catalog.last_changes(wanted.series) {
+        sizes = Position::read(place, last)?.sizes;
+        sizes.add_changes(last);
     }
+    catalog.full_backups(wanted.series).last().map_or(Ok(()), |full| sizes.check(place, catalog, full))?;
     users::check(place, catalog, wanted)
 }
 

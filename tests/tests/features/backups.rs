@@ -1,6 +1,11 @@
 //! Snapshots, and continuous backups with point-in-time recovery and encryption.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use daymark_api::daymark::v1::TenantSettings;
 use daymark_tests::{
@@ -163,4 +168,144 @@ fn a_restore_has_the_latest_defaults_and_client_names() {
     cluster.restore(0, &["backup", "restore", "--from", &backups]);
     cluster.start(0);
     assert_eq!(facts(&cluster), before);
+}
+
+/// The files in `place` and below it with this ending, the oldest first.
+fn files(place: impl AsRef<Path>, ending: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in fs::read_dir(place).expect("a directory").map(|file| file.expect("an entry").path()) {
+        if path.is_dir() {
+            found.extend(files(&path, ending));
+        } else if path.to_string_lossy().ends_with(ending) {
+            found.push(path);
+        }
+    }
+    found.sort_by(|a, b| a.file_name().cmp(&b.file_name()));
+    found
+}
+
+#[test]
+fn a_truncated_file_is_reported_and_replaced() {
+    let cluster = members(1).start();
+    ok(&cluster, "tenant create blue --allow-unprotected");
+    for (name, flags) in [("plain", String::new()), ("encrypted", format!(" --encrypt-to {PUBLIC_KEY}"))] {
+        let backups = cluster.home().join(name).display().to_string();
+        let back_up = |tenant: &str| {
+            ok(&cluster, &format!("put key value{tenant}"));
+            ok(&cluster, &format!("backup run --once --to {backups}{flags}"));
+        };
+        let is_damaged = || daymark(&["backup", "list", "--from", &backups]).run().expect(0, &[]).says("is damaged");
+        back_up("");
+        // A full backup keeps whole sectors, and a file of changes loses a single byte.
+        for (tenant, ending, later_runs, lost_bytes) in
+            [("", ".db", 0, 512), ("", ".changes", 1, 1), (" --tenant blue", ".changes", 0, 1)]
+        {
+            back_up(tenant);
+            let is_of_store = |file: &PathBuf| (file.parent() == Some(Path::new(&backups))) == tenant.is_empty();
+            // The cluster's last file only says how far its tenants are saved.
+            let skipped = usize::from(tenant.is_empty() && ending == ".changes");
+            let file = files(&backups, ending).into_iter().filter(is_of_store).nth_back(skipped).expect("a file");
+            (0..later_runs).for_each(|_| back_up(tenant));
+            assert!(!is_damaged(), "{name}: {file:?}");
+            let bytes = fs::read(&file).expect("read");
+            fs::write(&file, &bytes[..bytes.len() - lost_bytes]).expect("truncated");
+            assert!(is_damaged(), "{name}: {file:?}");
+            back_up("");
+        }
+        assert!(!is_damaged(), "{name}");
+        daymark(&["backup", "verify", "--from", &backups])
+            .env("DAYMARK_BACKUP_IDENTITY", PRIVATE_KEY)
+            .run()
+            .expect(0, &[]);
+    }
+}
+
+#[test]
+fn a_tenant_has_the_settings_of_its_own_files() {
+    let cluster = members(1).start();
+    let backups = cluster.home().join("backups").display().to_string();
+    let back_up = format!("backup run --once --to {backups}");
+    let restore = format!("backup restore --from {backups} --tenant blue");
+    for line in ["tenant create blue --allow-unprotected", &back_up] {
+        ok(&cluster, line);
+    }
+    let first = files(&backups, ".changes");
+    for line in ["put a 2 --tenant blue", "put a 3 --tenant blue", "tenant update blue --client-name app", &back_up] {
+        ok(&cluster, line);
+    }
+    // Only a new tenant needs the settings of a revision between two runs.
+    cluster.ask(0, &format!("{restore} --revision 2 --into-tenant copy")).expect(1, &["do not show its settings"]);
+    ok(&cluster, &format!("{restore} --revision 2 --to-snapshot {backups}.db"));
+    ok(&cluster, &format!("{restore} --revision 2 --into-tenant blue --replace"));
+
+    // As if the second run had been killed before it wrote the cluster's files.
+    let later = files(&backups, ".changes").into_iter().filter(|file| !first.contains(file));
+    later
+        .filter(|file| file.parent() == Some(Path::new(&backups)))
+        .for_each(|file| fs::remove_file(file).expect("removed"));
+    ok(&cluster, "tenant delete blue");
+    cluster.ask(0, &format!("{restore} --into-tenant blue")).expect(0, &["found revision 3", "[\"app\"]"]);
+}
+
+#[test]
+fn a_restore_never_opens_keys_that_needed_a_login() {
+    let cluster = members(1).start();
+    let backups = cluster.home().join("backups").display().to_string();
+    let back_up = format!("backup run --once --to {backups} --user root:secret");
+    for line in ["tenant create blue --allow-unprotected", &back_up] {
+        ok(&cluster, line);
+    }
+    let first = files(&backups, ".changes");
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        ok(&cluster, line);
+    }
+    for line in ["put a secret", "put b secret", "put a secret --tenant blue"] {
+        ok(&cluster, &format!("{line} --user root:secret"));
+    }
+    ok(&cluster, &back_up);
+    let restored = |flags: &[&str]| {
+        let mut restored = members(1).build();
+        restored.restore(0, &[&["backup", "restore", "--from", &backups, "--allow-incomplete"], flags].concat());
+        restored.start(0);
+        restored
+    };
+    let between = restored(&["--revision=2"]);
+    between.ask(0, "get a").expect(1, &["user name is empty"]);
+    between.ask(0, "get a --user root:secret").expect(0, &["secret"]);
+
+    files(&backups, ".users").iter().for_each(|file| fs::remove_file(file).expect("removed"));
+    let mut restore = daymark(&["backup", "restore", "--from", &backups, "--allow-incomplete", "--data-dir"]);
+    restore.arg(cluster.home().join("refused")).run().expect(1, &["these keys need a login"]);
+
+    // The tenant's files outlast those that show the cluster's authentication.
+    let later = files(&backups, ".changes").into_iter().filter(|file| !first.contains(file));
+    later
+        .filter(|file| file.parent() == Some(Path::new(&backups)))
+        .for_each(|file| fs::remove_file(file).expect("removed"));
+    assert_eq!(ok(&restored(&[]), "get a --tenant blue"), "");
+}
+
+#[test]
+fn a_tenant_whose_users_are_lost_keeps_its_authentication() {
+    let cluster = members(1).start();
+    let backups = cluster.home().join("backups").display().to_string();
+    let back_up = format!("backup run --once --to {backups} --user root:secret");
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        ok(&cluster, line);
+    }
+    let as_root = |line: &str| ok(&cluster, &format!("{line} --user root:secret"));
+    as_root("tenant create blue --open");
+    ok(&cluster, &back_up);
+    for line in ["user add root:own", "user grant-role root root", "auth enable", "put a secret"] {
+        as_root(&format!("{line} --tenant blue"));
+    }
+    ok(&cluster, &back_up);
+    files(format!("{backups}/tenants"), ".users").iter().for_each(|file| fs::remove_file(file).expect("removed"));
+    let restore = format!("backup restore --from {backups} --tenant blue --allow-incomplete");
+    cluster.ask(0, &format!("{restore} --to-snapshot {backups}.db")).expect(1, &["these keys need a login"]);
+    // The replaced tenant passes on that it is open.
+    as_root(&format!("{restore} --into-tenant blue --replace"));
+    cluster.ask(0, "get a --tenant blue").expect(1, &[]);
+    assert_eq!(as_root("get a --tenant blue --print-value-only"), "secret\n");
+    as_root("user add ann:new --tenant blue");
 }

@@ -70,6 +70,11 @@ impl Entry {
         matches!(self.content, Content::Full { .. })
     }
 
+    /// Whether this is a file of changes with events after `revision`.
+    pub fn adds_to(&self, revision: i64) -> bool {
+        matches!(self.content, Content::Changes { after, last } if last > after.max(revision))
+    }
+
     /// Parses a file name. Returns `None` for files of other programs, which are never touched.
     /// The entry of the file `name`, which has `bytes`; `None` for a file of another kind.
     pub fn parse(name: &str, bytes: u64) -> Option<Self> {
@@ -309,8 +314,7 @@ impl Catalog {
 
     /// A file without any bytes among `full` and the files that add revisions to it.
     pub fn empty_file(&self, full: &Entry) -> Option<Entry> {
-        let base = full.revision();
-        let adds = |file: &Entry| matches!(file.content, Content::Changes { after, last } if last > after.max(base));
+        let adds = |file: &Entry| file.adds_to(full.revision());
         self.changes_after(full).into_iter().filter(adds).chain([*full]).find(|file| file.bytes == 0)
     }
 

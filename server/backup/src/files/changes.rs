@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 
 use daymark_admin::source::ANY_KEY;
 use daymark_admin::{Context, ErrorKind, Result, require};
+use daymark_api::daymark::v1::Tenant;
 use daymark_api::mvccpb::Event;
 use daymark_client::history::Fingerprint;
 use daymark_core::machine;
@@ -21,6 +22,7 @@ use super::catalog::Entry;
 use super::encryption::Unreadable;
 use super::place::Place;
 use super::roster::{Roster, SavedTenant, TenantRecord};
+use super::sizes::Sizes;
 use super::users::UNRECORDED;
 use crate::error::OrFail;
 
@@ -102,6 +104,19 @@ pub struct Position {
     /// In the series of a tenant, the version of its settings.
     #[prost(int64, tag = "13")]
     pub tenant_version: i64,
+    /// In the series of a tenant, its record, see [`Position::record`]. A note has only the version. Version 0.6.0 wrote
+    /// neither this field nor the following ones.
+    #[prost(message, optional, tag = "14")]
+    pub tenant: Option<Tenant>,
+    /// In the series of a tenant, whether authentication was enabled outside the tenants. In that of etcd 3.4, which has
+    /// no auth version, whether it was enabled at the last full backup.
+    #[prost(bool, tag = "15")]
+    pub is_cluster_protected: bool,
+    #[prost(message, required, tag = "16")]
+    pub sizes: Sizes,
+    /// In a note, the size of the file before encryption.
+    #[prost(uint64, tag = "17")]
+    content_bytes: u64,
 }
 
 /// Records that the cluster had reached `revision` and `auth_version` at the time `unix_millis`.
@@ -128,16 +143,22 @@ impl Position {
         self.fingerprint = fingerprint.to_bytes();
     }
 
+    /// The tenant as it was with these keys and users. `None` if the run was still approaching another version of it.
+    pub fn record(&self) -> Option<&Tenant> {
+        self.tenant.as_ref().filter(|tenant| tenant.version == self.tenant_version)
+    }
+
     /// The note of an encrypted file, which anybody can read. The samples are keys of the cluster, so they are left
     /// out. Then only a hash of this very revision identifies the history; without one, the note has no fingerprint.
-    pub fn to_note(&self) -> Vec<u8> {
+    pub fn to_note(&self, content_bytes: u64) -> Vec<u8> {
         let has_hash =
             |it: &Fingerprint| it.summary.is_some_and(|sum| sum.revision == it.revision && sum.hash.is_some());
         let fingerprint = self.fingerprint().filter(has_hash).map(|mut fingerprint| {
             fingerprint.samples.clear();
             fingerprint.to_bytes()
         });
-        Self { fingerprint: fingerprint.unwrap_or_default(), ..self.clone() }.encode_to_vec()
+        let tenant = self.tenant.as_ref().map(|tenant| Tenant { version: tenant.version, ..Tenant::default() });
+        Self { fingerprint: fingerprint.unwrap_or_default(), tenant, content_bytes, ..self.clone() }.encode_to_vec()
     }
 
     /// Reads the position after the file of changes `entry`. Of an encrypted file, this is its
@@ -148,12 +169,16 @@ impl Position {
 
     /// Like [`Position::read`], but tells a damaged file from one that could not be fetched.
     pub(crate) fn try_read(place: &Place, entry: &Entry) -> Result<Self, Unreadable> {
-        match place.note(&entry.name()).map_err(Unreadable::Failed)? {
-            Some(note) => {
-                Ok(Self::decode(&note[..]).ok().filter(|it| it.revision == entry.revision()).unwrap_or_default())
-            }
-            None => Ok(Changes::try_read(place, entry)?.position),
+        let Some(envelope) = place.envelope(entry).map_err(Unreadable::Failed)? else {
+            return Ok(Changes::try_read(place, entry)?.position);
+        };
+        let noted = Self::decode(&envelope.note[..]).ok().filter(|it| it.revision == entry.revision());
+        let noted = noted.unwrap_or_default();
+        if envelope.content_bytes < noted.content_bytes {
+            let context = format!("could not read {} in {place}", entry.name());
+            return Err(Unreadable::damaged("it is cut short").context(context));
         }
+        Ok(Self { content_bytes: 0, ..noted })
     }
 }
 

@@ -37,6 +37,37 @@ pub const HEADER_BYTES_MAX: u64 = 128 << 10;
 const KEY_FILE_MIB_MAX: u64 = 16;
 /// age adds a tag of 16 bytes to each 64 KiB.
 const BYTES_PER_TAG_BYTE: u64 = 4096;
+/// The payload begins with a nonce, and each chunk of it ends with a tag.
+const NONCE_BYTES: u64 = 16;
+const TAG_BYTES: u64 = 16;
+const CHUNK_BYTES: u64 = 64 << 10;
+
+/// What a reader without the private key learns from the beginning and the size of an encrypted file.
+pub struct Envelope {
+    /// See [`Label::note`]. Empty if the header is damaged.
+    pub note: Vec<u8>,
+    /// The size of the file after decryption.
+    pub content_bytes: u64,
+}
+
+impl Envelope {
+    /// Returns `None` if the file with this `beginning` and `stored_bytes` is not encrypted.
+    pub fn read(beginning: &[u8], stored_bytes: u64) -> Option<Self> {
+        if !is_encrypted(beginning) {
+            return None;
+        }
+        let mut header_bytes = 0;
+        for line in beginning.split_inclusive(|byte| *byte == b'\n') {
+            header_bytes += line.len() as u64;
+            if line.starts_with(b"--- ") {
+                break;
+            }
+        }
+        let chunks_bytes = stored_bytes.saturating_sub(header_bytes + NONCE_BYTES);
+        let content_bytes = chunks_bytes.saturating_sub(chunks_bytes.div_ceil(CHUNK_BYTES + TAG_BYTES) * TAG_BYTES);
+        Some(Self { note: Label::read(beginning).map(|label| label.note).unwrap_or_default(), content_bytes })
+    }
+}
 
 /// Whether a file with this beginning is encrypted.
 pub fn is_encrypted(beginning: &[u8]) -> bool {
@@ -255,7 +286,8 @@ impl Unreadable {
         }
     }
 
-    fn damaged(how: &str) -> Self {
+    /// The file is damaged, as `how` says.
+    pub fn damaged(how: &str) -> Self {
         let remedy = "put back a good copy, or restore a revision that does not need this file";
         Self::Damaged(Error::new(ErrorKind::Corrupt, format!("it is damaged: {how}; {remedy}")))
     }

@@ -8,4 +8,5 @@ mod decrypted;
 pub(crate) mod encryption;
 pub(crate) mod place;
 pub mod roster;
+pub mod sizes;
 pub mod users;

@@ -16,8 +16,9 @@ use daymark_admin::{Context, ErrorKind, Progress, Result, fail, require};
 use tokio::runtime::Handle;
 
 use super::bundles::{Bundles, Period};
+use super::catalog::Entry;
 use super::decrypted::Decrypted;
-use super::encryption::{HEADER_BYTES_MAX, Identities, Label, MAGIC, Recipients, Unreadable, is_encrypted};
+use super::encryption::{Envelope, HEADER_BYTES_MAX, Identities, Label, MAGIC, Recipients, Unreadable, is_encrypted};
 use super::roster::TenantKey;
 use crate::error::OrFail;
 use crate::event::{Event, Meter, Stage};
@@ -170,27 +171,36 @@ impl Place {
     /// Writes the file `name` durably. `fill` produces the content, and passes it piece by piece to the given
     /// `PieceWriter`. If `fill` fails, no file remains.
     pub fn write(&self, name: &str, fill: impl FnOnce(&mut PieceWriter) -> Result<()>) -> Result<()> {
-        self.write_with_note(name, &[], fill)
+        self.write_with_note(name, &[], fill).map(drop)
     }
 
     /// Like [`Place::write`]. An encrypted file also gets `note`, for a reader without the private key. Anybody can
-    /// read a note, so it must hold no key and no value of the cluster.
+    /// read a note, so it must hold no key and no value of the cluster. Returns the size of the stored file.
     pub fn write_with_note(
         &self,
         name: &str,
         note: &[u8],
         fill: impl FnOnce(&mut PieceWriter) -> Result<()>,
-    ) -> Result<()> {
-        let fill = |write: &mut PieceWriter| match &self.recipients {
-            Some(recipients) => recipients.encrypt(note, fill, write),
-            None => fill(write),
+    ) -> Result<u64> {
+        let mut stored_bytes = 0;
+        let fill = |write: &mut PieceWriter| {
+            let mut count = |piece: &[u8], remaining| {
+                stored_bytes += piece.len() as u64;
+                write(piece, remaining)
+            };
+            match &self.recipients {
+                Some(recipients) => recipients.encrypt(note, fill, &mut count),
+                None => fill(&mut count),
+            }
         };
         if let Some((key, entry)) = self.tenant.zip(self.bundles.takes(name)) {
             let mut bytes = Vec::new();
             fill(&mut |piece, _| io::Write::write_all(&mut bytes, piece))?;
-            return self.bundles.stage(key, entry, bytes);
+            self.bundles.stage(key, entry, bytes)?;
+        } else {
+            self.store(name, fill)?;
         }
-        self.store(name, fill)
+        Ok(stored_bytes)
     }
 
     /// The bytes that [`Place::write`] would store for `content`.
@@ -219,10 +229,11 @@ impl Place {
         written.with_context(|| format!("could not write {name} in {self}"))
     }
 
-    /// Returns the note of the file `name`, or `None` if the file is not encrypted. A note that is damaged is empty.
-    pub fn note(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let beginning = self.beginning(name).with_context(|| format!("could not read {name} in {self}"))?;
-        Ok(is_encrypted(&beginning).then(|| Label::read(&beginning).map(|label| label.note).unwrap_or_default()))
+    /// Returns the envelope of the listed `file`, or `None` if it is not encrypted.
+    pub fn envelope(&self, file: &Entry) -> Result<Option<Envelope>> {
+        let name = file.name();
+        let beginning = self.beginning(&name).with_context(|| format!("could not read {name} in {self}"))?;
+        Ok(Envelope::read(&beginning, file.bytes))
     }
 
     /// Whether the place encrypts what it writes.

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use daymark_admin::{ErrorKind, Result, require};
+use daymark_admin::{ErrorKind, Result, require, source};
 use daymark_api::daymark::v1::Tenant;
 
 use super::{Bounds, Need, Recorder, Series, Source};
@@ -12,6 +12,7 @@ use crate::error::OrFail;
 use crate::event::RecorderEvent;
 use crate::files::changes::Mark;
 use crate::files::place::Place;
+use crate::files::roster::TenantKey;
 
 /// A step waits this long for the full backup that it has begun. So a small tenant passes its turn on at once.
 const FULL_WAIT: Duration = Duration::from_millis(500);
@@ -28,8 +29,8 @@ pub(super) struct Step {
     pub name: String,
     /// The cluster id of the tenant's responses. It shows whether the name has passed to another tenant.
     pub cluster_id: u64,
-    /// The version of its settings.
-    pub version: i64,
+    /// Its record in the list of the last mark.
+    pub tenant: Tenant,
     /// The revisions that the cluster has listed for the tenant since the last step.
     pub marks: Vec<Mark>,
     /// Whether the tenant can be reached. Otherwise the step only writes what is pending.
@@ -51,6 +52,15 @@ pub(super) enum End {
     Complete,
     /// With the full backups that a restore needs, as far as they are saved by this time.
     By(Instant),
+}
+
+impl End {
+    pub fn deadline(self) -> Option<Instant> {
+        match self {
+            Self::Complete => None,
+            Self::By(deadline) => Some(deadline),
+        }
+    }
 }
 
 /// Where the backup of a tenant stands after a step.
@@ -88,24 +98,12 @@ pub(super) struct Follower {
     /// The losses that the audit had counted when the place was last listed.
     losses: u32,
     need: Need,
-    /// The tenant as of its last file, if its settings had changed since the list.
-    pub changed: Option<Tenant>,
 }
 
 impl Follower {
     pub fn new(place: Place) -> Self {
         let (marked, need) = (Mark::default(), Need::None);
-        Self {
-            place,
-            recorder: None,
-            series: None,
-            is_interrupted: true,
-            marked,
-            intervals: 0,
-            losses: 0,
-            need,
-            changed: None,
-        }
+        Self { place, recorder: None, series: None, is_interrupted: true, marked, intervals: 0, losses: 0, need }
     }
 
     /// Makes a step. `cluster` is the connection outside the tenants.
@@ -166,8 +164,12 @@ impl Follower {
         // Earlier marks may be of another history. So may a revision that goes back, which a read then shows.
         let continues =
             |mark: &Mark| mark.revision >= self.marked.revision && mark.auth_version >= self.marked.auth_version;
+        let position = &mut series.pending.position;
+        if is_opened || step.tenant.version > position.tenant_version {
+            position.tenant = Some(step.tenant.clone());
+        }
         if is_opened || !marks.iter().all(continues) {
-            recorder.catch_up(series, false)?;
+            catch_up(cluster, recorder, series, false)?;
         } else if let Some(last) = marks.last() {
             series.users.follow(recorder, last.auth_version);
             series.pending.position.next_auth_version = last.auth_version;
@@ -177,18 +179,14 @@ impl Follower {
             series.note_users(last.auth_version);
             series.asked_leases.clear();
         }
-        let known = series.pending.position.tenant_version;
-        let version = if is_opened { step.version } else { step.version.max(known) };
-        series.has_new_access |= known != version;
-        series.pending.position.tenant_version = version;
+        note_settings(series);
         self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
 
         if step.may_begin_full {
             recorder.begin_full_if_due(series)?;
         }
         let deadline = match step.end {
-            Some(End::Complete) => None,
-            Some(End::By(deadline)) => Some(deadline),
+            Some(end) => end.deadline(),
             None => Some(Instant::now() + if step.may_begin_full { FULL_WAIT } else { Duration::ZERO }),
         };
         let has_full_ended = recorder.full.is_some() && recorder.wait_for_full(deadline);
@@ -211,11 +209,7 @@ impl Follower {
         // The cluster's next file has the new users and settings, and a restore must not combine them with older keys.
         let is_urgent = series.has_new_access && series.full.is_some();
         if has_full_ended || is_urgent || (step.ends_file && has_news) {
-            recorder.catch_up(series, true)?;
-            // The list may be minutes old, and a restore must not combine these keys and users with its settings.
-            let current = cluster.runtime.block_on(cluster.client.tenants().get(&step.name))?;
-            self.changed = current.and_then(|it| it.tenant).filter(|it| it.version > step.version);
-            series.pending.position.tenant_version = self.changed.as_ref().map_or(version, |it| it.version);
+            catch_up(cluster, recorder, series, true)?;
             self.marked = series.pending.marks.last().copied().unwrap_or(self.marked);
             recorder.write_or_keep(series)?;
         }
@@ -236,6 +230,30 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Like [`Recorder::catch_up`], and then reads what protects the keys. The list may be minutes old, and a restore must not
+/// combine later keys with its settings.
+fn catch_up(cluster: &Source, recorder: &Recorder, series: &mut Series, ends_file: bool) -> Result<()> {
+    recorder.catch_up(series, ends_file)?;
+    let current = cluster.runtime.block_on(cluster.client.tenants().get(&recorder.tenant_name))?;
+    let auth_version = cluster.runtime.block_on(source::auth_version(&cluster.client))?;
+    let position = &mut series.pending.position;
+    let key = position.tenant.as_ref().map(TenantKey::of);
+    if let Some(current) = current.and_then(|it| it.tenant).filter(|it| Some(TenantKey::of(it)) == key) {
+        position.tenant = Some(current);
+    }
+    position.is_cluster_protected = auth_version.is_some_and(source::is_auth_enabled);
+    note_settings(series);
+    Ok(())
+}
+
+/// Notes that the keys have reached the record in the position.
+fn note_settings(series: &mut Series) {
+    let position = &mut series.pending.position;
+    let version = position.tenant.as_ref().map_or(0, |tenant| tenant.version);
+    series.has_new_access |= position.tenant_version != version;
+    position.tenant_version = version;
 }
 
 /// Adds `mark`. Of several marks in a row with one state, the first and the last are enough.

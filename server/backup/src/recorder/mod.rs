@@ -22,7 +22,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use daymark_admin::source;
+use daymark_admin::source::{self, is_auth_enabled};
 use daymark_admin::{Access, Context, ErrorKind, Result, fail, require};
 use daymark_api::mvccpb;
 use daymark_client::history::{Fingerprint, Hash, History, Verdict};
@@ -360,7 +360,7 @@ impl Recorder {
         };
         if let Some(full) = &self.full {
             // If this fails, the next expiry deletes it.
-            let _ = self.place.delete(&format!("{}.part", full.name));
+            let _ = self.place.delete(&format!("{}.part", full.entry.name()));
         }
         let tenants = self.end_tenants(series.as_mut(), End::By(Instant::now() + LAST_FULL_TIMEOUT));
         // The end may have written another file.
@@ -372,7 +372,16 @@ impl Recorder {
     fn end_tenants(&self, series: Option<&mut Series>, end: End) -> Result<()> {
         let Some(tenants) = self.tenants.as_ref().filter(|tenants| tenants.may_have_any()) else { return Ok(()) };
         let ended = tenants.end(end);
-        ended.and(series.map_or(Ok(()), |series| self.write_file(series)))
+        let Some(series) = series else { return ended };
+        // The tenants may have taken long, and a cluster without authentication would open their later keys.
+        let ended = ended.and_then(|()| {
+            if is_auth_enabled(series.auth_version()) || !is_auth_enabled(self.auth_version()?) {
+                return Ok(());
+            }
+            self.catch_up(series, true)?;
+            self.finish_users(series, end.deadline())
+        });
+        ended.and(self.write_file(series))
     }
 
     /// Records until the order to stop or a failure. `current` holds the series from one attempt to the next.
@@ -405,6 +414,7 @@ impl Recorder {
     fn record(&mut self, series: &mut Series) -> Result<()> {
         let mut follow = || {
             let (mut written_at, mut files) = (None::<Instant>, 0_u32);
+            let mut known_losses = self.audit.losses.load(Ordering::Relaxed);
             loop {
                 let has_full_ended = self.full.as_ref().is_some_and(|full| full.thread.is_finished());
                 // Tenants save their keys on their own, and those must not be restored with outdated users of the cluster.
@@ -427,7 +437,9 @@ impl Recorder {
                         self.begin_expiry();
                     }
                     files = (files + 1) % FILES_BETWEEN_LISTS;
-                    if files == 0 && series.failed_at.is_none() {
+                    let losses = self.audit.losses.load(Ordering::Relaxed);
+                    if (files == 0 || losses != known_losses) && series.failed_at.is_none() {
+                        known_losses = losses;
                         self.check_place(series);
                     }
                 }
@@ -471,8 +483,8 @@ impl Recorder {
         fail!(Incomplete, "users and roles change faster than they can be read")
     }
 
-    /// Makes a full backup due if the files of `series` have gone, for example with their volume. The pending changes
-    /// must have been written.
+    /// Makes a full backup due if the files of `series` are truncated or gone, for example with their volume. The
+    /// pending changes must have been written.
     fn check_place(&self, series: &mut Series) {
         let catalog = match Catalog::read(&self.place) {
             Ok(catalog) => catalog,
@@ -490,9 +502,10 @@ impl Recorder {
             Ok(position) => position.revision != last.revision(),
             Err(error) => matches!(error, Unreadable::Damaged(_)),
         };
+        let sizes = &mut series.pending.position.sizes;
+        let full = self.full_leading_to(&catalog, series.id, series.written_revision, sizes);
         if series.full.is_some()
-            && (full_leading_to(&catalog, series.id, series.written_revision).is_none()
-                || self.place.is_inner() && catalog.last_changes(series.id).is_some_and(is_damaged))
+            && (full.is_none() || self.place.is_inner() && catalog.last_changes(series.id).is_some_and(is_damaged))
         {
             self.report(RecorderEvent::FilesLost { location: self.place.to_string() });
             series.full = None;
@@ -523,7 +536,7 @@ impl Recorder {
             let obstacle = match (obstacle, &last) {
                 (None, Ok((_, position))) => {
                     users.note_files(&self.place, &catalog, position.marked_auth_version)?;
-                    users.obstacle(self, position.marked_auth_version)?
+                    users.obstacle(self, position)?
                 }
                 (obstacle, _) => obstacle,
             };
@@ -538,13 +551,16 @@ impl Recorder {
                 self.check_not_handed_over()?;
                 let (id, fingerprint) = (rand::random(), self.runtime.block_on(self.history.fingerprint(0))?);
                 self.report(RecorderEvent::SeriesBegan { series: id, revision: fingerprint.revision });
-                (id, (fingerprint, Position::default()), UserSaver::new(id))
+                let mut position = Position::default();
+                position.is_cluster_protected = self.auth_version()? == UNRECORDED && self.needs_login()?;
+                (id, (fingerprint, position), UserSaver::new(id))
             }
         };
         position.set_fingerprint(&fingerprint);
         if position.marked_auth_version == UNRECORDED {
             position.marked_auth_version = position.full_auth_version;
         }
+        let full = self.full_leading_to(&catalog, id, position.revision, &mut position.sizes);
         Ok(Series {
             id,
             unwritten_number: catalog.number_of(id).is_none().then(|| catalog.next_number()),
@@ -554,7 +570,7 @@ impl Recorder {
             fingerprint,
             written_revision: position.revision,
             // A full backup that is dated in the future would not become due again.
-            full: full_leading_to(&catalog, id, position.revision).filter(|full| !catalog.is_future(full.time)),
+            full: full.filter(|full| !catalog.is_future(full.time)),
             pending: Changes::after(position),
             pending_leases: BTreeMap::new(),
             asked_leases: BTreeSet::new(),
@@ -571,7 +587,10 @@ impl Recorder {
         self.place.check_same_keys(&last.name())?;
         let known =
             self.last_written.borrow().clone().filter(|(name, _)| self.place.encrypts() && *name == last.name());
-        let position = known.map_or_else(|| Position::read(&self.place, last), |(_, position)| Ok(position))?;
+        // This fails if the file is truncated, so its listed size is the right one.
+        let stored = Position::read(&self.place, last)?;
+        let mut position = known.map_or(stored, |(_, position)| position);
+        position.sizes.add_changes(last);
         let lack = match self.place.encrypts() {
             true => "it is encrypted, and has no hash of all keys to recognise the cluster by",
             false => "another version of Daymark has written it",
@@ -607,7 +626,7 @@ impl Recorder {
     /// Like [`Self::obstacle`], for the keys and the users of `series`.
     fn obstacle_to(&self, series: &Series) -> Result<Option<String>> {
         match self.obstacle(&series.fingerprint)? {
-            None => series.users.obstacle(self, series.auth_version()),
+            None => series.users.obstacle(self, &series.pending.position),
             obstacle => Ok(obstacle),
         }
     }
@@ -624,7 +643,8 @@ impl Recorder {
         let is_same = now.cluster_id == series.fingerprint.cluster_id && now.revision >= series.fingerprint.revision;
         require!(is_same, Conflict, "the endpoints lead to another cluster now");
         let auth_version = self.auth_version()?;
-        if let Some(why) = users::if_older(auth_version, series.auth_version()) {
+        let older = users::if_older(auth_version, series.auth_version());
+        if let Some(why) = older.or(self.if_newly_protected(auth_version, &series.pending.position)?) {
             fail!(Conflict, "the series {:08x} ends: {why}", series.id);
         }
         let auth_version = series.users.follow(self, auth_version);
@@ -661,13 +681,18 @@ impl Recorder {
         self.runtime.block_on(source::check_not_handed_over(&self.client))
     }
 
-    /// Adds the events up to `revision`, or a few more, to the pending changes.
+    /// Adds the events up to `revision` to the pending changes. Later ones wait, because the users or the settings may
+    /// have changed before them.
     fn receive_up_to(&self, series: &mut Series, revision: i64) -> Result<()> {
         while series.fingerprint.revision < revision {
             if series.received.is_empty() {
                 require!(self.receive(series, SILENCE_MAX)?, Unavailable, "the cluster sends no events");
             }
-            let events = std::mem::take(&mut series.received);
+            let is_wanted = |event: &mvccpb::Event| event.kv.as_ref().is_none_or(|kv| kv.mod_revision <= revision);
+            // Revisions without an event, as after a restore, must not stop the loop.
+            let wanted = Some(series.received.partition_point(is_wanted)).filter(|count| *count > 0);
+            let later = series.received.split_off(wanted.unwrap_or(series.received.len()));
+            let events = std::mem::replace(&mut series.received, later);
             self.add(series, events)?;
             if series.pending_bytes >= self.bounds.file_bytes_max {
                 self.write_or_keep(series)?;
@@ -769,12 +794,14 @@ impl Recorder {
         pending.leases = series.pending_leases.values().cloned().collect();
         let content = Content::Changes { after: series.written_revision, last: pending.position.revision };
         let (entry, bytes) = (Entry { time: Time::now(), series: series.id, content, bytes: 0 }, pending.pack()?);
-        self.place.write_with_note(&entry.name(), &pending.position.to_note(), |write| Ok(write(&bytes, 0)?))?;
+        let note = pending.position.to_note(bytes.len() as u64);
+        let bytes = self.place.write_with_note(&entry.name(), &note, |write| Ok(write(&bytes, 0)?))?;
         self.tenants.iter().for_each(Tenants::note_written);
         self.last_written.replace(Some((entry.name(), pending.position.clone())));
         if let Some(mark) = pending.marks.last().filter(|_| is_restorable) {
             self.last_success.store(mark.unix_millis / 1000, Ordering::Relaxed);
         }
+        pending.position.sizes.add_changes(&Entry { bytes, ..entry });
         *pending = Changes::after(pending.position.clone());
         (series.written_revision, series.pending_bytes, series.failed_at) = (entry.revision(), 0, None);
         series.has_new_access = false;
@@ -810,12 +837,6 @@ impl Recorder {
         self.is_stopped = self.is_stopped || self.stop.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
         self.is_stopped
     }
-}
-
-/// The newest full backup of `series`, if the changes after it reach `revision` and none of these files is empty.
-fn full_leading_to(catalog: &Catalog, series: u32, revision: i64) -> Option<Entry> {
-    let full = catalog.full_backups(series).pop();
-    full.filter(|full| catalog.span_of(full).to_revision >= revision && catalog.empty_file(full).is_none())
 }
 
 /// The value of the metric, by the names of the files.

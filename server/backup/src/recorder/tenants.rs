@@ -232,15 +232,6 @@ impl Drop for Tenants {
 }
 
 impl Ledger {
-    /// Replaces the record of `tenant` by the later one that its own backup has found.
-    fn note_later(&mut self, tenant: Tenant, standing: &Standing) {
-        let record = self.current.get_mut(&TenantKey::of(&tenant));
-        let Some(record) = record.filter(|record| record.tenant.version < tenant.version) else { return };
-        let (since_millis, revision, auth_version) = (Time::now().0, standing.revision, standing.versions.0);
-        let later = TenantRecord { tenant, since_millis, revision, auth_version, ..*record };
-        self.ended.push(TenantRecord { until_millis: since_millis, ..std::mem::replace(record, later) });
-    }
-
     fn note(
         &mut self,
         listed: &[ListedTenant],
@@ -281,8 +272,9 @@ struct Slot {
     name: String,
     /// 0 until a member has listed it.
     cluster_id: u64,
-    /// Its auth version and the version of its settings, in the last list that had its revision.
-    versions: (u64, i64),
+    /// Its record and its auth version, in the last list that had its revision.
+    tenant: Tenant,
+    auth_version: u64,
     /// The marks for the next step.
     marks: Vec<Mark>,
     /// `None` during a step.
@@ -307,7 +299,8 @@ impl Slot {
         Self {
             name: String::new(),
             cluster_id: 0,
-            versions: (0, 0),
+            tenant: Tenant::default(),
+            auth_version: 0,
             marks: Vec::new(),
             follower: Some(Box::new(follower)),
             standing: Standing::default(),
@@ -348,7 +341,10 @@ impl Slot {
         }
         let Some(usage) = &listed.usage else { return };
         self.cluster_id = usage.cluster_id;
-        self.versions = (auth_version, tenant.version);
+        self.auth_version = auth_version;
+        if self.tenant != *tenant {
+            self.tenant = tenant.clone();
+        }
         add_mark(&mut self.marks, Mark { unix_millis: time.0, revision: usage.revision, auth_version });
         if self.failure.is_none() && self.standing.saved_revision == usage.revision && !self.has_unsaved_access() {
             self.saved_secs = Some(time.0 / 1000);
@@ -356,7 +352,7 @@ impl Slot {
     }
 
     fn has_unsaved_access(&self) -> bool {
-        self.standing.versions != self.versions
+        self.standing.versions != (self.auth_version, self.tenant.version)
             || (self.standing.has_unsaved_access && self.standing.saved_revision > 0)
     }
 
@@ -542,7 +538,7 @@ impl Scheduler {
         let step = Step {
             name: slot.name.clone(),
             cluster_id: slot.cluster_id,
-            version: slot.versions.1,
+            tenant: slot.tenant.clone(),
             marks: if fetches { std::mem::take(&mut slot.marks) } else { Vec::new() },
             fetches,
             ends_file,
@@ -569,10 +565,6 @@ impl Scheduler {
         self.steps -= 1;
         let Some(slot) = self.slots.get_mut(&key) else { return };
         let standing = follower.standing();
-        // No list follows the end of a run.
-        if let Some(tenant) = follower.changed.clone().filter(|_| self.end.is_some() && outcome.is_ok()) {
-            self.shared.ledger.lock().note_later(tenant, &standing);
-        }
         self.pending_bytes = self.pending_bytes - slot.standing.pending_bytes + standing.pending_bytes;
         // A tenant without a backup counts from its creation, so that a new one raises no alert at once.
         let earlier = slot.saved_secs.filter(|_| standing.saved_secs > 0).unwrap_or(0);
@@ -584,7 +576,7 @@ impl Scheduler {
         let pause = RETRY_PAUSE_MAX.saturating_mul(slot.failures_in_a_row.saturating_sub(1));
         slot.failure = outcome.err().map(|error| (error, Instant::now() + pause.min(self.cluster.schedule.every)));
         if let Some(record) = self.shared.ledger.lock().current.get_mut(&key).filter(|_| standing.series.is_some()) {
-            // A restore combines this revision with the settings of the record.
+            // A restore of this roster's moment combines this revision with the settings of the record.
             let last = if standing.versions.1 > record.tenant.version { record.revision } else { i64::MAX };
             (record.series, record.saved_revision) = (standing.series, standing.saved_revision.min(last));
             record.full_auth_version = standing.full_auth_version;

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use daymark_admin::source::{self, auth_version_of};
 use daymark_admin::{Context, Error, ErrorKind, Result, require, users};
 use daymark_api::daymark::v1::{ExportAuthResponse, ListedTenant, TenantAuthStatusResponse};
-use daymark_client::{Client, ClientError};
+use daymark_client::{Client, ClientError, Refusal};
 use futures_util::{StreamExt, stream};
 use prost::Message;
 
-use super::{RETRY_PAUSE_MAX, Recorder};
+use super::{RETRY_PAUSE_MAX, Recorder, Series};
 use crate::event::RecorderEvent;
 use crate::files::catalog::Catalog;
+use crate::files::changes::Position;
 use crate::files::place::Place;
 use crate::files::users::{INITIAL, UNRECORDED, UsersFile, digest_of};
 
@@ -75,12 +77,15 @@ impl UserSaver {
         version <= INITIAL || self.saved.contains(&version)
     }
 
-    /// Why the store cannot continue the series after a mark with the auth version `marked`, even if it has the same
-    /// keys. A cluster that was rebuilt or restored may have reached the same version with other passwords, or may
+    /// Why the store cannot continue the series at `position`, even if it has the same keys.
+    /// A cluster that was rebuilt or restored may have reached the same version with other passwords, or may
     /// yet reach one that a killed run has saved after its last mark.
-    pub fn obstacle(&self, recorder: &Recorder, marked: u64) -> Result<Option<String>> {
+    pub fn obstacle(&self, recorder: &Recorder, position: &Position) -> Result<Option<String>> {
         let version = recorder.auth_version()?;
-        let reached = self.digests.keys().copied().fold(marked, u64::max);
+        if let Some(why) = recorder.if_newly_protected(version, position)? {
+            return Ok(Some(why));
+        }
+        let reached = self.digests.keys().copied().fold(position.marked_auth_version, u64::max);
         let Some(digest) = self.digests.get(&version).filter(|_| version >= reached) else {
             return Ok(if_older(version, reached));
         };
@@ -166,6 +171,33 @@ impl UserSaver {
             self.unwritten.insert(found, table);
         }
         Ok(found.max(version))
+    }
+}
+
+/// etcd 3.4 has no auth version, so its restores have the users of a full backup. A series therefore ends when
+/// authentication is enabled, and none of its full backups can open later keys.
+impl Recorder {
+    /// Why a store with the auth version `version` cannot continue the series of `position`.
+    pub(super) fn if_newly_protected(&self, version: u64, position: &Position) -> Result<Option<String>, ClientError> {
+        let is_new = version == UNRECORDED && !position.is_cluster_protected && self.needs_login()?;
+        Ok(is_new.then(|| "authentication is enabled, and its full backup may have it disabled".to_owned()))
+    }
+
+    /// Called before and after each full backup. Otherwise a protected etcd is not asked, because it logs each attempt.
+    pub(super) fn note_disabled_login(&self, series: &mut Series) -> Result<()> {
+        if series.auth_version() == UNRECORDED && series.pending.position.is_cluster_protected {
+            series.pending.position.is_cluster_protected = self.needs_login()?;
+        }
+        Ok(())
+    }
+
+    /// Whether authentication is enabled. The refusal of a login without a name shows that.
+    pub(super) fn needs_login(&self) -> Result<bool, ClientError> {
+        match self.runtime.block_on(self.client.raw().read("/etcdserverpb.Auth/Authenticate", Bytes::new())) {
+            Err(error) if error.refusal() == Some(Refusal::AuthNotEnabled) => Ok(false),
+            Err(error) if error.refusal() != Some(Refusal::AuthenticationFailed) => Err(error),
+            _ => Ok(true),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use daymark_admin::source::is_auth_enabled;
 use daymark_admin::{Error, ErrorKind, Result, fail, require};
 
 use crate::error::OrFail;
@@ -36,6 +37,8 @@ pub struct Choice {
     pub(crate) allows_incomplete: bool,
     /// The caller has no private key, and only checks the newest state.
     pub(crate) lacks_key: bool,
+    /// The result gets no settings of a tenant from the backups.
+    pub(crate) ignores_settings: bool,
 }
 
 /// The state to restore.
@@ -52,6 +55,10 @@ pub struct Wanted {
     /// If a revision was chosen, a time at which the store had these users.
     pub marked_at: Option<Time>,
     pub allows_incomplete: bool,
+    /// Whether authentication may have been enabled before the last of these keys was written.
+    pub needs_login: bool,
+    /// Whether the result is a tenant, which the cluster's root reaches whatever its users are.
+    pub is_for_tenant: bool,
 }
 
 impl Wanted {
@@ -76,10 +83,10 @@ impl Wanted {
         });
         let position = match position {
             Err(Unreadable::Damaged(error)) => {
-                self.auth_version = catalog
-                    .users(self.series)
-                    .rfind(|it| it.time <= file.time)
-                    .map_or(UNRECORDED, |it| it.auth_version);
+                let files = catalog.changes(self.series).into_iter().rev().filter(|it| it.time < file.time);
+                let earlier = files.filter_map(|file| Position::try_read(place, file).ok()).next();
+                let saved = catalog.users(self.series).rfind(|it| it.time <= file.time).map(|it| it.auth_version);
+                self.auth_version = saved.max(earlier.map(|it| it.next_auth_version)).unwrap_or(UNRECORDED);
                 return self.accept(place, error).map(|()| None);
             }
             position => position.map_err(Unreadable::into_error)?,
@@ -120,14 +127,17 @@ impl Wanted {
     /// Takes the users of a state between two marks with these auth versions.
     fn take_users_between(&mut self, place: &Place, before: u64, after: u64) -> Result<()> {
         self.auth_version = before;
+        self.needs_login = is_auth_enabled(after);
         // Backups of 0.5.0 record no version, so their users come from a full backup.
         if before == after || before == UNRECORDED {
             return Ok(());
         }
         let state = self.time.map_or_else(|| format!("revision {}", self.revision), |time| time.to_string());
-        let danger = super::users::danger_of(before, after);
-        let lack =
-            format!("users or roles have changed, and the backups do not show whether before or after {state}{danger}");
+        // The earlier users would open keys that have always needed a login.
+        if self.needs_login && !is_auth_enabled(before) {
+            self.auth_version = after;
+        }
+        let lack = format!("users or roles have changed, and the backups do not show whether before or after {state}");
         self.accept(place, Error::new(ErrorKind::NotBackedUp, lack))
     }
 }

@@ -12,6 +12,7 @@ mod in_fleet;
 pub(crate) mod moment;
 pub(crate) mod replay;
 pub(crate) mod scratch;
+mod settings;
 pub(crate) mod tenants;
 pub(crate) mod users;
 mod verify;
@@ -160,6 +161,7 @@ impl Restore {
         let existing = runtime.block_on(root.tenants().get(name))?;
         let serves = existing.and_then(|listed| listed.tenant).is_some_and(|tenant| !tenant.filling);
         require!(replace || !serves, AlreadyExists, "the tenant {name} exists: give --replace, or another name");
+        self.choice.ignores_settings = serves;
         let (file, numbering, saved) = self.exported()?;
         self.check_whole(saved.as_ref())?;
         let mut destination =
@@ -254,8 +256,10 @@ impl Restore {
         let mut import = TenantImport::new(&scratch.path().join("db"), progress);
         let Some(input) = self.from.snapshot() else {
             let place = self.from.place()?;
+            let is_for_tenant = matches!(self.target, Target::Tenant(_));
+            let choice = Choice { ignores_settings: self.choice.ignores_settings || !is_for_tenant, ..self.choice };
             let mut state = match self.tenant.as_deref() {
-                Some(name) => State::find(&place, name, &self.choice)?,
+                Some(name) => State::find(&place, name, &choice)?,
                 None => {
                     let Moment { catalog, wanted, tenants } = Moment::find(&place, &self.choice)?;
                     require!(!tenants.has_any(), FailedPrecondition, "{CHOOSE_ONE}");
@@ -263,9 +267,10 @@ impl Restore {
                 }
             };
             self.check_current(&state)?;
+            state.wanted.is_for_tenant = is_for_tenant;
             state.import(&mut import, 1, Numbering::Keep, self.checks())?;
             progress.report(Event::StateFound { series: state.wanted.series, revision: import.revision(1)? });
-            if let Some(tenant) = &mut state.tenant {
+            if let Some(tenant) = state.tenant.as_mut().filter(|_| !choice.ignores_settings) {
                 users::close_if_unprotected(&mut import, 1, tenant, state.auth_version_of_settings, progress)?;
             }
             import.export(1, write)?;

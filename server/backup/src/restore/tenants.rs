@@ -8,13 +8,14 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use daymark_admin::snapshot::{EtcdFile, Numbering};
-use daymark_admin::source::SWITCH_ALARM;
+use daymark_admin::source::{SWITCH_ALARM, is_auth_enabled};
 use daymark_admin::{Context, Error, ErrorKind, Result, fail, require};
 use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::directory::Listed;
 
 use super::choice::{ALLOW_INCOMPLETE, Choice, MARK_AGE_MAX, Wanted, marks_around};
 use super::replay::{Checks, Later, REVISION_GAP, raised, replay};
+use super::settings;
 use super::users::close_if_unprotected;
 use crate::error::OrFail;
 use crate::event::{Compared, Event};
@@ -78,6 +79,8 @@ pub struct State {
     lack: Option<String>,
     /// Why its keys do not belong to the users and settings of the roster.
     mismatch: Option<&'static str>,
+    /// Whether its keys are from after authentication was enabled in the cluster, and the cluster's users from before.
+    is_exposed: bool,
     /// Whether the alarm of a cutover had stopped it.
     pub is_switched: bool,
 }
@@ -172,12 +175,19 @@ impl<'a> Tenants<'a> {
     }
 
     /// Fails unless the tenant is known to have had the settings and the users of `record` at the chosen time.
-    fn check_record(&self, record: &TenantRecord) -> Result<()> {
+    fn check_record(&self, record: &TenantRecord, ignores_settings: bool) -> Result<()> {
         let Some(time) = self.wanted.time.filter(|_| self.roster.is_some()) else { return Ok(()) };
-        let is_same = |next: &TenantRecord| match record.auth_version {
-            // Backups of 0.5.0 have only the settings. The restore says how old the users are.
-            UNRECORDED => next.tenant == record.tenant,
-            _ => next.is_same_version(record),
+        let is_same = |next: &TenantRecord| {
+            let mut next = next.clone();
+            if ignores_settings {
+                next.tenant.settings.clone_from(&record.tenant.settings);
+                next.tenant.version = record.tenant.version;
+            }
+            match record.auth_version {
+                // Backups of 0.5.0 have only the settings. The restore says how old the users are.
+                UNRECORDED => next.tenant == record.tenant,
+                _ => next.is_same_version(record),
+            }
         };
         if record.since_millis <= time.0 && (!self.is_in_gap() || self.next_records().any(is_same)) {
             return Ok(());
@@ -253,13 +263,19 @@ impl<'a> Tenants<'a> {
         for record in &records {
             let Tenant { id, name, .. } = &record.tenant;
             let failed = |error| of_tenant(name, &error);
-            self.check_record(record)?;
+            self.check_record(record, false)?;
             let Plan { state, shortfall, expected_revision, newest_revision } = self.plan(record).map_err(failed)?;
             let newest = newest_revision.max(used.get(name).copied().unwrap_or(0));
             let saved = state.as_ref().map_or(0, |state| state.wanted.revision);
             if let Some(shortfall) = shortfall.as_ref().filter(|_| options.checks == Checks::Everything) {
                 fail!(Incomplete, "tenant {name}: {shortfall}");
             }
+            require!(
+                state.as_ref().is_none_or(|state| !state.is_exposed),
+                Incomplete,
+                "tenant {name}: it was saved only after authentication was enabled in the cluster, whose own backup ends \
+                 before that; --without-tenant {name} restores all others"
+            );
             let is_stored = stored.contains_key(&record.key());
             // If the tenant's own backup has failed for long, the cluster's full backup may be newer.
             if is_stored && stored_revisions.is_none() && state.as_ref().is_none_or(|state| state.lack.is_some()) {
@@ -281,8 +297,11 @@ impl<'a> Tenants<'a> {
                     "tenant {name}: {shortfall}; --without-tenant {name} restores all others, and {ALLOW_INCOMPLETE}"
                 );
             }
+            let mut listed = (record.tenant.clone(), record.auth_version);
             match state.filter(|state| state.lack.is_none() || !is_stored_newer) {
-                Some(state) => {
+                Some(mut state) => {
+                    state.wanted.is_for_tenant = true;
+                    listed = (state.tenant.take().unwrap_or(listed.0), state.auth_version_of_settings);
                     let numbering = options.numbering.unwrap_or(raised(newest));
                     let compared = state.import(import, *id, numbering, options.checks).map_err(failed)?;
                     import.replace_alarms(*id, &[], record.is_switched.then_some(SWITCH_ALARM))?;
@@ -298,8 +317,8 @@ impl<'a> Tenants<'a> {
                     continue;
                 }
             }
-            restored.push(record.tenant.clone());
-            auth_versions.push(record.auth_version);
+            restored.push(listed.0);
+            auth_versions.push(listed.1);
         }
         import.copy(full, &copied.iter().map(|(record, _)| record.tenant.id).collect())?;
         for (record, newest) in copied {
@@ -367,8 +386,8 @@ impl<'a> Tenants<'a> {
         bundles.fault_in(&|time| time > self.written_at && Some(time) >= ended).or(mismatch.map(str::to_owned))
     }
 
-    /// Makes one moment of the newest `state` of a tenant and of its `record`, which has the settings. The files of the
-    /// tenant and of the cluster are written independently, so either may be the later one.
+    /// Makes one moment of the newest `state` of a tenant and of its `record` in the roster. The files of the tenant and
+    /// of the cluster are written independently, so either may be the later one.
     fn align(&self, record: &TenantRecord, mut state: State) -> Result<State> {
         let State { place, catalog, wanted, mismatch, .. } = &mut state;
         let position = wanted.take_last_users(place, catalog)?.unwrap_or_default();
@@ -383,13 +402,24 @@ impl<'a> Tenants<'a> {
         let ends_with_full =
             record.saved_revision > 0 && last.is_some_and(|it| it.is_full() && it.time.0 > roster.last_millis);
         // The tenant's series may outlast the chosen revision or series of the cluster.
-        let end = if self.wanted.is_exact { Some(self.written_at) } else { self.superseded_at };
+        // So may keys that needed a login, if the cluster's files end before authentication was enabled.
+        let is_open = self.wanted.auth_version != UNRECORDED && !is_auth_enabled(self.wanted.auth_version);
+        let is_exposed = is_open && position.is_cluster_protected;
+        let end = if self.wanted.is_exact || is_exposed { Some(self.written_at) } else { self.superseded_at };
         let outlasts = last.zip(end).is_some_and(|(last, end)| last.time > end) && wanted.revision >= revision;
-        let is_later = outlasts || position.tenant_version > record.tenant.version;
+        let has_later_settings = position.tenant_version > record.tenant.version;
+        let own = match catalog.last_changes(wanted.series).filter(|file| file.revision() == wanted.revision) {
+            Some(file) if has_later_settings => settings::position_in(place, file)?.filter(|it| it.record().is_some()),
+            _ => None,
+        };
+        let is_later = outlasts || (has_later_settings && own.is_none());
         if has_listed && (is_later || ends_with_full) {
             *wanted = Wanted { revision, auth_version: record.auth_version, is_exact: true, ..*wanted };
         } else if is_later {
             *mismatch = Some("its own backup has only later states than the cluster's");
+            state.is_exposed = is_exposed;
+        } else if let Some(own) = own {
+            state.take_settings(&own);
         } else if position.tenant_version < record.tenant.version || wanted.auth_version < record.auth_version {
             wanted.auth_version = wanted.auth_version.max(record.auth_version);
             *mismatch =
@@ -442,7 +472,15 @@ impl<'a> Tenants<'a> {
         };
         let auth_version = before.auth_version.max(record.auth_version);
         let wanted = Wanted { revision, auth_version, is_exact: true, time: Some(time), ..wanted };
-        Ok(Some(State { lack, ..State::new(place, catalog, wanted, Some(record)) }))
+        // No list covers such a mark, so the settings may have changed before it.
+        let unlisted =
+            catalog.changes(span.series).into_iter().find(|file| at.0 > roster.last_millis && file.time >= at);
+        let own = unlisted.map(|file| settings::position_in(&place, file)).transpose()?.flatten();
+        let mut state = State { lack, ..State::new(place, catalog, wanted, Some(record)) };
+        if let Some(own) = own.filter(|own| own.tenant_version > record.tenant.version) {
+            state.take_settings(&own);
+        }
+        Ok(Some(state))
     }
 }
 
@@ -451,7 +489,26 @@ impl State {
         let tenant = record.map(|record| record.tenant.clone());
         let is_switched = record.is_some_and(|record| record.is_switched);
         let auth_version_of_settings = record.map_or(wanted.auth_version, |record| record.auth_version);
-        Self { auth_version_of_settings, place, catalog, wanted, tenant, lack: None, mismatch: None, is_switched }
+        Self {
+            auth_version_of_settings,
+            place,
+            catalog,
+            wanted,
+            tenant,
+            lack: None,
+            mismatch: None,
+            is_exposed: false,
+            is_switched,
+        }
+    }
+
+    /// Takes the record of one of the tenant's own files, which is later than the roster's. The name stays, because only
+    /// the names of one list are unique.
+    fn take_settings(&mut self, own: &Position) {
+        if let Some((tenant, record)) = self.tenant.as_mut().zip(own.record()) {
+            *tenant = Tenant { name: std::mem::take(&mut tenant.name), ..record.clone() };
+            self.auth_version_of_settings = own.marked_auth_version;
+        }
     }
 
     /// Like [`State::find`], but returns `None` if the backups do not have the tenant, or begin after the chosen time.
@@ -461,7 +518,7 @@ impl State {
             cluster.progress.report(Event::NoBackupOfTime { location: cluster.to_string() });
             return Ok(None);
         }
-        match Self::find(cluster, name, choice) {
+        match Self::find(cluster, name, &Choice { ignores_settings: true, ..*choice }) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }
@@ -507,29 +564,12 @@ impl State {
     pub fn find(cluster: &Place, name: &str, choice: &Choice) -> Result<Self> {
         let of_cluster = Catalog::read(cluster)?;
         let mut state = Self::find_with_last_settings(cluster, &of_cluster, name, choice)?;
-        // Together with earlier users, the last settings could give access that no state gave.
         let is_earlier = choice.revision.is_some() || choice.series.is_some();
-        let time = choice.time.or(state.wanted.marked_at).filter(|_| is_earlier);
-        if let Some((mut tenant, time)) = state.tenant.clone().zip(time) {
-            let has_users = |record: &TenantRecord| record.auth_version == state.wanted.auth_version;
-            let record = record_near(cluster, &of_cluster, TenantKey::of(&tenant), time, &has_users)?;
-            let is_known = match &record {
-                Some(record) => choice.time.is_some() || state.has_access_of(record, cluster, &of_cluster)?,
-                None => state.wanted.auth_version == UNRECORDED,
-            };
-            if let Some(record) = record {
-                tenant.settings = record.tenant.settings;
-                state.auth_version_of_settings = record.auth_version;
+        if let Some(tenant) = state.tenant.as_mut().filter(|_| is_earlier && !choice.ignores_settings) {
+            settings::rewind(tenant, cluster, &state.catalog, &state.wanted)?;
+            if state.wanted.auth_version != UNRECORDED {
+                state.auth_version_of_settings = state.wanted.auth_version;
             }
-            if !is_known {
-                let lack = format!(
-                    "tenant {name}: the backups do not show its settings at {time}, so it could only be restored closed \
-                     and without client names"
-                );
-                state.wanted.accept(cluster, Error::new(ErrorKind::NotBackedUp, lack))?;
-                tenant.settings.iter_mut().for_each(|it| (it.open, it.client_names) = (false, Vec::new()));
-            }
-            state.tenant = Some(tenant);
         }
         Ok(state)
     }
@@ -567,6 +607,8 @@ impl State {
         name: &str,
         choice: &Choice,
     ) -> Result<Self> {
+        self.auth_version_of_settings = record.auth_version.max(self.wanted.auth_version);
+        self.tenant = Some(record.tenant.clone());
         if !choice.is_given() {
             self = tenants.align(&record, self)?;
             let is_cut = self.wanted.revision < record.saved_revision;
@@ -575,33 +617,7 @@ impl State {
                 self.accept(name, choice, shortfall)?;
             }
         }
-        let auth_version_of_settings = record.auth_version.max(self.wanted.auth_version);
-        Ok(Self { tenant: Some(record.tenant), auth_version_of_settings, ..self })
-    }
-
-    /// Whether the tenant is known to have been open to the same clients as in `record` at the revision of this state.
-    /// Its files before and after that revision name the versions of its settings.
-    fn has_access_of(&self, record: &TenantRecord, cluster: &Place, of_cluster: &Catalog) -> Result<bool> {
-        let access =
-            |it: &TenantRecord| it.tenant.settings.clone().map(|settings| (settings.open, settings.client_names));
-        let (files, revision) = (self.catalog.changes(self.wanted.series), self.wanted.revision);
-        let before = files.iter().rfind(|file| file.revision() <= revision);
-        let is_inside = before.is_none_or(|file| file.revision() < revision);
-        for file in before.into_iter().chain(files.iter().find(|file| is_inside && file.revision() > revision)) {
-            let version = match Position::try_read(&self.place, file) {
-                Err(Unreadable::Failed(error)) => return Err(error),
-                position => position.map_or(0, |position| position.tenant_version),
-            };
-            // Backups of 0.5.0 record no version.
-            if ![0, record.tenant.version].contains(&version) {
-                let other =
-                    record_near(cluster, of_cluster, record.key(), file.time, &|it| it.tenant.version == version)?;
-                if other.is_none_or(|other| access(&other) != access(record)) {
-                    return Ok(false);
-                }
-            }
-        }
-        Ok(true)
+        Ok(self)
     }
 
     /// Fails with `shortfall`, or only reports it if the restore may be incomplete.
@@ -627,7 +643,7 @@ impl State {
         let elsewhere = "a full backup of the cluster may have it: give that file to --from";
         require!(!catalog.spans().is_empty(), NotBackedUp, "the tenant {name} has no backups of its own; {elsewhere}");
         let state = if let (Some((tenants, record)), Some(time)) = (listed, choice.time) {
-            tenants.check_record(record)?;
+            tenants.check_record(record, choice.ignores_settings)?;
             let state = tenants.state_of(record, place.clone(), catalog)?;
             state.or_fail_with(ErrorKind::NotBackedUp, || {
                 format!("the backups of the tenant {name} begin after {time}")
@@ -791,28 +807,6 @@ fn last_record<'a>(
     let later = Vec::from_iter(after..files.len()).partition_point(|place| record(*place).is_some());
     let found = (after + later).checked_sub(1).and_then(record);
     failure.into_inner().map_or(Ok(found), |error| Err(error.context("the last settings of the tenant are unknown")))
-}
-
-/// The record of the tenant `key` that `fits`, at `time` or else next to it.
-fn record_near(
-    cluster: &Place,
-    of_cluster: &Catalog,
-    key: TenantKey,
-    time: Time,
-    fits: &dyn Fn(&TenantRecord) -> bool,
-) -> Result<Option<TenantRecord>> {
-    let files: Vec<_> = of_cluster.entries().iter().filter(|entry| !entry.is_full()).collect();
-    let after = files.partition_point(|entry| entry.time < time);
-    let mut records = Vec::new();
-    for file in files.iter().take(after + 2).skip(after.saturating_sub(1)) {
-        match Changes::try_read(cluster, file) {
-            Ok(changes) => records.extend(changes.roster()?.unwrap_or_default().records),
-            Err(Unreadable::Failed(error)) => return Err(error.context("the settings of the tenant are unknown")),
-            Err(_) => {}
-        }
-    }
-    records.retain(|record| record.key() == key && fits(record));
-    Ok(records.into_iter().min_by_key(|record| (record.since_millis > time.0, record.since_millis.abs_diff(time.0))))
 }
 
 /// Of the tenants whose last name was `name`, and that have `series`, the one that was backed up last.

@@ -5,8 +5,11 @@ use daymark_admin::snapshot::EtcdFile;
 use daymark_admin::source::is_auth_enabled;
 use daymark_admin::tenants::gives_access;
 use daymark_admin::{Error, ErrorKind, Progress, Result};
+use daymark_api::authpb;
 use daymark_api::daymark::v1::Tenant;
 use daymark_state::apply::state::auth::StoredAuth;
+use daymark_state::auth::table::{ROOT_ROLE, ROOT_USER};
+use prost::Message;
 
 use super::choice::Wanted;
 use crate::event::Event;
@@ -46,6 +49,10 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     let of_full = file.auth()?;
     if wanted.auth_version == UNRECORDED {
         place.progress.report(Event::UsersFromFull { location: place.to_string(), time: full.time });
+        if wanted.needs_login && !of_full.is_enabled {
+            let lack = Error::new(ErrorKind::NotBackedUp, "authentication was enabled after the full backup");
+            return with_login(place, wanted, of_full, &lack);
+        }
         return Ok(of_full);
     }
     let full_version = version_of(&of_full);
@@ -73,19 +80,50 @@ pub fn read(place: &Place, catalog: &Catalog, wanted: &Wanted, full: &Entry, fil
     let earlier =
         catalog.users(wanted.series).rfind(|file| (full_version..wanted.auth_version).contains(&file.auth_version));
     let time = earlier.map_or(full.time, |file| file.time);
-    let danger = danger_of(earlier.map_or(full_version, |it| it.auth_version), wanted.auth_version);
-    wanted.accept(place, Error::new(error.kind(), format!("{error}; the last known ones are of {time}{danger}")))?;
-    earlier.map_or(Ok(of_full), |file| file.read(place))
+    let lack = Error::new(error.kind(), format!("{error}; the last known ones are of {time}"));
+    let users = earlier.map_or(Ok(of_full), |file| file.read(place))?;
+    if users.is_enabled || !is_auth_enabled(wanted.auth_version) {
+        return wanted.accept(place, lack).map(|()| users);
+    }
+    let is_later = |file: &&UsersFile| file.auth_version > wanted.auth_version && is_auth_enabled(file.auth_version);
+    let Some(later) = catalog.users(wanted.series).find(is_later) else {
+        return with_login(place, wanted, users, &lack);
+    };
+    let lack = format!("{error}; the next ones with authentication are of {}", later.time);
+    wanted.accept(place, Error::new(error.kind(), lack))?;
+    later.read(place)
 }
 
-/// What a warning adds if a restore takes the users of the auth version `earlier` instead of `later`.
-pub fn danger_of(earlier: u64, later: u64) -> &'static str {
-    match is_auth_enabled(later) && !is_auth_enabled(earlier) {
-        true => {
-            "; the earlier users HAVE AUTHENTICATION DISABLED, which opens a cluster and all its tenants to every client"
-        }
-        false => "",
+/// Enables authentication for `users`, which stand in for users that had it enabled. Otherwise they would open keys that
+/// have always needed a login.
+fn with_login(place: &Place, wanted: &Wanted, mut users: StoredAuth, lack: &Error) -> Result<StoredAuth> {
+    let has_root = has_root(&users)?;
+    if !has_root && !wanted.is_for_tenant {
+        let advice = "choose an earlier --time or --revision, or use --into-tenant with --allow-incomplete, and add users \
+                      as the cluster's root";
+        return Err(Error::new(
+            lack.kind(),
+            format!("{lack}; these keys need a login, and there is no root user: {advice}"),
+        ));
     }
+    wanted.accept(place, Error::new(lack.kind(), format!("{lack}; they are restored with authentication enabled")))?;
+    if !has_root {
+        users.users.insert(ROOT_USER.into(), root_without_password());
+    }
+    Ok(StoredAuth { is_enabled: true, ..users })
+}
+
+/// The cluster's root acts as this user in a tenant, and nobody can log in as it.
+fn root_without_password() -> Vec<u8> {
+    let options = Some(authpb::UserAddOptions { no_password: true });
+    authpb::User { name: ROOT_USER.into(), roles: vec![ROOT_ROLE.into()], options, ..Default::default() }
+        .encode_to_vec()
+}
+
+/// Whether `users` have the administrator that authentication needs.
+fn has_root(users: &StoredAuth) -> Result<bool> {
+    let root = users.users.get(ROOT_USER.as_bytes()).map(|user| authpb::User::decode(&user[..])).transpose()?;
+    Ok(root.is_some_and(|root| root.roles.iter().any(|role| role == ROOT_ROLE)))
 }
 
 /// An incomplete restore may combine earlier users with later settings. `tenant`, which was imported as `id`, must not
@@ -105,14 +143,18 @@ pub fn close_if_unprotected(
         return Ok(());
     }
     let users = import.tables(id)?.0;
-    if settings.open && !users.is_enabled {
+    let is_older = version_of(&users) < auth_version;
+    let lacks_root = is_older && users.users.get(ROOT_USER.as_bytes()) == Some(&root_without_password());
+    let is_protected = users.is_enabled && !lacks_root;
+    if settings.open && !is_protected {
         settings.open = false;
         progress.report(Event::TenantClosed { name: tenant.name.clone() });
     }
-    if version_of(&users) < auth_version {
+    if is_older {
         let mut client_names = Vec::new();
         for name in std::mem::take(&mut settings.client_names) {
-            if gives_access(&users, &name)? { &mut client_names } else { &mut settings.client_names }.push(name);
+            let is_withheld = !is_protected || gives_access(&users, &name)?;
+            if is_withheld { &mut client_names } else { &mut settings.client_names }.push(name);
         }
         if !client_names.is_empty() {
             progress.report(Event::ClientNamesWithheld { name: tenant.name.clone(), client_names });

@@ -5,7 +5,7 @@ use daymark_admin::snapshot::{EtcdFile, Numbering};
 use daymark_admin::{Error, ErrorKind, Result};
 
 use super::Restore;
-use super::choice::Wanted;
+use super::choice::{Choice, Wanted};
 use super::moment::Moment;
 use super::replay::{Checks, Later, replay};
 use super::scratch::Scratch;
@@ -23,7 +23,7 @@ impl Restore {
         let progress = &self.from.progress;
         let (place, catalog, wanted, tenants) = match &self.tenant {
             Some(name) => {
-                let state = State::find(&cluster, name, &self.choice)?;
+                let state = State::find(&cluster, name, &Choice { ignores_settings: true, ..self.choice })?;
                 self.check_current(&state)?;
                 let State { place, wanted, .. } = state;
                 let catalog = Catalog::read(&place)?;

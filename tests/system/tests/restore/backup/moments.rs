@@ -7,11 +7,11 @@ use std::time::Duration;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::{Client, Config};
 use daymark_tests::command::{Running, daymark};
-use daymark_tests::process::{Program, Server, http_get};
-use daymark_tests::released::V0_5_0;
+use daymark_tests::process::{Dialect, Program, Server, http_get};
+use daymark_tests::released::{V0_5_0, V0_6_0};
 use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
-use daymark_tests::{etcd, ports};
+use daymark_tests::{etcd, ports, skip};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -105,11 +105,11 @@ async fn tenant_has_access_of_one_moment(program: &Program) {
     ] {
         ask(&server, line).await.expect(line);
     }
-    // As if the second run had been killed before it wrote the cluster's files.
+    // As if the second run had been killed before it wrote the cluster's files. The tenant's own have all three.
     backups.files("changes")[2..].iter().for_each(|file| fs::remove_file(file).expect("removed"));
     ask(&server, &format!("{restore} --into-tenant cut")).await.expect("restored");
     let root = client(&server);
-    for (name, is_late) in [("early", false), ("late", true), ("cut", false)] {
+    for (name, is_late) in [("early", false), ("late", true), ("cut", true)] {
         let tenant = root.tenants().get(name).await.expect("listed").and_then(|it| it.tenant).expect("it exists");
         let inside = root.in_tenant(name).expect("a name");
         let has_key = inside.kv().get("a").await.expect("read").kvs[0].value == "2";
@@ -162,6 +162,58 @@ fn earlier_users_do_not_open_a_tenant() {
 fn earlier_users_of_0_5_0_do_not_open_a_tenant() {
     let Some(released) = V0_5_0.program_or_skip("earlier_users_of_0_5_0_do_not_open_a_tenant") else { return };
     restored_tenant_stays_closed(&released, "--revision 2");
+}
+
+#[test]
+fn a_series_of_etcd_3_4_ends_when_authentication_is_enabled() {
+    let binary = etcd::tools_directory().join("etcd-3.4/etcd");
+    if !binary.is_file() {
+        let test = "a_series_of_etcd_3_4_ends_when_authentication_is_enabled";
+        return skip::missing_tool(test, "etcd 3.4", "run ./test.sh --system");
+    }
+    let (backups, server) = start(&Program { binary, dialect: Dialect::Etcd35, mount: None });
+    runtime().block_on(async {
+        let as_root = async |line: &str| ask(&server, &format!("{line} --user root:secret")).await.expect(line);
+        let back_up = format!("backup run --once --to {}", backups.place);
+        as_root(&back_up).await;
+        enable_auth(&client(&server), "secret").await;
+        for line in [&back_up, &back_up, "auth disable", &format!("{back_up} --full-every=1ms"), "auth enable"] {
+            as_root(line).await;
+        }
+        as_root("put a secret").await;
+        as_root(&back_up).await;
+        assert_eq!(backups.spans().await.len(), 3);
+        let restored = backups.restore(&[]).await.expect("restored");
+        ask(&restored, "get a").await.expect_err("it needs a login");
+    });
+}
+
+#[test]
+fn backups_of_0_6_0_are_continued_with_their_settings() {
+    let Some(released) = V0_6_0.program_or_skip("backups_of_0_6_0_are_continued_with_their_settings") else { return };
+    let (backups, server) = start(&Program::daymark());
+    runtime().block_on(async {
+        let back_up = format!("backup run --once --to {} --endpoints {}", backups.place, server.endpoint());
+        let by = async |program: &Program, line: &str| run(program.command().args(line.split(' '))).await.expect(line);
+        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
+        for (revision, program) in [(2, &released), (3, &released), (4, &Program::daymark())] {
+            for line in ["put a 1 --tenant blue", &format!("tenant update blue --max-leases {revision}")] {
+                ask(&server, line).await.expect(line);
+            }
+            by(program, &back_up).await;
+        }
+        assert_eq!(files_of_tenants(&backups, ".db").len(), 1);
+        by(&released, &format!("backup verify --from {}", backups.place)).await;
+        for revision in 2..=4 {
+            let flags = format!("--tenant blue --revision {revision} --into-tenant at{revision}");
+            ask(&server, &format!("backup restore --from {} {flags}", backups.place)).await.expect("restored");
+            let copy = client(&server).tenants().get(&format!("at{revision}")).await.expect("listed");
+            assert_eq!(copy.and_then(|it| it.tenant?.settings).expect("settings").max_leases, revision);
+        }
+        let full = fs::File::options().write(true).open(&backups.files("db")[0]).expect("opened");
+        full.set_len(4096).expect("truncated");
+        assert!(run(&mut backups.command(&["list"])).await.expect("listed").contains("it is truncated"));
+    });
 }
 
 #[test]
