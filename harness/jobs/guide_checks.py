@@ -245,7 +245,7 @@ def migration(guide: Guide, reader: Reader) -> None:
     # The machines of a site see each other's processes.
     own = {"--from-etcd": "--from-etcd=$(cat etcd.pid)"}
     assert "Writes will pause" in a.run(guide.take("daymark check", own))
-    for words in ["snapshot save", "etcdutl", "originals"]:
+    for words in ["snapshot save", "etcdutl", "--restored", "--originals-to"]:
         guide.skip(words, "harness/models/ways_back.py runs it with each version of etcd")
     migrate = Terminal(a, guide.take("daymark migrate"))
     eventually("the snapshot", lambda: a.succeeds("test -e etcd.db"))

@@ -98,7 +98,7 @@ ROWS = [
 # `daymark etcdctl X` and `daymark etcdutl X` count as X.
 EXEMPT = {
     "needs no cluster": "demo, check, completion, man, version, options, snapshot status, snapshot restore, snapshot salvage, "
-                        "hashkv, backup list, backup verify",
+                        "go-back, hashkv, backup list, backup verify",
     "concerns members or cells": "status, health, top, restart, proxy, bench *, defrag, move-leader, member *, endpoint *, downgrade *, "
                                  "tenant list, tenant defaults, fleet status, fleet undrain",
     "concerns the revisions or the quota of one store": "compact, compaction, alarm list, alarm disarm",

@@ -88,6 +88,7 @@ class Round(Cluster):
         self.shell(printed("snapshot save back.db"), {"daymark": self.program, "10.0.0.1:2379": first.address() + login})
         self.kill_all()
         for member in self.members:
+            old, old_place = member.dir, member.place
             member.dir += "-restored"
             wal_dir = f"{member.dir}-wal" if member.place else f"{member.dir}/member/wal"
             member.wal_dir, member.place = wal_dir, [f"--wal-dir={wal_dir}"] * len(member.place)
@@ -96,6 +97,9 @@ class Round(Cluster):
                 "etcdutl": RESTORERS[self.version], "/var/lib/etcd-restored": " ".join([member.dir, *member.place]),
                 "--name a": f"--name {member.name}", " http://10.0.0.1:2380": f" {member.peer_url()}",
                 "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380": member.cluster})
+            self.shell(printed("--restored"), {"daymark": self.program, "/var/lib/etcd-restored": member.dir,
+                                               "/var/lib/etcd ": " ".join([old, *old_place, ""])})
+            assert os.path.exists(f"{old}/member/abandoned")
         return state
 
     def from_the_originals(self, state: Dump) -> Dump:
@@ -103,12 +107,10 @@ class Round(Cluster):
         if "one interrupted" in self.variants:
             self.interrupt(self.members[0])
         for member in self.members:
-            has_log = os.path.exists(f"{member.wal_dir}/superblock")
-            log = {"$old/member/wal": member.wal_dir} if member.place else {}
-            self.shell(printed("etcd-originals"), {"/var/lib/etcd": member.dir} | log)
-            if has_log:
-                self.start(member, self.daymark)
-                assert member.running().wait(30) != 0, f"Daymark has run on the abandoned directory of {member.name}"
+            self.shell(printed("--originals-to"), {"daymark": self.program, "/var/lib/etcd-originals": f"{member.dir}-originals",
+                                                   "/var/lib/etcd ": " ".join([member.dir, *member.place, ""])})
+            self.start(member, self.daymark)
+            assert member.running().wait(30) != 0, f"Daymark has run on the abandoned directory of {member.name}"
             member.dir += "-originals"
             member.flags = [flag for flag in member.flags if flag not in member.place]
             member.wal_dir, member.place = f"{member.dir}/member/wal", []

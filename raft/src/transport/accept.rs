@@ -192,6 +192,10 @@ fn check(context: &Context, hello: &Hello) -> Result<Kind, Refusal> {
     if hello.cluster_id != context.identity.cluster_id {
         return Err(Refusal::OtherCluster);
     }
+    // Before all checks of members, whose ids mean nothing in another history.
+    if hello.take_over_id.zip(context.options.calls.take_over_id()).is_some_and(|(theirs, own)| theirs != own) {
+        return Err(Refusal::OtherTakeOver);
+    }
     if hello.target != context.identity.member_id || hello.sender == context.identity.member_id {
         return Err(Refusal::OtherTarget);
     }

@@ -49,7 +49,7 @@ pub(crate) async fn call(
 pub async fn ask(stream: PeerStream, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
     let unreachable = |why: String| CallError::Unreachable { member_id: 0, why };
     let (kind, version) = (Ok(Kind::Ask), String::new());
-    let hello = Hello { protocol: PROTOCOL, kind, cluster_id: 0, sender: 0, target: 0, version };
+    let hello = Hello { protocol: PROTOCOL, kind, cluster_id: 0, sender: 0, target: 0, version, take_over_id: None };
     let asking = async {
         let opened = hello::handshake(stream, &hello).await;
         let Accepted { mut reader, mut writer, .. } = opened.map_err(|error| unreachable(error.to_string()))?;

@@ -143,7 +143,8 @@ impl Context {
 
     fn hello(&self, target: u64, kind: Kind) -> Hello {
         let Identity { cluster_id, member_id: sender } = self.identity;
-        Hello { protocol: PROTOCOL, kind: Ok(kind), cluster_id, sender, target, version: self.options.version.clone() }
+        let (version, take_over_id) = (self.options.version.clone(), self.options.calls.take_over_id());
+        Hello { protocol: PROTOCOL, kind: Ok(kind), cluster_id, sender, target, version, take_over_id }
     }
 
     /// Does the handshake. If the other member answers that this one was removed, makes the Raft node stop.

@@ -86,6 +86,8 @@ pub(crate) struct Hello {
     pub(crate) target: u64,
     /// The sender's version of Daymark, for log lines.
     pub(crate) version: String,
+    /// See [`Calls::take_over_id`](crate::Calls::take_over_id). Members before 0.7.0 send none.
+    pub(crate) take_over_id: Option<u64>,
 }
 
 /// Why a member refuses a connection. The numbers are part of the wire format.
@@ -103,13 +105,23 @@ pub(crate) enum Refusal {
     Kind = 5,
     /// The receiver has too many connections, or its Raft node is not running.
     Busy = 6,
+    /// The states of the two members come from different take-overs of etcd's data.
+    OtherTakeOver = 7,
 }
 
 impl Refusal {
     fn of(number: u8) -> Option<Self> {
-        [Self::OtherCluster, Self::OtherTarget, Self::Removed, Self::Protocol, Self::Kind, Self::Busy]
-            .into_iter()
-            .find(|refusal| *refusal as u8 == number)
+        [
+            Self::OtherCluster,
+            Self::OtherTarget,
+            Self::Removed,
+            Self::Protocol,
+            Self::Kind,
+            Self::Busy,
+            Self::OtherTakeOver,
+        ]
+        .into_iter()
+        .find(|refusal| *refusal as u8 == number)
     }
 
     /// Advice for the operator.
@@ -127,6 +139,10 @@ impl Refusal {
                 "the connection is tried again; if this goes on, see the log of the member that refuses, and check \
                  what else connects to its peer port"
             }
+            Self::OtherTakeOver => {
+                "one of the two runs on a data directory that is left from an earlier take-over, or was empty: stop that \
+                 member, and give it the --data-dir that etcd used last"
+            }
         }
     }
 }
@@ -140,6 +156,7 @@ impl fmt::Display for Refusal {
             Self::Protocol => "the member does not speak this protocol version",
             Self::Kind => "the member does not know this kind of connection",
             Self::Busy => "the member is starting or stopping, or has too many connections",
+            Self::OtherTakeOver => "the member has the data of another take-over from etcd",
         })
     }
 }
@@ -172,17 +189,21 @@ impl Hello {
         put_version(&mut out, &self.version);
         // An HTTP server at the peer URL answers only after the end of a line.
         out.put_u8(b'\n');
+        if let Some(id) = self.take_over_id {
+            out.put_u64_le(id);
+        }
         frame::encode(TAG_HELLO, &out)
     }
 
-    /// Decodes a hello. Ignores bytes after the field `version`, because a later protocol may add fields there.
+    /// Decodes a hello. Ignores bytes after the known fields, because a later protocol may add fields there.
     pub(crate) fn decode(frame: &Frame) -> Result<Self, FrameError> {
         let mut rest = check(frame, TAG_HELLO, 35)?;
         let protocol = rest.get_u16_le();
         let kind = rest.get_u8();
         let (cluster_id, sender, target) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le());
         let version = take_version(&mut rest)?;
-        Ok(Self { protocol, kind: Kind::of(kind).ok_or(kind), cluster_id, sender, target, version })
+        let take_over_id = rest.strip_prefix(b"\n").and_then(|mut rest| rest.try_get_u64_le().ok());
+        Ok(Self { protocol, kind: Kind::of(kind).ok_or(kind), cluster_id, sender, target, version, take_over_id })
     }
 }
 
@@ -320,8 +341,15 @@ mod tests {
 
     #[tokio::test]
     async fn other_servers_are_named() {
-        let hello =
-            Hello { protocol: 1, kind: Ok(Kind::Control), cluster_id: 1, sender: 2, target: 3, version: "".into() };
+        let hello = Hello {
+            protocol: 1,
+            kind: Ok(Kind::Control),
+            cluster_id: 1,
+            sender: 2,
+            target: 3,
+            version: "".into(),
+            take_over_id: None,
+        };
         let alert = [0x15, 3, 3, 0, 2, 2, 50];
         for (answer, named) in [
             (&b"HTTP/1.1 400 Bad Request\r\n"[..], "HTTP server"),
@@ -342,8 +370,15 @@ mod tests {
 
     #[test]
     fn hellos_and_answers_round_trip_with_frozen_bytes() {
-        let hello =
-            Hello { protocol: 1, kind: Ok(Kind::Forward), cluster_id: 7, sender: 8, target: 9, version: "0.1".into() };
+        let hello = Hello {
+            protocol: 1,
+            kind: Ok(Kind::Forward),
+            cluster_id: 7,
+            sender: 8,
+            target: 9,
+            version: "0.1".into(),
+            take_over_id: None,
+        };
         let bytes = hello.encode();
         assert_eq!(Hello::decode(&frame(&bytes)).unwrap(), hello);
         let mut expected = b"DAYMARKP\x01\x00\x04".to_vec();
@@ -352,6 +387,9 @@ mod tests {
         }
         expected.extend_from_slice(b"\x030.1\n");
         assert_eq!(bytes[9..], expected);
+        let taken_over = Hello { take_over_id: Some(6), ..hello };
+        assert_eq!(taken_over.encode()[9..], [&expected[..], &6_u64.to_le_bytes()].concat());
+        assert_eq!(Hello::decode(&frame(&taken_over.encode())).unwrap(), taken_over);
         for refusal in [None, Some(Refusal::Removed), Some(Refusal::Busy)] {
             let old =
                 Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into(), connection_id: None };
@@ -365,7 +403,15 @@ mod tests {
 
     #[test]
     fn truncated_and_foreign_hellos_are_refused() {
-        let hello = Hello { protocol: 2, kind: Err(77), cluster_id: 1, sender: 2, target: 3, version: "9".repeat(300) };
+        let hello = Hello {
+            protocol: 2,
+            kind: Err(77),
+            cluster_id: 1,
+            sender: 2,
+            target: 3,
+            version: "9".repeat(300),
+            take_over_id: None,
+        };
         let bytes = hello.encode();
         let decoded = Hello::decode(&frame(&bytes)).unwrap();
         assert_eq!((decoded.kind, decoded.version.len()), (Err(77), 255));

@@ -65,6 +65,12 @@ pub trait Calls: Send + Sync + 'static {
         false
     }
 
+    /// Tells apart the histories that go back to one etcd cluster, which have the same ids and similar logs. Members with
+    /// different values refuse each other. `None` while this member has no state, and so belongs to no history.
+    fn take_over_id(&self) -> Option<u64> {
+        None
+    }
+
     /// The name of a member, for log messages.
     fn name_of(&self, _member_id: u64) -> Option<String> {
         None

@@ -187,7 +187,11 @@ fn a_fill_is_reported_after_an_hour() {
 }
 
 #[test]
-fn resting_members_of_etcd_must_have_one_revision() {
+fn resting_members_must_have_one_revision() {
+    ["go_info", "of_daymark"].into_iter().for_each(compare_resting_members);
+}
+
+fn compare_resting_members(metric: &str) {
     // Each member has an applied index, a revision in its metrics, and a later one in its status.
     for (positions, is_reported) in [
         ([(9, 5, 5), (9, 5, 5)], false),
@@ -197,7 +201,7 @@ fn resting_members_of_etcd_must_have_one_revision() {
     ] {
         let member = |(id, (index, earlier, revision)): (u64, (u64, i64, i64))| {
             let metrics = Metrics::parse(&format!(
-                "go_info 1\netcd_server_proposals_applied_total {index}\netcd_debugging_mvcc_current_revision {earlier}"
+                "{metric} 1\netcd_server_proposals_applied_total {index}\netcd_debugging_mvcc_current_revision {earlier}"
             ));
             let header = Some(pb::ResponseHeader { member_id: id, revision, ..Default::default() });
             let status = pb::StatusResponse {

@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 
 use daymark_tests::{
     cluster::Cluster,
-    command::{Run, daymark},
+    command::{Outcome, Run, daymark},
 };
 
 use super::{connect, members, ok, texts};
@@ -53,6 +53,59 @@ async fn a_take_over_keeps_the_writes_in_etcds_log() {
         cluster.kill(0);
     }
     assert!(cluster.data_dir(0).join("member/snap").is_file());
+}
+
+#[test]
+fn a_member_warns_if_it_has_nothing_to_take_over() {
+    let mut empty = members(1).build();
+    empty.add_flag("--daymark-take-over");
+    empty.start(0);
+    empty.wait_logged(0, &["warn", "found no data of etcd to take over"]);
+
+    let mut cluster = on_data_of_etcd("killed");
+    cluster.add_flag("--daymark-take-over");
+    cluster.start(0);
+    assert!(!cluster.log(0).contains("to take over"), "{}", cluster.log(0));
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.wait_logged(0, &["warn", "an earlier take-over has converted this directory"]);
+}
+
+fn go_back(cluster: &Cluster, way: &str, new: &str) -> Outcome {
+    daymark(&["go-back", "--data-dir"]).arg(cluster.data_dir(0)).arg(way).arg(cluster.home().join(new)).run()
+}
+
+#[test]
+fn going_back_copies_the_originals_and_locks_the_directory() {
+    let mut cluster = on_data_of_etcd("killed");
+    cluster.add_flag("--daymark-take-over");
+    cluster.start(0);
+    go_back(&cluster, "--originals-to", "back").expect(1, &["a running member uses"]);
+    cluster.kill(0);
+    go_back(&cluster, "--originals-to", "restored").expect(1, &["is not empty"]);
+    go_back(&cluster, "--restored", "missing").expect(1, &["no data directory of etcd"]);
+    // No failure has locked the directory.
+    cluster.start(0);
+    cluster.kill(0);
+    for _ in 0..2 {
+        go_back(&cluster, "--originals-to", "back").expect(0, &["lack all writes since the take-over"]);
+    }
+    let dirs = ["killed", "back"].map(|name| cluster.home().join(name));
+    Command::new("diff").args(["-r", "-x", "*.tmp"]).args(dirs).run().expect(0, &[]);
+    assert_refused(&mut cluster, "gone back to etcd");
+    go_back(&cluster, "--originals-to", "again").expect(1, &["already locked"]);
+    fs::remove_file(cluster.data_dir(0).join("member/abandoned")).expect("removed");
+    cluster.start(0);
+}
+
+#[test]
+fn going_back_by_an_old_snapshot_warns_and_locks() {
+    let mut cluster = on_data_of_etcd("killed");
+    cluster.add_flag("--daymark-take-over");
+    cluster.start(0);
+    cluster.terminate(0);
+    go_back(&cluster, "--restored", "restored").expect(0, &["has revision 5, but Daymark had reached 6"]);
+    assert_refused(&mut cluster, "gone back to etcd");
 }
 
 #[test]

@@ -70,8 +70,15 @@ pub async fn ask_for_state(
     least: LogId,
 ) -> Result<Offered, FetchError> {
     let Identity { cluster_id, member_id: sender } = identity;
-    let hello =
-        Hello { protocol: PROTOCOL, kind: Ok(Kind::Fetch), cluster_id, sender, target: from, version: String::new() };
+    let hello = Hello {
+        protocol: PROTOCOL,
+        kind: Ok(Kind::Fetch),
+        cluster_id,
+        sender,
+        target: from,
+        version: String::new(),
+        take_over_id: None,
+    };
     let failed = |error: &dyn std::error::Error| FetchError::Source(error.to_string());
     let greeted =
         in_time(async { Ok(hello::handshake(stream, &hello).await) }).await.map_err(|error| failed(&error))?;

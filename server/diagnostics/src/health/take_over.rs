@@ -1,6 +1,6 @@
 //! The health rules for a cluster whose members are changing from etcd to Daymark. The two programs cannot talk to each
-//! other, so the other rules would blame the network or the `--initial-cluster` flag. One more rule finds members of
-//! etcd whose data differs.
+//! other, so the other rules would blame the network or the `--initial-cluster` flag. One more rule finds members
+//! whose data differs.
 
 use super::finding::Severity::Problem;
 use super::finding::{Finding, argument, listing};
@@ -45,26 +45,41 @@ pub(super) fn is_under_way(survey: &Survey) -> bool {
     survey.answers().any(|(_, report)| report.metrics.value(TAKING_OVER) == Some(1.0))
 }
 
-/// Reports members of etcd that have different revisions after the same log entry.
+/// Reports members that have different revisions after the same log entry.
 pub(super) fn diverged(survey: &Survey) -> Option<Finding> {
-    let resting: Vec<_> =
-        survey.answers().filter_map(|(member, report)| Some((member, resting_position(report)?))).collect();
+    diverged_among(survey, true).or_else(|| diverged_among(survey, false))
+}
+
+/// Compares the members of one program. During a take-over, the two have different logs.
+fn diverged_among(survey: &Survey, is_etcd: bool) -> Option<Finding> {
+    let is_of_cluster = |report: &Report| survey.cluster_id.is_none_or(|id| report.cluster_id() == Some(id));
+    let alike = survey.answers().filter(|(_, report)| report.metrics.value("go_info").is_some() == is_etcd);
+    let alike = alike.filter(|(_, report)| is_of_cluster(report));
+    let resting: Vec<_> = alike.filter_map(|(member, report)| Some((member, resting_position(report)?))).collect();
     let differs = |&(index, revision): &(u64, u64)| resting.iter().any(|(_, it)| it.0 == index && it.1 != revision);
     let (index, _) = resting.iter().map(|(_, position)| *position).find(differs)?;
     let level = resting.iter().filter(|(_, position)| position.0 == index);
     let revisions = listing(level.map(|(member, (_, revision))| format!("{} has revision {revision}", member.label())));
-    Some(Problem.of(
-        "diverged",
-        "The members of etcd have different data.".into(),
-        format!("After log entry {index}, {revisions}. A member may have been restored from another snapshot."),
-        "Run `daymark check --from-etcd` beside each member, and replace those whose data differs from the majority's.",
-    ))
+    let (title, cause, remedy) = if is_etcd {
+        (
+            "The members of etcd have different data.",
+            "A member may have been restored from another snapshot.",
+            "Run `daymark check --from-etcd` beside each member, and replace those whose data differs from the majority's.",
+        )
+    } else {
+        (
+            "The members have different data.",
+            "A member may run on a data directory that is left from an earlier take-over.",
+            "Stop the writers, and save a snapshot of each member. Then replace the members whose data is wrong.",
+        )
+    };
+    Some(Problem.of("diverged", title.into(), format!("After log entry {index}, {revisions}. {cause}"), remedy))
 }
 
-/// The applied index and the revision of an etcd. It does not read the two at once, so they count only if they have not
+/// The applied index and the revision of a member. It does not read the two at once, so they count only if they have not
 /// changed between its metrics and its status.
 fn resting_position(report: &Report) -> Option<(u64, u64)> {
-    report.metrics.value("go_info").and(report.status.as_ref())?;
+    report.status.as_ref()?;
     let earlier = |name| report.metrics.value(name).map(|value| value as u64);
     let position = (report.applied_index()?, report.revision()?);
     let before = (earlier("etcd_server_proposals_applied_total")?, earlier("etcd_debugging_mvcc_current_revision")?);

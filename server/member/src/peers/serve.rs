@@ -58,7 +58,11 @@ impl Calls for PeerCalls {
     }
 
     fn ask(&self, request: Bytes, reply: CallReply) {
-        if wire::is_cluster_question(request) {
+        if request == wire::ORIGIN_QUESTION {
+            if let Some(origin) = self.published.members.load().origin {
+                reply.send(origin.encode().into());
+            }
+        } else if wire::is_cluster_question(request) {
             self.published.diagnosis.note_member_list_request(std::time::Instant::now());
             let list = self.published.members.load();
             if list.members.is_empty() && !self.is_founder {
@@ -79,6 +83,12 @@ impl Calls for PeerCalls {
 
     fn is_removed(&self, member_id: u64) -> bool {
         self.published.members.load().removed.contains(&member_id)
+    }
+
+    fn take_over_id(&self) -> Option<u64> {
+        let list = self.published.members.load();
+        // A cluster that was founded on empty directories has etcd's cluster id, too.
+        list.based_on.map(|_| list.origin.map_or(0, |origin| origin.id))
     }
 
     fn name_of(&self, member_id: u64) -> Option<String> {

@@ -75,6 +75,8 @@ const NO_KEYS: u64 = 0;
 const CLUSTER: u8 = 1;
 /// The question for the status of a member that takes over etcd's data. The answer is JSON.
 pub(crate) const TAKE_OVER_QUESTION: &[u8] = &[FORMAT, 2];
+/// The question for the take-over from which a running member's state comes. The answer is an encoded `Origin`.
+pub(crate) const ORIGIN_QUESTION: &[u8] = &[FORMAT, 3];
 
 /// In the member list, a voter has 0 and a learner 1. Versions without replicas take this for a learner, too.
 const LISTED_REPLICA: u64 = 2;

@@ -22,6 +22,8 @@ use daymark_storage::LogId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::tables::TablesDigest;
+
 /// What a member tells the others during a take-over.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Status {
@@ -45,6 +47,8 @@ pub(super) struct Presence {
     pub sees: BTreeSet<u64>,
     /// Its committed state, once that is known.
     pub sample: Option<Sample>,
+    /// Its users and leases, if they are known. Members before 0.7.0 send none.
+    pub tables: Option<TablesDigest>,
     /// The voters whose samples contradict its data.
     pub differs_from: BTreeSet<u64>,
     /// Whether it cannot become a candidate, because other voters have other data.

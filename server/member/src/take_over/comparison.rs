@@ -14,6 +14,7 @@ use super::agreement::{Presence, Status};
 use super::convert::is_database_behind;
 use super::etcd_peer::EtcdPeer;
 use super::survey::{Dialer, Survey};
+use super::tables::TablesDigest;
 use super::tally::{Account, Standing, Tally};
 use crate::bootstrap::start_error::StartError;
 
@@ -30,6 +31,7 @@ pub(super) struct Comparison {
     reading: Option<JoinHandle<daymark_etcd_files::Result<(History, Sample)>>>,
     history: Option<daymark_etcd_files::Result<History>>,
     own_sample: Option<Sample>,
+    own_tables: Option<TablesDigest>,
     committed: u64,
     /// Whether the sample is held back until the log has been converted.
     awaits_log: bool,
@@ -64,6 +66,7 @@ impl Comparison {
             reading: has_others.then(|| std::thread::spawn(read)),
             history: None,
             own_sample: None,
+            own_tables: has_others.then(|| TablesDigest::of(data)).flatten(),
             committed: data.committed(),
             awaits_log: has_others && is_voter && is_database_behind(data),
             has_log: false,
@@ -88,6 +91,7 @@ impl Comparison {
         Presence {
             sees: survey.others.iter().map(|other| other.id).collect(),
             sample: self.own_sample.clone().filter(|_| !self.awaits_log),
+            tables: self.own_tables,
             differs_from: differing.map(|(id, _)| *id).collect(),
             is_disputed: self.is_disputed,
         }
@@ -151,7 +155,7 @@ impl Comparison {
                 async |(id, url): (u64, &String)| Some((id, self.ask_etcd(data, EtcdPeer { dialer, url }).await?));
             for (id, answer) in join_all(due.map(ask)).await.into_iter().flatten() {
                 self.asked_etcd_at.insert(id, Instant::now());
-                answer.iter().for_each(|(sample, differs_from)| self.judge(id, sample, differs_from));
+                answer.iter().for_each(|(sample, differs_from)| self.judge(id, sample, None, differs_from));
             }
         }
         let standing = self.tally.without_witnesses_of_both(&self.accounts).standing(voters.len());
@@ -219,19 +223,26 @@ impl Comparison {
         let voters = data.members.voters();
         for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
             match &other.presence {
-                Some(it) => it.sample.iter().for_each(|sample| self.judge(other.id, sample, &it.differs_from)),
+                Some(it) => {
+                    it.sample.iter().for_each(|sample| self.judge(other.id, sample, it.tables, &it.differs_from))
+                }
                 // 0.5.0 gives no sample.
                 None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
             }
         }
     }
 
-    fn judge(&mut self, id: u64, sample: &Sample, differs_from: &BTreeSet<u64>) {
-        self.accounts.insert(id, Account { revision: sample.revision, differs_from: differs_from.clone() });
+    fn judge(&mut self, id: u64, sample: &Sample, tables: Option<TablesDigest>, differs_from: &BTreeSet<u64>) {
+        let has_same_tables = self.own_tables.zip(tables).and_then(|(own, theirs)| own.equals(theirs));
+        let account = Account { revision: sample.revision, has_same_tables, differs_from: differs_from.clone() };
+        self.accounts.insert(id, account);
         if let Some(Ok(history)) = &self.history
             && self.judged.insert(id, sample.clone()).as_ref() != Some(sample)
         {
             self.tally.0.insert(id, history.judge(sample));
+        }
+        if has_same_tables == Some(false) {
+            self.tally.0.insert(id, Verdict::Differs("its users, roles or leases differ".into()));
         }
     }
 }

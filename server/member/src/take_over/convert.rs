@@ -14,11 +14,13 @@ use daymark_core::command::{AuthCommand, Command, Identity, LeaseCheckpoint};
 use daymark_core::error::Error;
 use daymark_core::request::Reply;
 use daymark_etcd_files::import::{Importer, Tables};
-use daymark_etcd_files::{EtcdData, EtcdFile, MINOR_VERSION_MAX, Numbering, tenants};
+use daymark_etcd_files::{Entry, EtcdData, EtcdFile, MINOR_VERSION_MAX, Numbering, tenants};
 use daymark_raft::MemberInfo;
+use daymark_state::apply::state::members::ORIGIN;
 use daymark_state::apply::state::{ReplicatedState, lease};
 use daymark_state::auth::password::Passwords;
 use daymark_state::auth::{authorize, table};
+use daymark_state::published::members::Origin;
 use daymark_storage::LogId;
 use daymark_storage::backend::rocks::{RocksBackend, RocksOptions};
 use daymark_storage::backend::{Backend, Family};
@@ -87,6 +89,8 @@ pub(super) fn convert(
     state.apply(&mut writer, None, Command::LeaseCheckpoint(checkpoint))?.map_err(|error| unusable(&error))?;
     state.set_membership(&mut writer, daymark_raft::encode_members(id, &members))?;
     writer.table_put(Family::Meta, LAST_OF_ETCD, &data.last().index.to_be_bytes());
+    let origin = Origin { id: rand::random::<u64>().max(1), revision: writer.latest_revision() };
+    writer.table_put(Family::Meta, ORIGIN, &origin.encode());
     writer.commit(id)?;
     keyspace.flush()?;
     Ok(Converted { revision: writer.latest_revision(), changes })
@@ -98,6 +102,17 @@ pub(super) fn is_database_behind(data: &EtcdData) -> bool {
     let mut requests =
         committed.filter(|it| !it.is_membership_change).map(|it| data.log.data(it).ok().and_then(decode));
     requests.any(|request| matches!(request, Some(Request::Command(..))))
+}
+
+/// Whether `entry` may change users, roles or the set of leases.
+pub(super) fn may_change_tables(data: &EtcdData, entry: &Entry) -> bool {
+    !entry.is_membership_change
+        && data.log.data(entry).ok().and_then(decode).is_none_or(|request| match request {
+            Request::Command(_, command) => {
+                matches!(*command, Command::Auth(_) | Command::LeaseGrant(_) | Command::LeaseRevoke(_))
+            }
+            Request::Checkpoint(_) | Request::WithoutEffect => false,
+        })
 }
 
 /// Fills the empty `backend` in `dir` from etcd's database, as a restore does.
@@ -131,6 +146,13 @@ pub(super) fn has_entries_of_etcd(state: &dyn Backend, index: u64) -> daymark_st
     let mut last = Vec::new();
     state.get(Family::Meta, LAST_OF_ETCD, &mut last)?;
     Ok(last.first_chunk().is_some_and(|last| u64::from_be_bytes(*last) >= index))
+}
+
+/// The take-over that has made `state`. Versions before 0.7.0 have not recorded it.
+pub(super) fn origin_of(state: &dyn Backend) -> daymark_storage::Result<Option<Origin>> {
+    let mut row = Vec::new();
+    state.get(Family::Meta, ORIGIN, &mut row)?;
+    Ok(Origin::decode(&row))
 }
 
 /// Applies etcd's requests to Daymark's state machine.

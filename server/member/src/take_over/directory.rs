@@ -7,6 +7,7 @@
 //! member/etcd-snap            afterwards: what was in member/snap
 //! member/wal/etcd-wal         afterwards: etcd's log
 //! member/snap                 afterwards: a file, so that neither etcd nor `cp -r` can create the directory
+//! member/abandoned            the cluster has gone back to etcd, so Daymark does not start here
 //! ```
 //!
 //! Invariant: from the first record on, `proxy` or the file `member/snap` exists, and either makes etcd exit. Raft does
@@ -16,10 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use daymark_etcd_files::log_files;
+use daymark_state::published::members::Origin;
 use daymark_storage::codec::crc32c;
-use daymark_storage::disk::{Disk, replace_file};
+use daymark_storage::disk::{Disk, OpenMode, replace_file};
 use daymark_storage::wal::Identity;
 use daymark_storage::{LogId, Result, snapshot};
+use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use super::agreement::{Status, log_id};
@@ -30,6 +33,9 @@ use crate::member::create_log;
 
 const NOTICE: &str =
     "Daymark has taken over this data directory. This file keeps etcd from starting on outdated data.\n";
+const ABANDONED_FILE: &str = "abandoned";
+/// The limit for the text of `member/snap` and `member/abandoned`.
+const NOTE_BYTES_MAX: usize = 16 << 10;
 
 /// The durable progress of a take-over.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,6 +53,8 @@ pub(super) struct Outcome {
     pub applied: LogId,
     /// It differs from etcd's only after a restore.
     pub cluster_id: u64,
+    /// `None` if a version before 0.7.0 has converted the state.
+    pub origin: Option<Origin>,
 }
 
 /// The data directory of a member that takes over.
@@ -77,6 +85,52 @@ impl Directory {
     /// Where etcd's database and its log are kept. Each stays on its volume.
     pub fn originals(&self) -> [PathBuf; 2] {
         [self.member().join("etcd-snap"), self.wal_dir.join("etcd-wal")]
+    }
+
+    /// Where the files of `member/snap` are collected if that directory cannot be renamed.
+    pub fn partly_moved(&self) -> PathBuf {
+        self.member().join("etcd-snap.partial")
+    }
+
+    /// The take-over that has made this directory, as `member/snap` repeats it. That spares opening the state.
+    pub fn origin(&self) -> Result<Option<Origin>> {
+        let note = self.read_note(&self.member().join("snap"))?.unwrap_or_default();
+        Ok(note.lines().nth(1).and_then(|line| origin_from_json(&serde_json::from_str(line).ok()?)))
+    }
+
+    /// Keeps Daymark from starting here. `why` completes the sentence "The directory is locked, because".
+    pub fn abandon(&self, why: &str) -> Result<()> {
+        replace_file(&*self.disk, &self.member(), ABANDONED_FILE, format!("{why}\n").as_bytes())?;
+        // The member's user has to read the reason, also if root has written it.
+        let path = self.member().join(ABANDONED_FILE);
+        _ = rustix::fs::chmod(&path, rustix::fs::Mode::from_raw_mode(0o644));
+        Ok(())
+    }
+
+    /// What was given to [`Self::abandon`].
+    pub fn why_abandoned(&self) -> Result<Option<String>> {
+        Ok(self.read_note(&self.member().join(ABANDONED_FILE))?.map(|why| why.trim_end().to_owned()))
+    }
+
+    pub fn refuse_abandoned(&self) -> std::result::Result<(), StartError> {
+        let Some(why) = self.why_abandoned()? else { return Ok(()) };
+        Err(StartError::new(
+            format!("{} is locked as outdated, because {why}", self.data_dir.display()),
+            format!(
+                "to take over again, give the --data-dir that etcd used last; to discard all that etcd has written since, \
+                 stop etcd on all members and remove {}",
+                self.member().join(ABANDONED_FILE).display()
+            ),
+        ))
+    }
+
+    fn read_note(&self, path: &Path) -> Result<Option<String>> {
+        if !self.disk.exists(path)? {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; NOTE_BYTES_MAX];
+        let length = self.disk.open(path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
+        Ok(Some(String::from_utf8_lossy(&bytes[..length]).into_owned()))
     }
 
     pub fn record_path(&self) -> PathBuf {
@@ -130,14 +184,15 @@ impl Directory {
             disk.rename(&state, &member.join(state.file_name().unwrap_or_default()))?;
         }
         if !disk.exists(&kept_snap)? {
-            disk.rename(&member.join("snap"), &kept_snap)?;
+            self.move_database(&kept_snap)?;
         }
         disk.sync_dir(&member)?;
         // An installer may have copied its backup back since an interrupted attempt.
         if disk.list(&member.join("snap")).is_ok() {
             disk.remove_dir(&member.join("snap"))?;
         }
-        replace_file(disk, &member, "snap", NOTICE.as_bytes())?;
+        let origin = outcome.origin.map(|origin| format!("{}\n", origin_to_json(origin))).unwrap_or_default();
+        replace_file(disk, &member, "snap", [NOTICE, &origin].concat().as_bytes())?;
         disk.create_dir_all(&kept_log)?;
         let preallocated = ["0.tmp", "1.tmp"].map(String::from);
         for name in log_files(disk, &self.wal_dir)?.into_iter().map(|(_, name)| name).chain(preallocated) {
@@ -150,13 +205,38 @@ impl Directory {
         Pairing::new(disk, &self.data_dir, &self.wal_dir).renew(identity, rand::random())?;
         Ok(self.discard(&self.scratch())?)
     }
+
+    /// Renames `member/snap`. An overlay file system cannot rename a directory of a lower layer, only its files.
+    fn move_database(&self, to: &Path) -> Result<()> {
+        let (disk, snap, partial) = (&*self.disk, self.member().join("snap"), self.partly_moved());
+        if !disk.exists(&partial)? {
+            match disk.rename(&snap, to) {
+                Err(error) if error.errno() == Some(Errno::XDEV) => disk.create_dir_all(&partial)?,
+                renamed => return renamed,
+            }
+        }
+        for name in disk.list(&snap)? {
+            disk.rename(&snap.join(&name), &partial.join(&name))?;
+        }
+        disk.sync_dir(&partial)?;
+        disk.rename(&partial, to)
+    }
+}
+
+fn origin_to_json(Origin { id, revision }: Origin) -> Value {
+    json!({"id": format!("{id:x}"), "revision": revision})
+}
+
+fn origin_from_json(json: &Value) -> Option<Origin> {
+    Some(Origin { id: u64::from_str_radix(json["id"].as_str()?, 16).ok()?, revision: json["revision"].as_i64()? })
 }
 
 impl Record {
     /// A line of JSON, and a line with its checksum.
     fn encode(&self) -> String {
         let mut json = self.status.to_json();
-        if let Some(Outcome { is_source, applied, cluster_id }) = self.outcome {
+        if let Some(Outcome { is_source, applied, cluster_id, origin }) = self.outcome {
+            json["origin"] = origin.map(origin_to_json).into();
             json["new_cluster"] = cluster_id.into();
             json["is_source"] = is_source.into();
             json["applied"] = json!([applied.term, applied.index]);
@@ -168,22 +248,26 @@ impl Record {
     fn decode(line: &str) -> Option<Self> {
         let json: Value = serde_json::from_str(line).ok()?;
         let outcome = log_id(&json["applied"]).zip(json["new_cluster"].as_u64());
-        let outcome =
-            outcome.map(|(applied, cluster_id)| Outcome { is_source: json["is_source"] == true, applied, cluster_id });
+        let (is_source, origin) = (json["is_source"] == true, origin_from_json(&json["origin"]));
+        let outcome = outcome.map(|(applied, cluster_id)| Outcome { is_source, applied, cluster_id, origin });
         Some(Self { status: Status::from_json(&json)?, outcome })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use daymark_storage::disk::OpenMode;
     use daymark_storage::sim_disk::SimDisk;
     use daymark_storage::wal::{Wal, WalOptions};
 
     use super::*;
 
     const OWNER: Identity = Identity { cluster_id: 1, member_id: 2 };
-    const OUTCOME: Outcome = Outcome { is_source: true, applied: LogId { term: 3, index: 9 }, cluster_id: 1 };
+    const OUTCOME: Outcome = Outcome {
+        is_source: true,
+        applied: LogId { term: 3, index: 9 },
+        cluster_id: 1,
+        origin: Some(Origin { id: u64::MAX, revision: 4 }),
+    };
     /// Each file before and after the installation.
     const MOVES: [[&str; 2]; 3] = [
         ["/d/member/snap/db", "/d/member/etcd-snap/db"],
@@ -197,14 +281,24 @@ mod tests {
 
     #[test]
     fn an_installation_survives_a_crash_at_each_step() {
+        crash_at_each_step(&SimDisk::new(1));
+    }
+
+    #[test]
+    fn moving_file_by_file_survives_a_crash_at_each_step() {
         let before = SimDisk::new(1);
+        before.create_dir_all(&directory(&before).partly_moved()).unwrap();
+        crash_at_each_step(&before);
+    }
+
+    fn crash_at_each_step(before: &SimDisk) {
         for [path, _] in MOVES.map(|paths| paths.map(Path::new)) {
             before.create_dir_all(path.parent().unwrap()).unwrap();
             before.open(path, OpenMode::CreateNew).unwrap().sync_all().unwrap();
             before.sync_dir(path.parent().unwrap()).unwrap();
         }
         let record = Record { status: Status::default(), outcome: Some(OUTCOME) };
-        directory(&before).write_record(&record).unwrap();
+        directory(before).write_record(&record).unwrap();
         for operation in 1.. {
             let crashing = before.after_process_exit();
             crashing.crash_at(crashing.operations() + operation);
@@ -218,7 +312,8 @@ mod tests {
                     directory(&disk).install(OWNER, OUTCOME).unwrap();
                 }
                 let files = disk.contents();
-                assert_eq!(files[Path::new("/d/member/snap")], NOTICE.as_bytes());
+                assert!(files[Path::new("/d/member/snap")].starts_with(NOTICE.as_bytes()));
+                assert_eq!(directory(&disk).origin().unwrap(), OUTCOME.origin);
                 for paths in MOVES {
                     assert_eq!(paths.map(|path| files.contains_key(Path::new(path))), [false, true], "{operation}");
                 }

@@ -17,6 +17,7 @@ const HASH_PATH: &str = "/members/hashkv";
 /// etcd reads its whole database for a hash. On a cold, slow disk it may be this slow.
 const HASHED_BYTES_PER_SEC_MIN: u64 = 20 << 20;
 const HASH_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+const HASH_TIMEOUT_OF_UNKNOWN_SIZE: Duration = Duration::from_secs(60);
 /// How Go's HTTP server answers bytes that are not a request.
 const BAD_REQUEST_OF_GO: &str =
     "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n400 Bad Request";
@@ -38,6 +39,7 @@ pub(super) struct Listing {
 
 struct Response {
     head: String,
+    is_compacted: bool,
     /// Null if it is not JSON.
     json: Value,
 }
@@ -45,7 +47,8 @@ struct Response {
 impl Response {
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
-        Self { head: head.into(), json: serde_json::from_str(body).unwrap_or_default() }
+        let is_compacted = body.contains("required revision has been compacted");
+        Self { head: head.into(), is_compacted, json: serde_json::from_str(body).unwrap_or_default() }
     }
 
     /// Whether `text` is a whole response. etcd may keep the connection open for five seconds after it, and gives no
@@ -101,6 +104,13 @@ impl EtcdPeer<'_> {
     pub async fn has_hash(self) -> Result<bool, String> {
         let request = json!({"revision": i64::MAX}).to_string();
         Ok(!self.get(HASH_PATH, "", &request, self.dialer.answer_timeout).await?.has_code("404"))
+    }
+
+    /// Whether etcd has reached `revision`. It denies that at once, but confirms it only with a hash of all its keys.
+    pub async fn has_reached(self, revision: i64) -> bool {
+        let request = json!({"revision": revision}).to_string();
+        let response = self.get(HASH_PATH, "", &request, HASH_TIMEOUT_OF_UNKNOWN_SIZE).await;
+        response.is_ok_and(|it| it.is_compacted || it.json["header"]["revision"].as_i64() >= Some(revision))
     }
 
     /// Whether something between here and etcd reads HTTP, and so would not pass Daymark's protocol.

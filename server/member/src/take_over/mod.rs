@@ -9,7 +9,8 @@
 //!
 //! `checks` reads etcd's files, and `convert` makes a state of them. `agreement` chooses the member from what `survey`
 //! learns at the `ports` of the others, and `comparison` keeps it from being one with wrong data. `directory` changes
-//! the files. [`preflight`] predicts all of this.
+//! the files. [`preflight`] predicts all of this. [`go_back`] returns to etcd, and `outdated` keeps a directory that is left
+//! from then from serving.
 
 mod agreement;
 mod checks;
@@ -17,10 +18,13 @@ mod comparison;
 mod convert;
 mod directory;
 mod etcd_peer;
+pub mod go_back;
 pub mod mounts;
+mod outdated;
 mod ports;
 pub mod preflight;
 mod survey;
+mod tables;
 mod tally;
 
 use std::collections::BTreeSet;
@@ -39,7 +43,7 @@ use futures_util::future::join_all;
 use tokio::runtime::Runtime;
 
 use crate::bootstrap::cluster_mismatch::is_serving;
-use crate::bootstrap::etcd_files::EtcdFiles;
+use crate::bootstrap::etcd_files::{EtcdFiles, was_taken_over};
 use crate::bootstrap::identity;
 use crate::bootstrap::ids::restored_identity;
 use crate::bootstrap::start_error::{REPLACE, StartError};
@@ -61,17 +65,23 @@ const BRISK_TIME: Duration = Duration::from_secs(2);
 /// How often a member repeats in its log what it waits for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Turns etcd's data directory into one of Daymark, and does nothing to any other directory. Blocks until a majority of
-/// the voters does the same.
+/// Turns etcd's data directory into one of Daymark. Blocks until a majority of the voters does the same. Any other directory
+/// is only checked.
 pub fn run(config: &Config) -> Result<(), StartError> {
     let directory = directory(config);
+    directory.refuse_abandoned()?;
     if !matches!(EtcdFiles::find(&*directory.disk, &config.data_dir)?, EtcdFiles::Data | EtcdFiles::TakeOver) {
-        return refuse_wrong_directory(config, &directory);
+        if was_taken_over(&*directory.disk, &config.data_dir)? {
+            return outdated::check_at_start(config, &directory);
+        }
+        return check_empty_directory(config, &directory);
     }
     let _against_daymark = lock(&config.data_dir)?;
     let database = directory.member().join("snap/db");
     let _against_etcd = database.is_file().then(|| lock(&database)).transpose()?;
-    let (status, outcome) = match directory.read_record()? {
+    let record = directory.read_record()?;
+    let was_decided = record.as_ref().is_some_and(|record| record.outcome.is_some());
+    let (status, outcome) = match record {
         Some(Record { status, outcome: Some(outcome) }) => (status, outcome),
         record => {
             let mut take_over = TakeOver::begin(config, &directory, record.map(|record| record.status))?;
@@ -84,16 +94,39 @@ pub fn run(config: &Config) -> Result<(), StartError> {
         tracing::info!("a majority chose this member's data");
     }
     directory.install(Identity { cluster_id: outcome.cluster_id, member_id: status.id }, outcome)?;
-    tracing::info!(originals = ?directory.originals(), "took over etcd's data directory");
+    let id = outcome.origin.map(|origin| format!("{:x}", origin.id));
+    tracing::info!("take-over-id" = id, originals = ?directory.originals(), "took over etcd's data directory");
+    // An earlier process may have decided long ago.
+    if was_decided { outdated::check_at_start(config, &directory) } else { Ok(()) }
+}
+
+/// A member that was told to take over, and founds a cluster instead, probably has the wrong directory. It only warns
+/// unless a peer proves that, because new clusters start with the same flags, and under the name `etcd`.
+fn check_empty_directory(config: &Config, directory: &Directory) -> Result<(), StartError> {
+    refuse_wrong_directory(config, directory)?;
+    if is_founding_in_place_of_etcd(config, directory) {
+        let dir = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+        tracing::warn!(
+            "data-dir" = %dir.display(),
+            remedy = "nothing, if this is a new cluster; otherwise stop this member before clients write to it, and give it \
+                      etcd's --data-dir and its mount",
+            "found no data of etcd to take over, and starts an EMPTY store"
+        );
+    }
     Ok(())
+}
+
+fn is_founding_in_place_of_etcd(config: &Config, directory: &Directory) -> bool {
+    config.takes_over
+        && config.cluster_is_new
+        && matches!(Wal::identity_on_disk(&*directory.disk, &directory.wal_dir), Ok(None))
 }
 
 /// Fails if a member of a running etcd cluster is about to found a new cluster, because it was given an empty directory.
 /// With that mistake on a majority, clients would find an empty store. etcd makes the same check.
 fn refuse_wrong_directory(config: &Config, directory: &Directory) -> Result<(), StartError> {
     let urls = identity::other_peer_urls(config);
-    let has_no_log = || matches!(Wal::identity_on_disk(&*directory.disk, &directory.wal_dir), Ok(None));
-    if !config.takes_over || !config.cluster_is_new || urls.is_empty() || !has_no_log() {
+    if urls.is_empty() || !is_founding_in_place_of_etcd(config, directory) {
         return Ok(());
     }
     let own: Vec<_> = config.advertise_peer.iter().map(ToString::to_string).collect();
@@ -258,7 +291,9 @@ impl<'a> TakeOver<'a> {
                 Step::Found => {
                     let cluster_id =
                         if self.data.is_restored() { restored_cluster_id(&self.data) } else { self.status.cluster_id };
-                    return Ok(Outcome { is_source: true, applied: self.data.first_own_entry(), cluster_id });
+                    let state = snapshot::recover(&*self.directory.disk, &self.directory.converted())?.dir;
+                    let origin = convert::origin_of(&*sources::open(&state)?)?;
+                    return Ok(Outcome { is_source: true, applied: self.data.first_own_entry(), cluster_id, origin });
                 }
             }
         }
@@ -411,7 +446,8 @@ impl<'a> TakeOver<'a> {
         };
         match self.runtime.block_on(asking.fetch(sources, &mut replacement)) {
             Ok((received, _)) => {
-                if !convert::has_entries_of_etcd(&*sources::open(received.dir())?, self.data.committed())? {
+                let state = sources::open(received.dir())?;
+                if !convert::has_entries_of_etcd(&*state, self.data.committed())? {
                     return Err(StartError::new(
                         "the other members run Daymark without this member's data: they were started on empty or \
                          outdated directories",
@@ -419,9 +455,10 @@ impl<'a> TakeOver<'a> {
                          mount; if their data is the right one, move this data directory away",
                     ));
                 }
-                let applied = received.manifest().applied;
+                let (applied, origin) = (received.manifest().applied, convert::origin_of(&*state)?);
+                drop(state);
                 replacement.install(received)?;
-                Ok(Some(Outcome { is_source: false, applied, cluster_id }))
+                Ok(Some(Outcome { is_source: false, applied, cluster_id, origin }))
             }
             Err(NoSnapshot::Removed) => Err(identity::removed(id)),
             // The volume may have room for only one state. The own one is kept until then, because a source may have none.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use daymark_raft::{CallError, PeerStream};
+use daymark_state::published::members::Origin;
 use futures_util::future::join_all;
 
 use super::agreement::Status;
@@ -132,6 +133,12 @@ impl<'a> Dialer<'a> {
                 None => Ok(Answer::OtherProgram),
             },
         }
+    }
+
+    /// The take-over from which the state of the running member at `url` comes, if it names one.
+    pub async fn origin(self, url: &str) -> Option<Origin> {
+        let stream = self.dial(url).await.ok()?;
+        Origin::decode(&daymark_raft::ask(stream, wire::ORIGIN_QUESTION.into(), self.answer_timeout).await.ok()?)
     }
 
     /// Whether the process at `url` has etcd's data, and knows an established member with one of the peer URLs `own`.

@@ -11,6 +11,8 @@ pub(super) struct Tally(pub BTreeMap<u64, Verdict>);
 /// What a voter has last said of its own data. This still holds when it stops answering.
 pub(super) struct Account {
     pub revision: i64,
+    /// Whether its users and leases are those of this member. `None` if they could not be compared, as with any etcd.
+    pub has_same_tables: Option<bool>,
     pub differs_from: BTreeSet<u64>,
 }
 
@@ -36,11 +38,16 @@ impl Tally {
     }
 
     /// A voter that is behind agrees with both sides of a dispute about later changes, and so decides nothing. It counts
-    /// only against voters that are not ahead of it, or that have said that they differ from it, too.
+    /// only against voters that are not ahead of it, or that have said that they differ from it, too. Likewise, a dispute
+    /// about users and leases is decided only by voters whose own were compared.
     pub fn without_witnesses_of_both(&self, accounts: &BTreeMap<u64, Account>) -> Self {
         let disputing = self.0.iter().filter(|(_, verdict)| difference(verdict).is_some()).map(|(id, _)| &accounts[id]);
         self.counting(|id| {
-            disputing.clone().all(|other| other.revision <= accounts[&id].revision || other.differs_from.contains(&id))
+            let witness = &accounts[&id];
+            disputing.clone().all(|other| {
+                let has_seen_tables = other.has_same_tables != Some(false) || witness.has_same_tables.is_some();
+                other.revision <= witness.revision && has_seen_tables || other.differs_from.contains(&id)
+            })
         })
     }
 
@@ -85,9 +92,20 @@ mod tests {
         for (revision, differs_from, expected) in
             [(7, vec![0], Standing::Confirmed), (6, vec![0], Standing::Disputed), (6, vec![0, 1], Standing::Confirmed)]
         {
-            let witness = Account { revision, differs_from: BTreeSet::new() };
-            let disputing = Account { revision: 7, differs_from: differs_from.into_iter().collect() };
+            let witness = Account { revision, has_same_tables: None, differs_from: BTreeSet::new() };
+            let disputing =
+                Account { revision: 7, has_same_tables: None, differs_from: differs_from.into_iter().collect() };
             assert_eq!(tally.without_witnesses_of_both(&[(1, witness), (2, disputing)].into()).standing(3), expected);
+        }
+    }
+
+    #[test]
+    fn an_etcd_does_not_decide_a_dispute_about_users() {
+        let tally = Tally([(1, Verdict::Agrees), (2, Verdict::Differs(String::new()))].into());
+        let account = |has_same_tables| Account { revision: 7, has_same_tables, differs_from: BTreeSet::new() };
+        for (of_witness, expected) in [(None, Standing::Disputed), (Some(true), Standing::Confirmed)] {
+            let accounts = [(1, account(of_witness)), (2, account(Some(false)))].into();
+            assert_eq!(tally.without_witnesses_of_both(&accounts).standing(3), expected);
         }
     }
 

@@ -19,6 +19,28 @@ pub struct MemberList {
     pub removed: BTreeSet<u64>,
     /// The log id of the Raft membership that this list was built from; `None` before the first membership is applied.
     pub based_on: Option<LogId>,
+    /// The take-over from which the state comes, if it comes from one since 0.7.0.
+    pub origin: Option<Origin>,
+}
+
+/// Identifies one conversion of etcd's data. Every copy of the converted state has it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// Random, and never 0.
+    pub id: u64,
+    /// The last revision that etcd has made.
+    pub revision: i64,
+}
+
+impl Origin {
+    pub fn encode(self) -> Vec<u8> {
+        [self.id.to_be_bytes(), self.revision.to_be_bytes()].concat()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (id, rest) = bytes.split_first_chunk()?;
+        Some(Self { id: u64::from_be_bytes(*id), revision: i64::from_be_bytes(*rest.first_chunk()?) })
+    }
 }
 
 impl MemberList {

@@ -103,6 +103,8 @@ backup run --to s3://backups/cluster-a --once
 backup verify --from /var/backups/daymark
 migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --snapshot etcd.db
 migrate --endpoints etcd.example.org:2379 --to daymark.example.org:2379 --shadow --listen-metrics 127.0.0.1:2384
+go-back --data-dir /var/lib/etcd --restored /var/lib/etcd-restored
+go-back --data-dir /var/lib/etcd --originals-to /var/lib/etcd-originals
 mirror config/ --endpoints 10.0.0.1:2379 --to cloud.example.org:2379 --to-namespace east/
 bench compare --etcd /usr/bin/etcd
 bench compare --preset incidents --etcd /usr/bin/etcd

@@ -23,7 +23,7 @@ pub const COMMAND_GROUPS: [(&str, &str); 10] = [
     ("Troubleshooting", "status, health, top, alarm, check"),
     ("Cluster", "member, restart"),
     ("Backup and restore", "backup, snapshot"),
-    ("Migration", "migrate, mirror"),
+    ("Migration", "migrate, go-back, mirror"),
     ("Access control", "auth, user, role"),
     ("Tenants and sharding", "tenant, fleet, proxy"),
     ("Other", "demo, bench, completion, man, version"),

@@ -18,6 +18,7 @@ mod etcdutl;
 mod examples;
 mod fleet;
 mod founding;
+mod go_back;
 mod health;
 mod maintenance;
 mod manual;
@@ -108,6 +109,8 @@ pub enum Command {
     Backup(backup::BackupCommand),
     /// Migrate a live cluster from etcd to Daymark or back, keeping every revision.
     Migrate(migrate::MigrateArgs),
+    /// Give a stopped member back to etcd after a take-over.
+    GoBack(go_back::GoBackArgs),
     /// Continuously replicate a prefix to another cluster.
     Mirror(mirror::MirrorArgs),
     /// Benchmark a Daymark or etcd cluster.
@@ -147,6 +150,7 @@ impl Command {
             Self::Snapshot(command) => snapshot::run(command).map(done),
             Self::Backup(command) => command.run().map(done),
             Self::Migrate(arguments) => arguments.run().map(done),
+            Self::GoBack(arguments) => arguments.run().map(done),
             Self::Mirror(arguments) => arguments.run().map(done),
             Self::Bench(arguments) => Ok(arguments.run()),
             Self::Completion { shell } => output::print(&manual::completion(tree(), shell)).map(done),

@@ -224,6 +224,67 @@ fn a_restored_etcd_that_has_not_written_its_database_is_taken_over() {
     cluster.ask(0, "get later").expect(0, &["only-in-the-log"]);
 }
 
+/// Moves the data directory of a stopped member aside as `out`, and puts the directory `back` in its place.
+fn swap(cluster: &Cluster, place: usize, out: &str, back: &str) {
+    let aside = |name: &str| cluster.home().join(format!("{name}-{place}"));
+    fs::rename(cluster.data_dir(place), aside(out)).expect("moved");
+    fs::rename(aside(back), cluster.data_dir(place)).expect("moved");
+}
+
+#[test]
+fn a_directory_of_an_earlier_take_over_does_not_serve() {
+    let test = "a_directory_of_an_earlier_take_over_does_not_serve";
+    let (Some(mut cluster), Some(etcd)) = (etcd_cluster(test), oracle_or_skip(test)) else { return };
+    for place in 0..3 {
+        cluster.kill(place);
+        let copy = cluster.home().join(format!("copy-{place}"));
+        Command::new("cp").args(["-a", "--sparse=always"]).args([cluster.data_dir(place), copy]).run().expect(0, &[]);
+    }
+    (0..3).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+    assert_all_serve_the_value(&mut cluster);
+    // The operator goes back with own copies, which locks nothing.
+    (0..3).for_each(|place| cluster.kill(place));
+    cluster.set_program(&etcd);
+    cluster.set_flags(&[]);
+    (0..3).for_each(|place| swap(&cluster, place, "old", "copy"));
+    (0..3).for_each(|place| cluster.spawn(place));
+    cluster.wait_all_healthy();
+
+    cluster.kill(0);
+    swap(&cluster, 0, "copy", "old");
+    spawn_taking_over(&mut cluster, &Program::daymark(), 0);
+    assert!(!cluster.wait_end(0).success());
+    cluster.wait_logged(0, &["locked as outdated", "gone back to etcd"]);
+    swap(&cluster, 0, "old", "copy");
+
+    // Both take-overs begin at the same revision, so only their ids differ.
+    cluster.kill(2);
+    swap(&cluster, 2, "copy", "old");
+    (0..2).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+    cluster.wait_healthy(0);
+    spawn_taking_over(&mut cluster, &Program::daymark(), 2);
+    cluster.wait_logged(2, &["the data of another take-over"]);
+    assert!(!cluster.is_healthy(2));
+}
+
+#[test]
+fn one_member_without_a_user_does_not_overrule_the_others() {
+    let Some(mut cluster) = etcd_cluster("one_member_without_a_user_does_not_overrule_the_others") else { return };
+    let [first, second, source] = by_rank(&cluster);
+    let [early, late] = ["early.db", "late.db"].map(|name| cluster.home().join(name));
+    cluster.ask(0, &format!("snapshot save {}", early.display())).expect(0, &[]);
+    cluster.ask(0, "user add later --no-password").expect(0, &[]);
+    cluster.ask(0, &format!("snapshot save {}", late.display())).expect(0, &[]);
+    (0..3).for_each(|place| cluster.kill(place));
+    let etcdutl = tool("etcdutl");
+    for (place, snapshot) in [(first, &late), (second, &late), (source, &early)] {
+        restore_with(&etcdutl, snapshot, &cluster, place);
+    }
+    (0..3).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+    assert_all_serve_the_value(&mut cluster);
+    cluster.ask(source, "user list").expect(0, &["later"]);
+}
+
 #[test]
 fn members_take_over_together_with_the_last_release() {
     take_over_together_with("members_take_over_together_with_the_last_release", &LAST_RELEASE);

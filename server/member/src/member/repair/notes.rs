@@ -17,7 +17,7 @@ pub(super) const DAMAGE_FILE: &str = "repair-due";
 const REPAIRS_FILE: &str = "repairs";
 
 /// The id of another member, and one of its peer URLs.
-pub(super) type Peer = (u64, String);
+pub(crate) type Peer = (u64, String);
 
 /// The notes of one member.
 pub(crate) struct Notes {
@@ -53,7 +53,7 @@ impl Notes {
     }
 
     /// The members to ask for a snapshot: those of the last run, or else the other initial members.
-    pub(super) fn sources(&self, config: &Config) -> Vec<Peer> {
+    pub(crate) fn sources(&self, config: &Config) -> Vec<Peer> {
         self.peers().unwrap_or_else(|| {
             let Ok(Some(own)) = Wal::identity_on_disk(&RealDisk::new(), &wal_dir(config)) else { return Vec::new() };
             let others = identity::founders(config).into_iter().filter(|founder| founder.id != own.member_id);

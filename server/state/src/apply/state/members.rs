@@ -11,6 +11,7 @@
 //!               "member/attributes/" | id u64 BE -> MemberAttributes
 //!               "member/peer-urls/"  | id u64 BE -> MemberPeerUrls, if they were changed
 //!               "member/removed/"    | id u64 BE -> (), never deleted
+//!               "take-over/origin"               -> Origin, written only by a take-over
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +30,12 @@ use prost::Message;
 use daymark_api::etcdserverpb as pb;
 
 use super::rows::Tables;
-use crate::published::members::MemberList;
+use crate::published::members::{MemberList, Origin};
 
 /// Key of the row that holds raft's encoded membership.
 pub const MEMBERSHIP: &[u8] = b"raft/membership";
+/// Key of the row that holds the [`Origin`].
+pub const ORIGIN: &[u8] = b"take-over/origin";
 /// Key ranges of rows: the prefix, which the member id follows, and the exclusive end.
 const ATTRIBUTES: [&[u8]; 2] = [b"member/attributes/", b"member/attributes0"];
 const PEER_URLS: [&[u8]; 2] = [b"member/peer-urls/", b"member/peer-urls0"];
@@ -50,6 +53,7 @@ pub struct Members {
     attributes: BTreeMap<u64, MemberAttributes>,
     /// Changed peer URLs, which replace those in the membership.
     peer_urls: BTreeMap<u64, MemberPeerUrls>,
+    origin: Option<Origin>,
 }
 
 impl Members {
@@ -67,6 +71,7 @@ impl Members {
         members.attributes = keyspace.decoded(Family::Meta, ATTRIBUTES, attributes)?.into_iter().collect();
         let peer_urls = |_: &[u8], value: &[u8]| MemberPeerUrls::decode(value).ok().map(|row| (row.id, row));
         members.peer_urls = keyspace.decoded(Family::Meta, PEER_URLS, peer_urls)?.into_iter().collect();
+        members.origin = keyspace.meta(ORIGIN)?.and_then(|row| Origin::decode(&row));
         Ok(members)
     }
 
@@ -150,7 +155,13 @@ impl Members {
         let mut members: Vec<_> = self.infos.iter().map(|info| self.member(info)).collect();
         members.sort_by_key(|member| member.id);
         let replicas = self.infos.iter().filter(|info| info.is_replica).map(|info| info.id).collect();
-        Arc::new(MemberList { members, replicas, removed: self.removed.clone(), based_on: self.based_on })
+        Arc::new(MemberList {
+            members,
+            replicas,
+            removed: self.removed.clone(),
+            based_on: self.based_on,
+            origin: self.origin,
+        })
     }
 
     fn member(&self, info: &MemberInfo) -> pb::Member {
