@@ -15,6 +15,7 @@ import dataclasses
 import functools
 import os
 import random
+import signal
 import time
 from collections.abc import Sequence
 
@@ -55,10 +56,14 @@ class History(Cluster):
         self.serial += 1
         return f"-{self.serial}"
 
+    def end(self, member: Member) -> None:
+        # A single member of an old etcd may lose a write when it is killed.
+        member.stop(signal.SIGKILL if len(self.members) > 1 else signal.SIGTERM)
+
     def use(self, member: Member, kind: Kind) -> None:
         """Stops the member, and changes its directory."""
-        member.stop()
-        member.dir = f"{self.root}/{member.name}{kind.suffix}"
+        self.end(member)
+        member.dir = f"{self.root}/member-{member.name}{kind.suffix}"
         member.wal_dir = f"{member.dir}/member/wal"
 
     def keys(self, member: Member, timeout: float = 30) -> set[str]:
@@ -122,7 +127,7 @@ class History(Cluster):
         self.variants += [*(f"{kind.name} directory" for kind in kinds), "rolling" if is_rolling else "all at once"]
         if not is_rolling:
             for member in self.members:
-                member.stop()
+                self.end(member)
         for member, kind in zip(self.members, kinds, strict=True):
             self.use(member, kind)
             self.start(member, self.daymark)
@@ -131,10 +136,14 @@ class History(Cluster):
         for member in self.members:
             self.wait_settled(member)
         until = time.monotonic() + OBSERVED_SECS
-        while time.monotonic() < until:
+        while time.monotonic() < until and any(member.running().poll() is None for member in self.members):
             for member, kind in zip(self.members, kinds, strict=True):
                 self.judge(member, kind, kinds, is_rolling)
             time.sleep(0.1)
+        for member, kind in zip(self.members, kinds, strict=True):
+            if member.running().poll() is not None:
+                assert '"remedy"' in member.said_since_start(), f"{member.name} has exited without a remedy"
+                self.variants.append(f"refused on {kind.name}")
 
     def wait_settled(self, member: Member) -> None:
         until = time.monotonic() + DEADLINE_SECS
@@ -143,10 +152,6 @@ class History(Cluster):
             time.sleep(0.05)
 
     def judge(self, member: Member, kind: Kind, kinds: Sequence[Kind], is_rolling: bool) -> None:
-        if member.running().poll() is not None:
-            assert '"remedy"' in member.said_since_start(), f"{member.name} has exited without a remedy"
-            self.variants.append(f"refused on {kind.name}")
-            return
         try:
             found = self.keys(member, timeout=0.3)
         except (Failed, OSError):
@@ -158,7 +163,7 @@ class History(Cluster):
         alike = [it for it in kinds if it.name == "empty" or it.name == "old" and (it == kind or kind.name == "empty")]
         assert not is_rolling and kind in alike and len(alike) >= self.majority, story
         assert any(line in it.said_since_start() for it in self.members for line in WARNINGS), f"{story}, and nobody has warned"
-        self.variants.append("warned")
+        self.variants += ["warned"] * ("warned" not in self.variants)
 
     def take_over_correctly(self) -> None:
         """If no member has locked etcd out, etcd has to serve, too."""
@@ -167,7 +172,7 @@ class History(Cluster):
         if not any(member.locks_etcd_out() for member in self.members) and self.random.random() < 0.3:
             self.start_all(self.etcd)
             self.assert_newest()
-            self.members[0].stop()
+            self.end(self.members[0])
         self.start_all(self.daymark)
         self.assert_newest()
         assert all(os.path.isfile(f"{member.dir}/member/snap") for member in self.members)

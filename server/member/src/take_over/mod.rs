@@ -420,7 +420,10 @@ impl<'a> TakeOver<'a> {
                 // It would vote without the entries that it has acknowledged since.
                 return Err(StartError::new(
                     format!("member {id:x} has run Daymark before, according to {url}, but has etcd's files now"),
-                    format!("to restore the whole cluster, stop all its members first; else {REPLACE}"),
+                    format!(
+                        "if the cluster has gone back to etcd or was restored since, the member at {url} has an outdated \
+                         data directory: stop it, and correct its --data-dir; if it has the current data, {REPLACE}"
+                    ),
                 ));
             }
             if cluster.members.iter().any(|member| member.id == id) {
