@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use daymark_etcd_files::log_files;
 use daymark_state::published::members::Origin;
+use daymark_storage::backend::Family;
 use daymark_storage::codec::crc32c;
 use daymark_storage::disk::{Disk, OpenMode, replace_file};
 use daymark_storage::wal::Identity;
@@ -30,6 +31,7 @@ use crate::bootstrap::etcd_files::{TAKE_OVER_DIR, TAKE_OVER_FILE, record_line, w
 use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::member::create_log;
+use crate::member::repair::sources;
 
 const NOTICE: &str =
     "Daymark has taken over this data directory. This file keeps etcd from starting on outdated data.\n";
@@ -96,6 +98,13 @@ impl Directory {
     pub fn origin(&self) -> Result<Option<Origin>> {
         let note = self.read_note(&self.member().join("snap"))?.unwrap_or_default();
         Ok(note.lines().nth(1).and_then(|line| origin_from_json(&serde_json::from_str(line).ok()?)))
+    }
+
+    /// A row of Daymark's state, which is only read. `None` if there is no state, or no readable one.
+    pub fn row_of_state(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let state = sources::open(&snapshot::generations(&*self.disk, &self.member()).ok()?.pop()?).ok()?;
+        let mut row = Vec::new();
+        state.get(Family::Meta, key, &mut row).ok()?.then_some(row)
     }
 
     /// Keeps Daymark from starting here. `why` completes the sentence "The directory is locked, because".

@@ -9,16 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use daymark_etcd_files::{Checksum, EtcdData, EtcdFile, log_files};
-use daymark_storage::backend::Family;
+use daymark_storage::StorageError;
 use daymark_storage::disk::{LOCK_FILE, RealDisk};
 use daymark_storage::mvcc::layout;
-use daymark_storage::{StorageError, snapshot};
 
 use super::directory::Directory;
 use super::lock;
 use crate::bootstrap::start_error::StartError;
 use crate::member::WAL_SEGMENT_BYTES;
-use crate::member::repair::sources;
 
 /// The directory in the new data directory that becomes `member` once the copy is complete.
 const COPYING_DIR: &str = "member.copying";
@@ -67,7 +65,8 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         }
         earlier => earlier.is_some(),
     };
-    let of_daymark = revision_of_daymark(&old);
+    let of_daymark =
+        old.row_of_state(layout::POSITION_KEY).and_then(|row| Some(layout::decode_position(&row)?.current_revision));
     let copying = new.join(COPYING_DIR);
     let needs_copy = matches!(way, Way::Originals(_)) && !(is_repeated && new.join("member").exists());
     // A locked directory without a copy under way means that the copy was complete, and is gone with etcd's later writes.
@@ -109,13 +108,6 @@ fn lock_all(old: &Directory) -> Result<Vec<File>, StartError> {
         )),
         locked => Ok(locked?),
     }
-}
-
-fn revision_of_daymark(old: &Directory) -> Option<i64> {
-    let state = sources::open(&snapshot::generations(&*old.disk, &old.member()).ok()?.pop()?).ok()?;
-    let mut row = Vec::new();
-    state.get(Family::Meta, layout::POSITION_KEY, &mut row).ok()?;
-    Some(layout::decode_position(&row)?.current_revision)
 }
 
 fn revision_of_etcd(dir: &Path) -> Result<i64, StartError> {

@@ -10,6 +10,8 @@
 //! The directory is then locked. Otherwise a supervisor would start it again and again, and it would serve as soon as the
 //! next member made the same mistake.
 
+use daymark_raft::{MemberInfo, membership_of};
+use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::members::Origin;
 use daymark_storage::wal::{Identity, Wal};
 use futures_util::StreamExt;
@@ -22,7 +24,6 @@ use super::survey::{Answer, Dialer};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
 use crate::member::repair::notes::Notes;
-use crate::member::stored_voters;
 use crate::peers::tls::PeerTls;
 
 enum Verdict {
@@ -105,12 +106,10 @@ fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> 
     if rivals.is_empty() {
         return Ok(Verdict::Unknown);
     }
-    // Only now, because this opens the state and the log. A learner may run etcd for as long as it likes.
-    let Ok(voters) = stored_voters::read(&config.data_dir, &directory.wal_dir, identity) else {
-        return Ok(Verdict::Unknown);
-    };
-    let rivals: Vec<_> =
-        voters.iter().filter_map(|voter| rivals.iter().find(|it| voter.peer_urls.contains(it.url))).collect();
+    // Only now, because this opens the state. A learner may run etcd for as long as it likes.
+    let voters = voters(directory).unwrap_or_default();
+    let rival_of = |voter: &MemberInfo| rivals.iter().find(|it| it.id == voter.id || voter.peer_urls.contains(it.url));
+    let rivals: Vec<_> = voters.iter().filter_map(rival_of).collect();
     let with_etcd: Vec<_> = rivals.iter().filter(|rival| rival.has_etcd).map(|rival| rival.url.as_str()).collect();
     Ok(match rivals.iter().find(|rival| rival.is_later) {
         _ if !with_etcd.is_empty() && 2 * with_etcd.len() >= voters.len() => {
@@ -119,6 +118,12 @@ fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> 
         Some(later) => Verdict::Outdated(format!("{} had data that etcd has written after this take-over", later.url)),
         None => Verdict::Unknown,
     })
+}
+
+/// The voters in the state, which stays unchanged. `None` if it cannot be read, which the start then deals with.
+fn voters(directory: &Directory) -> Option<Vec<MemberInfo>> {
+    let members = membership_of(&directory.row_of_state(MEMBERSHIP)?).ok()?.members;
+    Some(members.into_iter().filter(|member| !member.is_learner).collect())
 }
 
 struct Me<'a> {
@@ -130,6 +135,7 @@ struct Me<'a> {
 
 /// See [`Peer::Rival`].
 struct Rival<'a> {
+    id: u64,
     url: &'a String,
     has_etcd: bool,
     is_later: bool,
@@ -139,12 +145,12 @@ impl Me<'_> {
     /// The rivals among `peers`. Returns `None` as soon as a member of this take-over answers.
     async fn rivals<'a>(&self, peers: &'a [(u64, String)]) -> Option<Vec<Rival<'a>>> {
         let mut answers: FuturesUnordered<_> =
-            peers.iter().map(async |(_, url)| (url, self.identify(url).await)).collect();
+            peers.iter().map(async |(id, url)| (*id, url, self.identify(url).await)).collect();
         let mut rivals = Vec::new();
-        while let Some((url, peer)) = answers.next().await {
+        while let Some((id, url, peer)) = answers.next().await {
             match peer {
                 Peer::OfThisTakeOver => return None,
-                Peer::Rival { has_etcd, is_later } => rivals.push(Rival { url, has_etcd, is_later }),
+                Peer::Rival { has_etcd, is_later } => rivals.push(Rival { id, url, has_etcd, is_later }),
                 Peer::Unrelated => {}
             }
         }

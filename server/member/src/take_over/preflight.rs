@@ -22,8 +22,8 @@ use super::etcd_peer::EtcdPeer;
 use super::mounts::Mounts;
 use super::survey::{Answer, Dialer};
 use super::tally::{Standing, Tally, label};
-use super::{checks, convert, directory, lock, refuse_wrong_directory, restored_cluster_id, runtime};
-use crate::bootstrap::etcd_files::EtcdFiles;
+use super::{checks, convert, directory, lock, outdated, refuse_wrong_directory, restored_cluster_id, runtime};
+use crate::bootstrap::etcd_files::{EtcdFiles, was_taken_over};
 use crate::bootstrap::identity;
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
@@ -103,9 +103,13 @@ pub fn outlook<'a>(
 ) -> Result<Outlook<'a>, StartError> {
     let directory = Directory { disk: mounts.clone(), ..directory(config) };
     let disk = &*directory.disk;
+    directory.refuse_abandoned()?;
     match EtcdFiles::find(disk, &config.data_dir)? {
         EtcdFiles::TakeOver => return directory.read_record().map(|_| Outlook::Continues),
         EtcdFiles::Data => {}
+        _ if was_taken_over(disk, &config.data_dir)? => {
+            return outdated::predict(config, &directory).map(|()| Outlook::NoTakeOver);
+        }
         found => {
             refuse_wrong_directory(config, &directory)?;
             let is_empty =
@@ -305,8 +309,11 @@ impl Preflight<'_> {
         if has_users && database.minor_version < MINOR_VERSION_MAX {
             tracing::warn!("Daymark authorizes as etcd 3.7 does. {}", STRICTER_CALLS.join(" "));
         }
-        if self.config.root_password.is_some() && !has_users && database.revision > 1 {
-            tracing::warn!("the store stays open to all clients: ETCD_ROOT_PASSWORD applies only to a new cluster");
+        let was_used = database.revision > 1 || database.file.auth().is_ok_and(|auth| auth.revision > 1);
+        if self.config.root_password.is_some() && !has_users && was_used {
+            tracing::warn!(
+                "the store stays open to all clients: ETCD_ROOT_PASSWORD applies only to a store that never had keys or users"
+            );
         }
         if !members.left_over.is_empty() {
             let ids: Vec<_> = members.left_over.iter().map(|id| format!("{id:x}")).collect();
