@@ -73,7 +73,7 @@ fn check_file(content: Vec<u8>) -> bool {
     assert!(unpacked.is_empty() || unpack(&content, unpacked.len() as u64 - 1).is_err(), "the bound does not hold");
     let Ok(changes) = read(content) else { return false };
     assert_eq!(read(changes.pack().expect("memory takes everything")).ok().as_ref(), Some(&changes));
-    let note = Position::decode(&changes.position.to_note()[..]).expect("a valid note");
+    let note = Position::decode(&changes.position.to_note(0)[..]).expect("a valid note");
     assert!(note.fingerprint().is_none_or(|fingerprint| fingerprint.samples.is_empty()), "a note shows keys");
     let fingerprint = changes.position.fingerprint();
     if let Some(fingerprint) = &fingerprint {
