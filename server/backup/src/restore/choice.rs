@@ -83,8 +83,8 @@ impl Wanted {
         });
         let position = match position {
             Err(Unreadable::Damaged(error)) => {
-                let files = catalog.changes(self.series).into_iter().rev().filter(|it| it.time < file.time);
-                let earlier = files.filter_map(|file| Position::try_read(place, file).ok()).next();
+                let mut files = catalog.changes(self.series).into_iter().rev().filter(|it| it.time < file.time);
+                let earlier = files.find_map(|file| Position::try_read(place, file).ok());
                 let saved = catalog.users(self.series).rfind(|it| it.time <= file.time).map(|it| it.auth_version);
                 self.auth_version = saved.max(earlier.map(|it| it.next_auth_version)).unwrap_or(UNRECORDED);
                 return self.accept(place, error).map(|()| None);

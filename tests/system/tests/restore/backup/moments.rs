@@ -177,7 +177,8 @@ fn a_series_of_etcd_3_4_ends_when_authentication_is_enabled() {
         let back_up = format!("backup run --once --to {}", backups.place);
         as_root(&back_up).await;
         enable_auth(&client(&server), "secret").await;
-        for line in [&back_up, &back_up, "auth disable", &format!("{back_up} --full-every=1ms"), "auth enable"] {
+        let in_full = format!("{back_up} --full-every=1ms");
+        for line in [back_up.as_str(), &back_up, "auth disable", &in_full, "auth enable"] {
             as_root(line).await;
         }
         as_root("put a secret").await;
