@@ -179,6 +179,10 @@ def check(options: argparse.Namespace, files: Certificates, cleanup: contextlib.
     second = Shadow(options.daymark, "second", etcd, files, cleanup)
     etcdctl(second.copy, files, "put", "/registry/planted", "difference")
     assert "the key /registry/planted" in second.ends_with(1), second.log.read_text()
+    third = Shadow(options.daymark, "third", etcd, files, cleanup)
+    third.copy.kill()
+    third.process.terminate()
+    assert "not known to be current" in third.ends_with(1), third.log.read_text()
     assert proposals(etcd) == before, "the command has added to etcd's log"
     check_calls(etcd, READS | WRITES_OF_API_SERVER)
 

@@ -356,6 +356,7 @@ const DECODERS: &[(&str, &str)] = &[
     ("server/admin/src/error.rs", "tenant="),
     ("server/core/src/messages.rs", "DISK_LOW"),
     ("server/diagnostics/src/health/status_errors.rs", ""),
+    ("server/member/src/take_over/etcd_peer.rs", "has been compacted"),
     ("server/tools/src/cli/data/session.rs", "\"etcdserver: \""),
     // These texts are those of RocksDB, prost, serde and the standard library.
     ("storage/src/backend/rocks/", ""),

@@ -169,6 +169,9 @@ impl MigrateArgs {
             (ErrorKind::Diverged, _) => {
                 "the new cluster cannot follow: remove its data, and start again with --snapshot"
             }
+            (ErrorKind::TenantMoved, _) if self.shadow.is_some() && self.snapshot.is_some() => {
+                "to continue with the copy of an earlier shadow, omit --snapshot"
+            }
             (ErrorKind::TenantSplit, _) => "`daymark tenant save NAME FILE --fleet` exports the whole tenant",
             _ if is_move => return tenant_fill::explain(&self.source, error.into()),
             _ => {

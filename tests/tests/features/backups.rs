@@ -220,6 +220,11 @@ fn a_truncated_file_is_reported_and_replaced() {
     }
 }
 
+/// Unlike other commands, a restore takes no timeout.
+fn restore_at(cluster: &daymark_tests::cluster::Cluster, line: &str) -> daymark_tests::command::Outcome {
+    daymark(&["--dial-timeout=1m", "--endpoints", &cluster.endpoint(0)]).args(line.split(' ')).run()
+}
+
 #[test]
 fn a_tenant_has_the_settings_of_its_own_files() {
     let cluster = members(1).start();
@@ -234,9 +239,10 @@ fn a_tenant_has_the_settings_of_its_own_files() {
         ok(&cluster, line);
     }
     // Only a new tenant needs the settings of a revision between two runs.
-    cluster.ask(0, &format!("{restore} --revision 2 --into-tenant copy")).expect(1, &["do not show its settings"]);
-    ok(&cluster, &format!("{restore} --revision 2 --to-snapshot {backups}.db"));
-    ok(&cluster, &format!("{restore} --revision 2 --into-tenant blue --replace"));
+    restore_at(&cluster, &format!("{restore} --revision 2 --into-tenant copy"))
+        .expect(1, &["do not show its settings"]);
+    restore_at(&cluster, &format!("{restore} --revision 2 --to-snapshot {backups}.db")).expect(0, &[]);
+    restore_at(&cluster, &format!("{restore} --revision 2 --into-tenant blue --replace")).expect(0, &[]);
 
     // As if the second run had been killed before it wrote the cluster's files.
     let later = files(&backups, ".changes").into_iter().filter(|file| !first.contains(file));
@@ -244,7 +250,7 @@ fn a_tenant_has_the_settings_of_its_own_files() {
         .filter(|file| file.parent() == Some(Path::new(&backups)))
         .for_each(|file| fs::remove_file(file).expect("removed"));
     ok(&cluster, "tenant delete blue");
-    cluster.ask(0, &format!("{restore} --into-tenant blue")).expect(0, &["found revision 3", "[\"app\"]"]);
+    restore_at(&cluster, &format!("{restore} --into-tenant blue")).expect(0, &["found revision 3", "[\"app\"]"]);
 }
 
 #[test]
@@ -302,9 +308,9 @@ fn a_tenant_whose_users_are_lost_keeps_its_authentication() {
     ok(&cluster, &back_up);
     files(format!("{backups}/tenants"), ".users").iter().for_each(|file| fs::remove_file(file).expect("removed"));
     let restore = format!("backup restore --from {backups} --tenant blue --allow-incomplete");
-    cluster.ask(0, &format!("{restore} --to-snapshot {backups}.db")).expect(1, &["these keys need a login"]);
+    restore_at(&cluster, &format!("{restore} --to-snapshot {backups}.db")).expect(1, &["these keys need a login"]);
     // The replaced tenant passes on that it is open.
-    as_root(&format!("{restore} --into-tenant blue --replace"));
+    restore_at(&cluster, &format!("{restore} --into-tenant blue --replace --user root:secret")).expect(0, &[]);
     cluster.ask(0, "get a --tenant blue").expect(1, &[]);
     assert_eq!(as_root("get a --tenant blue --print-value-only"), "secret\n");
     as_root("user add ann:new --tenant blue");

@@ -84,6 +84,10 @@ fn going_back_copies_the_originals_and_locks_the_directory() {
     cluster.kill(0);
     go_back(&cluster, "--originals-to", "restored").expect(1, &["is not empty"]);
     go_back(&cluster, "--restored", "missing").expect(1, &["no data directory of etcd"]);
+    let (old, other_log) = (cluster.data_dir(0), cluster.home().join("restored/member/wal"));
+    let mut with_other_log = daymark(&["go-back", "--originals-to"]);
+    with_other_log.arg(cluster.home().join("back")).arg("--data-dir").arg(old).arg("--wal-dir").arg(other_log);
+    with_other_log.run().expect(1, &["omit --wal-dir"]);
     // No failure has locked the directory.
     cluster.start(0);
     cluster.kill(0);
@@ -93,6 +97,11 @@ fn going_back_copies_the_originals_and_locks_the_directory() {
     let dirs = ["killed", "back"].map(|name| cluster.home().join(name));
     Command::new("diff").args(["-r", "-x", "*.tmp"]).args(dirs).run().expect(0, &[]);
     assert_refused(&mut cluster, "gone back to etcd");
+    // As if the command had been killed before its last step, and etcd had founded an empty store there.
+    copy(&cluster.home().join("restored"), &cluster.home().join("back/member.copying"));
+    for _ in 0..2 {
+        go_back(&cluster, "--originals-to", "back").expect(1, &["is not empty"]);
+    }
     go_back(&cluster, "--originals-to", "again").expect(1, &["already locked"]);
     fs::remove_file(cluster.data_dir(0).join("member/abandoned")).expect("removed");
     cluster.start(0);
@@ -106,6 +115,15 @@ fn going_back_by_an_old_snapshot_warns_and_locks() {
     cluster.terminate(0);
     go_back(&cluster, "--restored", "restored").expect(0, &["has revision 5, but Daymark had reached 6"]);
     assert_refused(&mut cluster, "gone back to etcd");
+}
+
+#[test]
+fn going_back_by_snapshot_doubts_a_killed_member() {
+    let mut cluster = on_data_of_etcd("restored");
+    cluster.start(0);
+    ok(&cluster, "put later 1");
+    cluster.kill(0);
+    go_back(&cluster, "--restored", "restored").expect(0, &["Warning"]);
 }
 
 #[test]

@@ -19,6 +19,8 @@ async fn shadow_of(old: &Cluster, flags: &str, change: impl FnOnce(&mut [u8])) -
     shadow.says("Waiting for the new cluster", 1).await;
     let mut snapshot = std::fs::read(&file).expect("the snapshot");
     change(&mut snapshot);
+    // The command may still be reading its own file.
+    let file = format!("{file}.edited");
     std::fs::write(&file, snapshot).expect("it is written");
     new.restore(0, &["snapshot", "restore", &file, "--skip-hash-check"]);
     new.spawn(0);
@@ -43,6 +45,9 @@ async fn a_shadow_pauses_its_copy_and_becomes_a_migration() {
     shadow.terminate();
     ends_with(shadow, 0, &["all 2 keys were equal", "paused the copy", "MEMORY", "MiB"]).await;
     new.ask(0, "put stray 1").expect(1, &["has moved"]);
+
+    let again = format!("--shadow --snapshot {}", old.home().join("again.db").display());
+    ends_with(start(&old, &new, &again), 1, &["omit --snapshot"]).await;
 
     ok(&old, "put b 1");
     let mut shadow = start(&old, &new, "--shadow --compare-every 1s");

@@ -125,8 +125,14 @@ impl Migration {
             return Err(failure.unwrap_or(Error::new(ErrorKind::Canceled, "stopped before the shadow had begun")));
         };
         if failure.is_none() {
+            let at_stop = within(RESPONSE_TIMEOUT, shadow::revision(&old)).await;
             match within(CONCLUSION_MAX, Box::pin(copier.audit(true))).await {
-                Err(error) if error.is_retryable() => self.progress.report(Event::NotConcluded(error)),
+                // A large store needs longer for a comparison. But earlier ones prove nothing if the copy has stopped since.
+                Err(error) if error.is_retryable() => {
+                    self.progress.report(Event::NotConcluded(error));
+                    let checked = within(RESPONSE_TIMEOUT, shadow::check_current(&new, at_stop)).await;
+                    failure = checked.err().map(|error| error.context("the copy is not known to be current"));
+                }
                 concluded => failure = concluded.err(),
             }
         }

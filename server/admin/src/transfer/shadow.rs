@@ -150,9 +150,22 @@ impl Audit {
 /// Returns the revision of the source. The replay would notice a write to the copy only at the source's next one.
 async fn check_not_ahead(old: &Site, new: &Site) -> Result<i64> {
     let copy = source::header(&new.store).await.context("the new cluster")?.revision;
-    let original = source::header(&old.store).await.context("the old cluster")?.revision;
+    let original = revision(old).await?;
     require!(copy <= original, Diverged, "the new cluster is at revision {copy}, and the old one only at {original}");
     Ok(original)
+}
+
+/// The current revision of the source.
+pub(super) async fn revision(old: &Site) -> Result<i64> {
+    Ok(source::header(&old.store).await.context("the old cluster")?.revision)
+}
+
+/// Fails unless the copy is known to have reached the revision `original` of the source.
+pub(super) async fn check_current(new: &Site, original: Result<i64>) -> Result<()> {
+    let original = original?;
+    let copy = source::header(&new.store).await.context("the new cluster")?.revision;
+    require!(copy >= original, Unavailable, "the copy has only reached revision {copy} of {original}");
+    Ok(())
 }
 
 /// Adds to a divergence the first change of the copy after the replayed revision `applied`, if there is one.

@@ -126,8 +126,8 @@ impl Directory {
         Err(StartError::new(
             format!("{} is locked as outdated, because {why}", self.data_dir.display()),
             format!(
-                "to take over again, give the --data-dir that etcd used last; to discard all that etcd has written since, \
-                 stop etcd on all members and remove {}",
+                "to take over again, give the --data-dir that etcd used last; if this directory has the data that you want, \
+                 stop etcd on all members and remove {}, which gives up whatever etcd has written since",
                 self.member().join(ABANDONED_FILE).display()
             ),
         ))

@@ -12,9 +12,11 @@ use daymark_etcd_files::{Checksum, EtcdData, EtcdFile, log_files};
 use daymark_storage::StorageError;
 use daymark_storage::disk::{LOCK_FILE, RealDisk};
 use daymark_storage::mvcc::layout;
+use daymark_storage::wal::{SalvagedLog, Wal};
 
 use super::directory::Directory;
 use super::lock;
+use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::StartError;
 use crate::member::WAL_SEGMENT_BYTES;
 
@@ -34,8 +36,10 @@ pub enum Way<'a> {
 pub struct Revisions {
     /// The revision of etcd's database. Its log may have later ones.
     pub of_etcd: i64,
-    /// The revision of Daymark's state, if there is a readable one. Its log may have later ones.
+    /// The revision of Daymark's state, if there is a readable one.
     pub of_daymark: Option<i64>,
+    /// Whether Daymark's log has entries after that state, as it does after a kill.
+    pub may_be_later: bool,
 }
 
 /// `data_dir` and `wal_dir` are the settings with which Daymark has run.
@@ -55,6 +59,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         return Err(StartError::new(cause, "etcd needs a data directory of its own"));
     }
     let _locks = lock_all(&old)?;
+    check_log(&old)?;
     let why = format!("its member has gone back to etcd, with the data directory {}", resolved(new)?.display());
     let is_repeated = match old.why_abandoned()? {
         Some(earlier) if earlier != why => {
@@ -65,10 +70,13 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         }
         earlier => earlier.is_some(),
     };
-    let of_daymark =
-        old.row_of_state(layout::POSITION_KEY).and_then(|row| Some(layout::decode_position(&row)?.current_revision));
+    let position = old.row_of_state(layout::POSITION_KEY).and_then(|row| layout::decode_position(&row));
+    let logged = SalvagedLog::read(&*old.disk, &old.wal_dir).ok().and_then(|log| log.last());
+    let may_be_later = position.as_ref().is_some_and(|it| logged.is_none() || logged > it.applied);
+    let of_daymark = position.map(|it| it.current_revision);
     let copying = new.join(COPYING_DIR);
-    let needs_copy = matches!(way, Way::Originals(_)) && !(is_repeated && new.join("member").exists());
+    let is_copied = is_repeated && new.join("member").exists() && !copying.join("member").exists();
+    let needs_copy = matches!(way, Way::Originals(_)) && !is_copied;
     // A locked directory without a copy under way means that the copy was complete, and is gone with etcd's later writes.
     if needs_copy && is_repeated && !copying.exists() {
         return Err(StartError::new(
@@ -77,7 +85,8 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         ));
     }
     let of_etcd = if needs_copy {
-        copy_originals(&old, new).inspect_err(|_| _ = fs::remove_dir_all(&copying))?
+        // After the lock, that directory is what shows that the job is unfinished.
+        copy_originals(&old, new).inspect_err(|_| _ = (!is_repeated).then(|| fs::remove_dir_all(&copying)))?
     } else {
         revision_of_etcd(new)?
     };
@@ -87,7 +96,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         old.disk.remove_dir(&copying)?;
         old.disk.sync_dir(new)?;
     }
-    Ok(Revisions { of_etcd, of_daymark })
+    Ok(Revisions { of_etcd, of_daymark, may_be_later })
 }
 
 /// An absolute path without links, as far as it exists.
@@ -95,6 +104,23 @@ fn resolved(path: &Path) -> Result<PathBuf, StartError> {
     let path = std::path::absolute(path).map_err(|error| StorageError::io("resolving", path, error))?;
     let existing = path.ancestors().find_map(|part| Some((part.canonicalize().ok()?, path.strip_prefix(part).ok()?)));
     Ok(existing.map_or_else(|| path.clone(), |(real, rest)| real.components().chain(rest.components()).collect()))
+}
+
+/// Fails if `--wal-dir` is that of another member or an earlier attempt. etcd would accept its log, and misbehave.
+fn check_log(old: &Directory) -> Result<(), StartError> {
+    let (disk, inner) = (&*old.disk, old.member().join("wal"));
+    let has_log = |dir: &Path| log_files(disk, dir).is_ok_and(|files| !files.is_empty());
+    if resolved(&inner)? != resolved(&old.wal_dir)? && (has_log(&inner) || has_log(&inner.join("etcd-wal"))) {
+        return Err(StartError::new(
+            format!("{} has a log of etcd, although --wal-dir is {}", inner.display(), old.wal_dir.display()),
+            "omit --wal-dir if Daymark has run without it; otherwise move that unused log away",
+        ));
+    }
+    match Wal::identity_on_disk(disk, &old.wal_dir) {
+        Ok(Some(identity)) => Pairing::new(disk, &old.data_dir, &old.wal_dir).check(identity),
+        // A damaged log of Daymark may be the reason to go back.
+        Ok(None) | Err(_) => Ok(()),
+    }
 }
 
 /// The locks of a take-over, of a member and of etcd. No file is created, because it might belong to the wrong user.
@@ -149,7 +175,10 @@ fn copy_originals(old: &Directory, new: &Path) -> Result<i64, StartError> {
     }
     let is_harmless = |name: &String| ["lost+found", COPYING_DIR].contains(&name.as_str());
     if new.exists() && !disk.list(new)?.iter().all(is_harmless) {
-        return Err(StartError::new(format!("{} is not empty", new.display()), "choose a new directory"));
+        return Err(StartError::new(
+            format!("{} is not empty", new.display()),
+            "choose a new directory, or move its content away",
+        ));
     }
 
     let failed = |doing: &'static str, path: &Path| {

@@ -2,13 +2,13 @@
 //!
 //! `daymark go-back` locks such a directory, but an operator may have gone back without it. So a member with a taken-over
 //! directory asks its peers before it starts. If one of its own take-over answers, nothing else matters: what a single
-//! other machine runs must not stop a healthy cluster. Otherwise the directory is outdated if
+//! other machine runs must not stop a healthy cluster. Otherwise:
 //!
-//! - so many voters run etcd that the rest are no majority. A take-over has locked etcd out of a majority. Or
-//! - one voter has etcd's data, or that of another take-over, at a revision after the one that this take-over found.
-//!
-//! The directory is then locked. Otherwise a supervisor would start it again and again, and it would serve as soon as the
-//! next member made the same mistake.
+//! - If so many voters run etcd that the rest are no majority, the cluster has gone back, because a take-over locks etcd out
+//!   of a majority. The directory is locked. Otherwise a supervisor would start it again and again, and it would serve as soon
+//!   as the next member made the same mistake.
+//! - If one voter has etcd's data, or that of another take-over, at a revision after the one that this take-over found, the
+//!   member only refuses this start. That voter may just as well have missed a restore to an earlier revision.
 
 use daymark_raft::{MemberInfo, membership_of};
 use daymark_state::apply::state::members::MEMBERSHIP;
@@ -32,6 +32,8 @@ enum Verdict {
     Unknown,
     /// With the reason.
     Outdated(String),
+    /// The voter at this URL may have newer data.
+    Contested(String),
 }
 
 /// What runs at the peer URL of another member.
@@ -52,6 +54,7 @@ pub(super) fn check_at_start(config: &Config, directory: &Directory) -> Result<(
             directory.abandon(&why)?;
             return directory.refuse_abandoned();
         }
+        Verdict::Contested(url) => return Err(contested(config, &url)),
         Verdict::Unknown if config.takes_over => tracing::warn!(
             "data-dir" = %config.data_dir.display(),
             remedy = "nothing, unless etcd has served since; then stop this member, and give it the --data-dir that etcd \
@@ -77,6 +80,7 @@ pub(super) fn predict(config: &Config, directory: &Directory) -> Result<(), Star
         Some(url) => format!("etcd runs at this member's peer URL {url}"),
         None => match judge(config, directory)? {
             Verdict::Outdated(why) => why,
+            Verdict::Contested(url) => return Err(contested(config, &url)),
             Verdict::Current | Verdict::Unknown => return Ok(()),
         },
     };
@@ -84,6 +88,15 @@ pub(super) fn predict(config: &Config, directory: &Directory) -> Result<(), Star
         format!("{} is left from an earlier take-over, and {why}", config.data_dir.display()),
         "give the --data-dir that etcd uses now, or check with --from-etcd",
     ))
+}
+
+fn contested(config: &Config, url: &str) -> StartError {
+    let dir = config.data_dir.display();
+    StartError::new(
+        format!("{url} has other data of etcd, with later revisions than the take-over of {dir} has found"),
+        "if the cluster has gone back to etcd since, give the --data-dir that etcd used last; if that member has missed a \
+         restore, stop it, and start this one again",
+    )
 }
 
 fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> {
@@ -115,7 +128,7 @@ fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> 
         _ if !with_etcd.is_empty() && 2 * with_etcd.len() >= voters.len() => {
             Verdict::Outdated(format!("its cluster had gone back to etcd at {}", with_etcd.join(" and ")))
         }
-        Some(later) => Verdict::Outdated(format!("{} had data that etcd has written after this take-over", later.url)),
+        Some(later) => Verdict::Contested(later.url.clone()),
         None => Verdict::Unknown,
     })
 }
@@ -162,6 +175,8 @@ impl Me<'_> {
         let is_own = |cluster_id| cluster_id == self.identity.cluster_id;
         // The way back by snapshot gives the cluster a new id.
         let has_me = |urls: &Vec<String>| urls.iter().any(|url| self.urls.contains(url));
+        // A take-over of restored directories replaces the lower half of the id that the cluster had before the restore.
+        let is_earlier = |cluster_id: u64| !is_own(cluster_id) && cluster_id >> 32 == self.identity.cluster_id >> 32;
         let is_later = |revision: Option<i64>| self.origin.is_some_and(|own| revision > Some(own.revision));
         match dialer.ask(url).await {
             Ok(Answer::Finished(cluster)) => match dialer.origin(url).await.zip(self.origin) {
@@ -175,17 +190,19 @@ impl Me<'_> {
             },
             // It may be about to fetch this member's state.
             Ok(Answer::TakingOver(status)) if status.pledge == Some(self.identity.member_id) => Peer::OfThisTakeOver,
+            Ok(Answer::TakingOver(status)) if is_earlier(status.cluster_id) => Peer::Unrelated,
             Ok(Answer::TakingOver(status)) if is_own(status.cluster_id) || status.voters.values().any(has_me) => {
                 let revision = status.presence.and_then(|presence| presence.sample).map(|sample| sample.revision);
                 Peer::Rival { has_etcd: false, is_later: is_later(revision) }
             }
             Ok(Answer::OtherProgram) => {
                 let etcd = EtcdPeer { dialer, url };
-                if !etcd.listing().await.is_ok_and(|it| is_own(it.cluster_id) || has_me(&it.started_urls)) {
+                let Ok(listing) = etcd.listing().await else { return Peer::Unrelated };
+                if !is_own(listing.cluster_id) && !has_me(&listing.started_urls) {
                     return Peer::Unrelated;
                 }
                 let is_later = match self.origin {
-                    Some(own) => etcd.has_reached(own.revision + 1).await,
+                    Some(own) => !is_earlier(listing.cluster_id) && etcd.has_reached(own.revision + 1).await,
                     None => false,
                 };
                 Peer::Rival { has_etcd: true, is_later }

@@ -32,7 +32,8 @@ impl GoBackArgs {
             (None, Some(new)) => (Way::Originals(new), new),
             (None, None) => anyhow::bail!("give --restored or --originals-to"),
         };
-        let Revisions { of_etcd, of_daymark } = go_back::run(&self.data_dir, self.wal_dir.as_deref(), way)?;
+        let Revisions { of_etcd, of_daymark, may_be_later } =
+            go_back::run(&self.data_dir, self.wal_dir.as_deref(), way)?;
         let (old, flag) = (self.data_dir.display(), shell_word(format!("--data-dir={}", new.display())));
         let mut text = format!("Daymark is locked out of {old}, which keeps its files.\n");
         match way {
@@ -47,6 +48,11 @@ impl GoBackArgs {
                     errln!(
                         "Warning: the snapshot has revision {of_etcd}, but Daymark had reached {later}. etcd lacks the \
                          changes in between."
+                    );
+                } else if may_be_later {
+                    errln!(
+                        "Warning: Daymark was not stopped cleanly, so it may have writes after the snapshot's revision \
+                         {of_etcd}. `daymark snapshot salvage` saves all that it has."
                     );
                 }
                 text += &format!("When all members have gone back, start etcd with {flag}.\n");

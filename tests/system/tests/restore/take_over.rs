@@ -268,6 +268,21 @@ fn a_directory_of_an_earlier_take_over_does_not_serve() {
 }
 
 #[test]
+fn an_etcd_that_has_missed_a_restore_locks_nothing() {
+    let Some(mut cluster) = etcd_cluster("an_etcd_that_has_missed_a_restore_locks_nothing") else { return };
+    let snapshot = cluster.home().join("saved.db");
+    cluster.ask(0, &format!("snapshot save {}", snapshot.display())).expect(0, &[]);
+    cluster.until(2, "put later 1", |put| put.code == Some(0));
+    (0..2).for_each(|place| cluster.kill(place));
+    (0..2).for_each(|place| restore_with(&tool("etcdutl"), &snapshot, &cluster, place));
+    for _ in 0..2 {
+        (0..2).for_each(|place| cluster.kill(place));
+        (0..2).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
+        (0..2).for_each(|place| cluster.wait_healthy(place));
+    }
+}
+
+#[test]
 fn one_member_without_a_user_does_not_overrule_the_others() {
     let Some(mut cluster) = etcd_cluster("one_member_without_a_user_does_not_overrule_the_others") else { return };
     let [first, second, source] = by_rank(&cluster);
