@@ -10,6 +10,7 @@ use daymark_admin::transfer::{Completion, Event, Migration, NewTenant, Outcome, 
 use daymark_admin::{Access, Error, ErrorKind, Progress, Remedy, tenants};
 use daymark_backup::snapshot::{receive, save_to};
 use daymark_client::Client;
+use daymark_core::error::Error as ServerError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -169,7 +170,10 @@ impl MigrateArgs {
             (ErrorKind::Diverged, _) => {
                 "the new cluster cannot follow: remove its data, and start again with --snapshot"
             }
-            (ErrorKind::TenantMoved, _) if self.shadow.is_some() && self.snapshot.is_some() => {
+            _ if self.shadow.is_some()
+                && self.snapshot.is_some()
+                && error.server_error() == Some(ServerError::Moved) =>
+            {
                 "to continue with the copy of an earlier shadow, omit --snapshot"
             }
             (ErrorKind::TenantSplit, _) => "`daymark tenant save NAME FILE --fleet` exports the whole tenant",

@@ -118,6 +118,15 @@ fn going_back_by_an_old_snapshot_warns_and_locks() {
 }
 
 #[test]
+fn going_back_before_a_conversion_locks_etcd_out_too() {
+    let cluster = on_data_of_etcd("killed");
+    go_back(&cluster, "--originals-to", "new/back").expect(0, &[]);
+    assert!(cluster.data_dir(0).join("proxy").is_file());
+    let parent = fs::metadata(cluster.home().join("new")).expect("created");
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&parent) & 0o777, 0o755);
+}
+
+#[test]
 fn going_back_by_snapshot_doubts_a_killed_member() {
     let mut cluster = on_data_of_etcd("restored");
     cluster.start(0);

@@ -1,7 +1,7 @@
-//! `daymark go-back`: gives a stopped member back to etcd, and locks Daymark out of the directory that it has used. That
-//! directory keeps all its files.
+//! `daymark go-back`: gives a stopped member back to etcd, and locks both programs out of the old directory, which
+//! keeps all its files.
 //!
-//! Whatever can fail comes before the lock, except for one rename. An interrupted run is repeated with the same arguments.
+//! Whatever can fail comes before the lock, except for renames. An interrupted run is repeated with the same arguments.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use daymark_etcd_files::{Checksum, EtcdData, EtcdFile, log_files};
 use daymark_storage::StorageError;
-use daymark_storage::disk::{LOCK_FILE, RealDisk};
+use daymark_storage::disk::{LOCK_FILE, RealDisk, replace_file};
 use daymark_storage::mvcc::layout;
 use daymark_storage::wal::{SalvagedLog, Wal};
 
 use super::directory::Directory;
 use super::lock;
+use crate::bootstrap::etcd_files::TAKE_OVER_FILE;
 use crate::bootstrap::pairing::Pairing;
 use crate::bootstrap::start_error::StartError;
 use crate::member::WAL_SEGMENT_BYTES;
@@ -33,17 +34,19 @@ pub enum Way<'a> {
 }
 
 /// What etcd gets, and what it does not.
-pub struct Revisions {
+pub struct Handover {
     /// The revision of etcd's database. Its log may have later ones.
     pub of_etcd: i64,
     /// The revision of Daymark's state, if there is a readable one.
     pub of_daymark: Option<i64>,
     /// Whether Daymark's log has entries after that state, as it does after a kill.
     pub may_be_later: bool,
+    /// The number of tenants in a restored snapshot. etcd serves none of them.
+    pub tenants: usize,
 }
 
 /// `data_dir` and `wal_dir` are the settings with which Daymark has run.
-pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revisions, StartError> {
+pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Handover, StartError> {
     let old = Directory {
         disk: Arc::new(RealDisk::new()),
         data_dir: data_dir.into(),
@@ -91,12 +94,22 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Revi
         revision_of_etcd(new)?
     };
     old.abandon(&why)?;
+    // An etcd that ran on here would make this directory the current one again.
+    if !old.record_path().exists() && old.member().join("snap").is_dir() {
+        replace_file(
+            &*old.disk,
+            data_dir,
+            TAKE_OVER_FILE,
+            format!("This file locks etcd out, because {why}.\n").as_bytes(),
+        )?;
+    }
+    let tenants = EtcdFile::open(&new.join("member/snap/db"), Checksum::Ignored).and_then(|(file, _)| file.tenants());
     if needs_copy {
         old.disk.rename(&copying.join("member"), &new.join("member"))?;
         old.disk.remove_dir(&copying)?;
         old.disk.sync_dir(new)?;
     }
-    Ok(Revisions { of_etcd, of_daymark, may_be_later })
+    Ok(Handover { of_etcd, of_daymark, may_be_later, tenants: tenants.map_or(0, |all| all.len()) })
 }
 
 /// An absolute path without links, as far as it exists.
@@ -195,6 +208,11 @@ fn copy_originals(old: &Directory, new: &Path) -> Result<i64, StartError> {
     };
     let copying = new.join(COPYING_DIR);
     old.discard(&copying)?;
+    let missing: Vec<_> = new.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
+    disk.create_dir_all(new)?;
+    for parent in missing {
+        hand_over(parent, 0o755)?;
+    }
     for (name, files) in [("member/snap", database), ("member/wal", log)] {
         let dir = copying.join(name);
         disk.create_dir_all(&dir)?;

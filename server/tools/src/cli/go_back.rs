@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 use daymark_core::text::shell_word;
-use daymark_member::take_over::go_back::{self, Revisions, Way};
+use daymark_member::take_over::go_back::{self, Handover, Way};
 
 use super::output;
 
@@ -32,7 +32,7 @@ impl GoBackArgs {
             (None, Some(new)) => (Way::Originals(new), new),
             (None, None) => anyhow::bail!("give --restored or --originals-to"),
         };
-        let Revisions { of_etcd, of_daymark, may_be_later } =
+        let Handover { of_etcd, of_daymark, may_be_later, tenants } =
             go_back::run(&self.data_dir, self.wal_dir.as_deref(), way)?;
         let (old, flag) = (self.data_dir.display(), shell_word(format!("--data-dir={}", new.display())));
         let mut text = format!("Daymark is locked out of {old}, which keeps its files.\n");
@@ -44,6 +44,11 @@ impl GoBackArgs {
                 );
             }
             Way::Restored(_) => {
+                if tenants > 0 {
+                    errln!(
+                        "Warning: etcd does not serve the snapshot's {tenants} tenants. Keep the snapshot for them."
+                    );
+                }
                 if let Some(later) = of_daymark.filter(|revision| *revision > of_etcd) {
                     errln!(
                         "Warning: the snapshot has revision {of_etcd}, but Daymark had reached {later}. etcd lacks the \
