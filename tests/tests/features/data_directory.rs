@@ -83,7 +83,9 @@ fn going_back_copies_the_originals_and_locks_the_directory() {
     go_back(&cluster, "--originals-to", "back").expect(1, &["a running member uses"]);
     cluster.kill(0);
     go_back(&cluster, "--originals-to", "restored").expect(1, &["is not empty"]);
-    go_back(&cluster, "--restored", "missing").expect(1, &["no data directory of etcd"]);
+    fs::create_dir_all(cluster.home().join("by-hand/member/snap")).expect("created");
+    copy(&cluster.home().join("snapshot.db"), &cluster.home().join("by-hand/member/snap/db"));
+    go_back(&cluster, "--restored", "by-hand").expect(1, &["an incomplete one"]);
     let (old, other_log) = (cluster.data_dir(0), cluster.home().join("restored/member/wal"));
     let mut with_other_log = daymark(&["go-back", "--originals-to"]);
     with_other_log.arg(cluster.home().join("back")).arg("--data-dir").arg(old).arg("--wal-dir").arg(other_log);

@@ -28,6 +28,7 @@ mod start_log;
 mod storage;
 #[cfg(feature = "rocksdb")]
 pub mod stored_auth;
+#[cfg(feature = "rocksdb")]
 pub mod stored_voters;
 mod tenant_metrics;
 pub mod traffic;

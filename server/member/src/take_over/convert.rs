@@ -89,7 +89,9 @@ pub(super) fn convert(
     state.apply(&mut writer, None, Command::LeaseCheckpoint(checkpoint))?.map_err(|error| unusable(&error))?;
     state.set_membership(&mut writer, daymark_raft::encode_members(id, &members))?;
     writer.table_put(Family::Meta, LAST_OF_ETCD, &data.last().index.to_be_bytes());
-    let origin = Origin { id: rand::random::<u64>().max(1), revision: writer.latest_revision() };
+    // The time comes first, so that a later take-over has the greater id.
+    let random_id = daymark_core::machine::unix_secs() << 32 | u64::from(rand::random::<u32>().max(1));
+    let origin = Origin { id: random_id, revision: writer.latest_revision() };
     writer.table_put(Family::Meta, ORIGIN, &origin.encode());
     writer.commit(id)?;
     keyspace.flush()?;

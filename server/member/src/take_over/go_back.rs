@@ -23,6 +23,7 @@ use crate::member::WAL_SEGMENT_BYTES;
 
 /// The directory in the new data directory that becomes `member` once the copy is complete.
 const COPYING_DIR: &str = "member.copying";
+const RESTORE_FIRST: &str = "restore the snapshot there first, with etcd's own etcdutl";
 
 /// Where etcd's data comes from. Each path is etcd's new data directory.
 #[derive(Copy, Clone)]
@@ -75,7 +76,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Hand
     };
     let position = old.row_of_state(layout::POSITION_KEY).and_then(|row| layout::decode_position(&row));
     let logged = SalvagedLog::read(&*old.disk, &old.wal_dir).ok().and_then(|log| log.last());
-    let may_be_later = position.as_ref().is_some_and(|it| logged.is_none() || logged > it.applied);
+    let may_be_later = position.as_ref().is_some_and(|it| logged > it.applied);
     let of_daymark = position.map(|it| it.current_revision);
     let copying = new.join(COPYING_DIR);
     let is_copied = is_repeated && new.join("member").exists() && !copying.join("member").exists();
@@ -85,6 +86,12 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Hand
         return Err(StartError::new(
             format!("{} is already locked, because {why}, but that directory has no data", data_dir.display()),
             format!("mount it; to copy the originals again, remove {}", old.member().join("abandoned").display()),
+        ));
+    }
+    if matches!(way, Way::Restored(_)) && !is_complete(new) {
+        return Err(StartError::new(
+            format!("{} is no data directory of etcd, or an incomplete one", new.display()),
+            RESTORE_FIRST,
         ));
     }
     let of_etcd = if needs_copy {
@@ -149,14 +156,15 @@ fn lock_all(old: &Directory) -> Result<Vec<File>, StartError> {
     }
 }
 
+/// Whether a restore has written more than the database. Its log may be anywhere, but it also saves a Raft snapshot.
+fn is_complete(dir: &Path) -> bool {
+    let mut files = fs::read_dir(dir.join("member/snap")).into_iter().flatten().flatten();
+    files.any(|file| file.path().extension().is_some_and(|it| it == "snap"))
+}
+
 fn revision_of_etcd(dir: &Path) -> Result<i64, StartError> {
     EtcdFile::open(&dir.join("member/snap/db"), Checksum::Ignored).and_then(|(file, _)| file.revision()).map_err(
-        |error| {
-            StartError::new(
-                format!("{} is no data directory of etcd: {error}", dir.display()),
-                "restore the snapshot there first, with etcd's own etcdutl",
-            )
-        },
+        |error| StartError::new(format!("{} is no data directory of etcd: {error}", dir.display()), RESTORE_FIRST),
     )
 }
 

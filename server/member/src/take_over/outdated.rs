@@ -4,7 +4,7 @@
 //! directory asks its peers before it starts. If one of its own take-over answers, nothing else matters: what a single
 //! other machine runs must not stop a healthy cluster. Otherwise:
 //!
-//! - If so many voters run etcd that the rest are no majority, the cluster has gone back, because a take-over locks etcd out
+//! - If a majority of the voters runs etcd, the cluster has gone back, because a take-over locks etcd out
 //!   of a majority. The directory is locked. Otherwise a supervisor would start it again and again, and it would serve as soon
 //!   as the next member made the same mistake.
 //! - If one voter has etcd's data, or that of another take-over, at a revision after the one that this take-over found, the
@@ -119,13 +119,13 @@ fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> 
     if rivals.is_empty() {
         return Ok(Verdict::Unknown);
     }
-    // Only now, because this opens the state. A learner may run etcd for as long as it likes.
+    // Only now, because this opens the state. An old etcd may run at the URL of a learner, or of a member that has not joined.
     let voters = voters(directory).unwrap_or_default();
     let rival_of = |voter: &MemberInfo| rivals.iter().find(|it| it.id == voter.id || voter.peer_urls.contains(it.url));
     let rivals: Vec<_> = voters.iter().filter_map(rival_of).collect();
     let with_etcd: Vec<_> = rivals.iter().filter(|rival| rival.has_etcd).map(|rival| rival.url.as_str()).collect();
     Ok(match rivals.iter().find(|rival| rival.is_later) {
-        _ if !with_etcd.is_empty() && 2 * with_etcd.len() >= voters.len() => {
+        _ if 2 * with_etcd.len() > voters.len() => {
             Verdict::Outdated(format!("its cluster had gone back to etcd at {}", with_etcd.join(" and ")))
         }
         Some(later) => Verdict::Contested(later.url.clone()),
@@ -136,7 +136,7 @@ fn judge(config: &Config, directory: &Directory) -> Result<Verdict, StartError> 
 /// The voters in the state, which stays unchanged. `None` if it cannot be read, which the start then deals with.
 fn voters(directory: &Directory) -> Option<Vec<MemberInfo>> {
     let members = membership_of(&directory.row_of_state(MEMBERSHIP)?).ok()?.members;
-    Some(members.into_iter().filter(|member| !member.is_learner).collect())
+    Some(members.into_iter().filter(|member| member.has_vote).collect())
 }
 
 struct Me<'a> {
@@ -183,7 +183,10 @@ impl Me<'_> {
                 Some((theirs, own)) if theirs.id != own.id => {
                     let knows_me =
                         is_own(cluster.cluster_id) || cluster.members.iter().any(|it| has_me(&it.peer_ur_ls));
-                    Peer::Rival { has_etcd: false, is_later: knows_me && is_later(Some(theirs.revision)) }
+                    Peer::Rival {
+                        has_etcd: false,
+                        is_later: knows_me && theirs.id > own.id && is_later(Some(theirs.revision)),
+                    }
                 }
                 _ if is_own(cluster.cluster_id) => Peer::OfThisTakeOver,
                 _ => Peer::Unrelated,

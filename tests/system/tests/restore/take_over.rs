@@ -283,6 +283,21 @@ fn an_etcd_that_has_missed_a_restore_locks_nothing() {
 }
 
 #[test]
+fn an_etcd_at_the_url_of_a_new_member_locks_nothing() {
+    let Some(mut cluster) = etcd_cluster("an_etcd_at_the_url_of_a_new_member_locks_nothing") else { return };
+    cluster.kill(0);
+    cluster.until(1, "put later 1", |put| put.code == Some(0));
+    cluster.kill(2);
+    cluster.set_program(&Program::daymark());
+    cluster.set_flags(&["--daymark-take-over", "--force-new-cluster"]);
+    cluster.start(0);
+    cluster.ask(0, &format!("member add again --peer-urls {}", cluster.peer_url(1))).expect(0, &[]);
+    cluster.terminate(0);
+    cluster.set_flags(&[]);
+    cluster.start(0);
+}
+
+#[test]
 fn one_member_without_a_user_does_not_overrule_the_others() {
     let Some(mut cluster) = etcd_cluster("one_member_without_a_user_does_not_overrule_the_others") else { return };
     let [first, second, source] = by_rank(&cluster);
