@@ -121,6 +121,7 @@ fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
         }
     };
     repair.follow(&member);
+    take_over::note_started(&config, &member);
     notify_ready();
     let number = signals.wait();
     repair.note_stopping();

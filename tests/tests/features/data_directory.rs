@@ -71,6 +71,19 @@ fn a_member_warns_if_it_has_nothing_to_take_over() {
     cluster.wait_logged(0, &["warn", "an earlier take-over has converted this directory"]);
 }
 
+#[test]
+fn a_member_that_joins_records_the_take_over_too() {
+    let mut cluster = on_data_of_etcd("restored");
+    cluster.start(0);
+    let notice = cluster.data_dir(0).join("member/snap");
+    let original = fs::read(&notice).expect("written by the take-over");
+    cluster.kill(0);
+    // This is all that the directory of such a member lacks.
+    fs::remove_file(&notice).expect("removed");
+    cluster.start(0);
+    daymark_tests::wait::eventually("the notice", || fs::read(&notice).is_ok_and(|found| found == original));
+}
+
 fn go_back(cluster: &Cluster, way: &str, new: &str) -> Outcome {
     daymark(&["go-back", "--data-dir"]).arg(cluster.data_dir(0)).arg(way).arg(cluster.home().join(new)).run()
 }

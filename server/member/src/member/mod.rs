@@ -335,6 +335,13 @@ impl Member {
         Ok(Self { net, timers, raft, wal_thread, apply_thread, keyspace: storage.keyspace, _lock: lock })
     }
 
+    /// The take-over from which the state comes.
+    #[cfg(feature = "rocksdb")]
+    pub(crate) fn origin(&self) -> daymark_storage::Result<Option<members::Origin>> {
+        let row = self.keyspace.meta(daymark_state::apply::state::members::ORIGIN)?;
+        Ok(row.and_then(|row| members::Origin::decode(&row)))
+    }
+
     /// Stops the member. Running client calls get a limited time to finish, and new ones are refused. The backend is
     /// flushed, so that the next start has nothing to replay.
     pub fn stop(self) {

@@ -100,6 +100,12 @@ impl Directory {
         Ok(note.lines().nth(1).and_then(|line| origin_from_json(&serde_json::from_str(line).ok()?)))
     }
 
+    /// Writes the file `member/snap`.
+    pub fn write_notice(&self, origin: Option<Origin>) -> Result<()> {
+        let origin = origin.map(|origin| format!("{}\n", origin_to_json(origin))).unwrap_or_default();
+        replace_file(&*self.disk, &self.member(), "snap", [NOTICE, &origin].concat().as_bytes())
+    }
+
     /// A row of Daymark's state, which is only read. `None` if there is no state, or no readable one.
     pub fn row_of_state(&self, key: &[u8]) -> Option<Vec<u8>> {
         let state = sources::open(&snapshot::generations(&*self.disk, &self.member()).ok()?.pop()?).ok()?;
@@ -200,8 +206,7 @@ impl Directory {
         if disk.list(&member.join("snap")).is_ok() {
             disk.remove_dir(&member.join("snap"))?;
         }
-        let origin = outcome.origin.map(|origin| format!("{}\n", origin_to_json(origin))).unwrap_or_default();
-        replace_file(disk, &member, "snap", [NOTICE, &origin].concat().as_bytes())?;
+        self.write_notice(outcome.origin)?;
         disk.create_dir_all(&kept_log)?;
         let preallocated = ["0.tmp", "1.tmp"].map(String::from);
         for name in log_files(disk, &self.wal_dir)?.into_iter().map(|(_, name)| name).chain(preallocated) {

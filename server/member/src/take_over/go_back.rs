@@ -69,7 +69,11 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, way: Way<'_>) -> Result<Hand
         Some(earlier) if earlier != why => {
             return Err(StartError::new(
                 format!("{} is already locked, because {earlier}", data_dir.display()),
-                "give the --data-dir with which Daymark has run last",
+                format!(
+                    "give the --data-dir with which Daymark has run last; if etcd has not served since, remove {} to \
+                     choose another directory",
+                    old.member().join("abandoned").display()
+                ),
             ));
         }
         earlier => earlier.is_some(),

@@ -49,7 +49,7 @@ use crate::bootstrap::ids::restored_identity;
 use crate::bootstrap::start_error::{REPLACE, StartError};
 use crate::config::Config;
 use crate::member::repair::sources::{self, Asking, NoSnapshot};
-use crate::member::{WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
+use crate::member::{Member, WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
 use crate::peers::tls::PeerTls;
 use agreement::{Readiness, Status, Step};
 use comparison::{Comparison, Finding};
@@ -98,6 +98,20 @@ pub fn run(config: &Config) -> Result<(), StartError> {
     tracing::info!("take-over-id" = id, originals = ?directory.originals(), "took over etcd's data directory");
     // An earlier process may have decided long ago.
     if was_decided { outdated::check_at_start(config, &directory) } else { Ok(()) }
+}
+
+/// Marks the directory of a member that has joined a taken-over cluster, so that its next start is checked like the others'.
+pub fn note_started(config: &Config, member: &Member) {
+    let directory = directory(config);
+    let mark = || match member.origin()? {
+        Some(origin) if !directory.disk.exists(&directory.member().join("snap"))? => {
+            directory.write_notice(Some(origin))
+        }
+        _ => Ok(()),
+    };
+    if let Err(error) = mark() {
+        tracing::warn!(%error, "cannot record in the data directory which take-over it belongs to");
+    }
 }
 
 /// A member that was told to take over, and founds a cluster instead, probably has the wrong directory. It only warns

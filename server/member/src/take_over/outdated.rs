@@ -1,7 +1,7 @@
 //! Keeps a directory of an earlier take-over from serving after its cluster has gone back to etcd.
 //!
 //! `daymark go-back` locks such a directory, but an operator may have gone back without it. So a member with a taken-over
-//! directory asks its peers before it starts. If one of its own take-over answers, nothing else matters: what a single
+//! directory asks its peers before it starts. If a voter of its own take-over answers, nothing else matters: what a single
 //! other machine runs must not stop a healthy cluster. Otherwise:
 //!
 //! - If a majority of the voters runs etcd, the cluster has gone back, because a take-over locks etcd out
@@ -10,6 +10,7 @@
 //! - If one voter has etcd's data, or that of another take-over, at a revision after the one that this take-over found, the
 //!   member only refuses this start. That voter may just as well have missed a restore to an earlier revision.
 
+use daymark_api::etcdserverpb as pb;
 use daymark_raft::{MemberInfo, membership_of};
 use daymark_state::apply::state::members::MEMBERSHIP;
 use daymark_state::published::members::Origin;
@@ -178,6 +179,8 @@ impl Me<'_> {
         // A take-over of restored directories replaces the lower half of the id that the cluster had before the restore.
         let is_earlier = |cluster_id: u64| !is_own(cluster_id) && cluster_id >> 32 == self.identity.cluster_id >> 32;
         let is_later = |revision: Option<i64>| self.origin.is_some_and(|own| revision > Some(own.revision));
+        // A replica is easily left running when the voters go back, so it proves nothing.
+        let is_voter_there = |member: &pb::Member| !member.is_learner && member.peer_ur_ls.iter().any(|it| it == url);
         match dialer.ask(url).await {
             Ok(Answer::Finished(cluster)) => match dialer.origin(url).await.zip(self.origin) {
                 Some((theirs, own)) if theirs.id != own.id => {
@@ -188,7 +191,7 @@ impl Me<'_> {
                         is_later: knows_me && theirs.id > own.id && is_later(Some(theirs.revision)),
                     }
                 }
-                _ if is_own(cluster.cluster_id) => Peer::OfThisTakeOver,
+                _ if is_own(cluster.cluster_id) && cluster.members.iter().any(is_voter_there) => Peer::OfThisTakeOver,
                 _ => Peer::Unrelated,
             },
             // It may be about to fetch this member's state.
