@@ -22,7 +22,7 @@ use self::fake_server::FakeServer;
 
 /// These reach no cluster, under any name of the program. `backup restore` does with `--into-tenant`, but only after
 /// it has read a backup, and it refuses a time limit. `proxy` is a server, which waits for its directory.
-const LOCAL: &str = "demo,proxy,check,completion,man,version,options,snapshot status,snapshot restore,backup list,\
+const LOCAL: &str = "demo,go-back,proxy,check,completion,man,version,options,snapshot status,snapshot restore,backup list,\
                      backup verify,backup restore,snapshot salvage,etcdutl hashkv,etcdutl defrag";
 
 /// The arguments of the commands for which a 1 in each required place is not enough.
