@@ -229,4 +229,10 @@ pub const TIME_CHECKS: &[TimeCheck] = &[
         wrong: &["\" prefix"],
     },
     TimeCheck { test: "TestDeleteEventDrop_Issue18089", late: &["timed out getting watch response"], wrong: &[] },
+    // etcdctl has to connect between restarts that follow each other within a second.
+    TimeCheck {
+        test: "TestCtlV3ConsistentMemberList",
+        late: &["\"0\" is not positive"],
+        wrong: &["should have 1 item"],
+    },
 ];
