@@ -294,7 +294,8 @@ def old_member_after_restore(it: Round) -> None:
     it.start(old, it.daymark)
 
     def expect_refusal() -> None:
-        if "cluster ID mismatch" not in old.said():
+        # If the restore has later revisions than the first take-over, the member does not even start.
+        if not any(words in old.said() for words in ("cluster ID mismatch", "has other data of etcd")):
             raise Failed("the old member was not refused")
 
     eventually(expect_refusal)
