@@ -316,20 +316,20 @@ fn a_preflight_sees_paths_as_the_pod_does() {
     let cluster = members(1).build();
     unpack(&cluster);
     let home = cluster.home();
-    fs::create_dir_all(home.join("work/default.etcd")).expect("created");
+    fs::create_dir_all(home.join("base/default.etcd")).expect("created");
     fs::rename(home.join("killed/member/snap/db"), home.join("killed/db")).expect("moved");
-    for (link, target) in [("work/default.etcd/member", "/volume/member"), ("killed/member/snap/db", "/volume/db")] {
+    for (link, target) in [("base/default.etcd/member", "/volume/member"), ("killed/member/snap/db", "/volume/db")] {
         symlink(target, home.join(link)).expect("linked");
     }
     let pod = format!(
-        "kind: Pod\nspec:\n  containers:\n  - command: [etcd, '--log-outputs=stderr,logs/etcd.log']\n    workingDir: /work\n    \
-         volumeMounts: [{{name: a, mountPath: /work}}, {{name: b, mountPath: /volume}}, {{name: c, mountPath: /work/logs}}]\n  \
-         volumes:\n  - {{name: a, hostPath: {{path: {0}/work}}}}\n  - {{name: b, hostPath: {{path: {0}/killed}}}}\n  \
+        "kind: Pod\nspec:\n  containers:\n  - command: [etcd, '--log-outputs=stderr,logs/etcd.log']\n    workingDir: /base\n    \
+         volumeMounts: [{{name: a, mountPath: /base}}, {{name: b, mountPath: /volume}}, {{name: c, mountPath: /base/logs}}]\n  \
+         volumes:\n  - {{name: a, hostPath: {{path: {0}/base}}}}\n  - {{name: b, hostPath: {{path: {0}/killed}}}}\n  \
          - {{name: c, emptyDir: {{}}}}\n",
         home.display()
     );
     fs::write(home.join("etcd.yaml"), pod).expect("written");
-    let printed = [r#""/work/default.etcd""#, r#""/work/default.etcd/member/wal""#, r#""stderr,/work/logs/etcd.log""#];
+    let printed = [r#""/base/default.etcd""#, r#""/base/default.etcd/member/wal""#, r#""stderr,/base/logs/etcd.log""#];
     check(&cluster, &["--from-etcd=etcd.yaml"]).run().expect(0, &[&printed[..], &["was converted"]].concat());
 }
 
