@@ -315,14 +315,11 @@ fn replaced() -> ClientError {
 /// An acknowledgement of the previous stream may advance the bookmark beyond the events that a stream repeats. That is
 /// no failure of the watcher: the next stream begins later.
 fn overtaken(error: ClientError, is_repeating: bool) -> ClientError {
-    match error {
-        ClientError::Refused { message, .. }
-            if is_repeating && Refusal::from_message(&message) == Some(Refusal::BookmarkAhead) =>
-        {
-            ClientError::Unavailable(message)
-        }
-        error => error,
+    if is_repeating && error.refusal() == Some(Refusal::BookmarkAhead) {
+        // Not with the server's message, by which the error would still be that refusal.
+        return ClientError::Unavailable("an acknowledgement has overtaken the stream".to_owned());
     }
+    error
 }
 
 /// Opens a stream, and returns it with its first response.
@@ -363,4 +360,22 @@ pub(super) async fn find(pool: &Pool, name: &str) -> Result<Vec<Bookmark>> {
 
 fn client(channel: Channel) -> BookmarksClient<Channel> {
     BookmarksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bookmark::must_list_again;
+
+    #[test]
+    fn a_stream_that_is_overtaken_while_it_repeats_events_is_opened_again() {
+        let ahead = || ClientError::Refused {
+            code: Code::OutOfRange,
+            message: "daymark: the bookmark has advanced beyond the start revision".to_owned(),
+        };
+        assert!(overtaken(ahead(), true).is_transient());
+        // Otherwise the events that the stream would skip were never returned.
+        let error = overtaken(ahead(), false);
+        assert!(!error.is_transient() && must_list_again(&error));
+    }
 }
