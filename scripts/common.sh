@@ -23,6 +23,8 @@ scripts_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$scripts_dir/conda.sh"
 # shellcheck source=scripts/prebuilt.sh
 . "$scripts_dir/prebuilt.sh"
+# shellcheck source=scripts/architecture.sh
+. "$scripts_dir/architecture.sh"
 
 say() { printf '==> %s\n' "$*" >&2; }
 
@@ -162,7 +164,7 @@ prepare_build() {
 # target_owner: the checkout that last built into the target directory, if there was one.
 target_owner() { cat "$CARGO_TARGET_DIR/built-from" 2>/dev/null || true; }
 
-# claim_target_dir: Cargo compares only the times of files, so it would take another checkout's more recent build of
+# claim_target_dir [--target TARGET]: Cargo compares only the times of files, so it would take another checkout's more recent build of
 # our crates for this one's. Those are compiled again; the libraries are kept.
 claim_target_dir() {
     local checkout owner profile
@@ -170,7 +172,7 @@ claim_target_dir() {
     [ "$owner" != "$checkout" ] || return 0
     if [ -n "$owner" ]; then
         for profile in dev release; do
-            (cd "$checkout" && cargo clean --quiet --workspace --profile "$profile" --target-dir "$CARGO_TARGET_DIR" </dev/null) ||
+            (cd "$checkout" && cargo clean --quiet --workspace --profile "$profile" --target-dir "$CARGO_TARGET_DIR" "$@" </dev/null) ||
                 fail "the build of $owner could not be removed from $CARGO_TARGET_DIR"
         done
         # Plain Cargo does not ask who owns the directory, so in that checkout it goes back to ./target.

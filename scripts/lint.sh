@@ -29,7 +29,7 @@ once() {
 check_shell() {
     install_packages shellcheck
     # "A && B || fail" is meant as it is written: either may fail.
-    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/{package,release,rustc-release,setup} \
+    sources '*.sh' | xargs shellcheck --external-sources --exclude=SC2015 .ci/run scripts/{package,release,release-assets,rustc-release,setup} \
         tests/fuzz/rustc-fuzz packaging/debian/{postinst,prerm,postrm} packaging/archive/daymark-portable
 }
 

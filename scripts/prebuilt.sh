@@ -1,4 +1,4 @@
-# The prebuilt RocksDB and jemalloc, see docs/decisions/0017-optimise-only-what-serves-requests.md. Part of common.sh.
+# The prebuilt RocksDB and jemalloc, see docs/decisions/0017-one-release-build.md. Part of common.sh.
 # shellcheck shell=bash disable=SC2154
 
 # Our C++ is compiled with the headers that librocksdb-sys brings, so this must be the same version. tests/tests/shell.rs

@@ -57,11 +57,11 @@ def of_program(inputs: Inputs) -> list[Component]:
     compiler = re.search(r"rustc version (\S+)", output("readelf", "--string-dump=.comment", inputs.program_path))
     if not compiler or ".symtab" not in output("readelf", "--sections", inputs.program_path):
         sys.exit(f"error: {inputs.program_path} is stripped, so its components cannot be listed. Use the unstripped binary.")
-    host = output("rustc", "--print", "host-tuple").strip()
-    metadata = json.loads(output("cargo", "metadata", "--locked", "--format-version=1", "--filter-platform", host))
+    target = f"{inputs.processor}-unknown-linux-gnu"
+    metadata = json.loads(output("cargo", "metadata", "--locked", "--format-version=1", "--filter-platform", target))
     locked = tomllib.loads(read(ROOT / "Cargo.lock"))["package"]
     checksums = {(package["name"], package["version"]): package.get("checksum") for package in locked}
-    linked = linked_crates(inputs, host)
+    linked = linked_crates(inputs, target)
     if unknown := linked - {(package["name"], package["version"]) for package in metadata["packages"]}:
         sys.exit(f"error: {inputs.program_path} has crates that Cargo.lock does not list: "
                  f"{', '.join(map(' '.join, sorted(unknown)))}. Build it from this checkout, with --locked.")
@@ -82,7 +82,8 @@ def of_system(inputs: Inputs) -> list[Component]:
     found = []
     for name in sorted(owners | {"ca-certificates"}):
         fields = "${Version} ${source:Package} ${source:Version}\n"
-        version, source, source_version = output("dpkg-query", "--show", "--showformat", fields, name).split()[:3]
+        package = f"{name}:{inputs.architecture}" if name in owners else name
+        version, source, source_version = output("dpkg-query", "--show", "--showformat", fields, package).split()[:3]
         notice = read(Path("/usr/share/doc", name, "copyright"))
         named = {COMMON_LICENCES / file.rstrip(".") for file in re.findall(r"common-licenses/([\w.-]+)", notice)}
         texts = [notice, *(read(file) for file in sorted(named) if file.exists())]

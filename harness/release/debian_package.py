@@ -11,13 +11,14 @@ from harness.release.release_inputs import PACKAGING, Inputs, output
 MAINTAINER = "Daymark maintainers <maintainers@daymark.invalid>"
 
 
-def needed_libraries(program: Path) -> str:
+def needed_libraries(inputs: Inputs) -> str:
     """The packages that the program needs, with their oldest versions that will do."""
     with tempfile.TemporaryDirectory() as work:
         # dpkg-shlibdeps runs only in a source package.
         Path(work, "debian").mkdir()
         Path(work, "debian/control").write_text("Source: daymark\n\nPackage: daymark\nArchitecture: any\n")
-        return output("dpkg-shlibdeps", "-O", program, cwd=Path(work)).strip().removeprefix("shlibs:Depends=")
+        command = ["dpkg-architecture", f"--host-arch={inputs.architecture}", "--command", "dpkg-shlibdeps", "-O"]
+        return output(*command, inputs.program_path, cwd=Path(work)).strip().removeprefix("shlibs:Depends=")
 
 
 def installed_files(inputs: Inputs, version: str, licences: str) -> Tree:
@@ -48,7 +49,7 @@ def make(inputs: Inputs, licences: str) -> tuple[str, bytes]:
     control.add("control", (PACKAGING / "debian/control").read_text().format(
         version=version, architecture=inputs.architecture, maintainer=MAINTAINER,
         size_kib=sum(len(entry.content or b"") // 1024 + 1 for entry in data.entries.values()),
-        libraries=needed_libraries(inputs.program_path)))
+        libraries=needed_libraries(inputs)))
     control.add("conffiles", "".join(f"/{path}\n" for path, _ in data.files() if path.startswith("etc/")))
     control.add("md5sums", "".join(f"{hashlib.md5(content, usedforsecurity=False).hexdigest()}  {path}\n"
                                    for path, content in data.files() if not path.startswith("etc/")))

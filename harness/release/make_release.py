@@ -1,4 +1,4 @@
-"""Packages a program that is built already: make_release.py PROGRAM DIRECTORY. Started by scripts/package."""
+"""Packages a program that is built already: make_release.py PROGRAM ARCHITECTURE DIRECTORY. Started by scripts/package."""
 import hashlib
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -51,8 +51,8 @@ def make_chart(inputs: Inputs) -> tuple[str, bytes]:
     return f"daymark-{inputs.version}.tgz", compress(tree.tar(inputs.time))
 
 
-def main(program: Path, out: Path) -> None:
-    inputs = Inputs(program)
+def main(program: Path, architecture: str, out: Path) -> None:
+    inputs = Inputs(program, architecture)
     print(f"==> packaging Daymark {inputs.version} into {out}", file=sys.stderr)
     linked = components.of_program(inputs)
     everything = linked + components.of_system(inputs)
@@ -73,4 +73,4 @@ def main(program: Path, out: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]))
+    main(Path(sys.argv[1]), sys.argv[2], Path(sys.argv[3]))

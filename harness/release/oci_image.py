@@ -41,7 +41,7 @@ def smaller_program(inputs: Inputs) -> bytes:
     with tempfile.TemporaryDirectory() as work:
         program = Path(work) / "daymark"
         kept = (f"--keep-symbol={names}" for names in NEEDED_SYMBOLS)
-        output("objcopy", "--wildcard", "--strip-all", *kept, inputs.program_path, program)
+        output(inputs.tool("objcopy"), "--wildcard", "--strip-all", *kept, inputs.program_path, program)
         return program.read_bytes()
 
 

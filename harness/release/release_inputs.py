@@ -10,6 +10,8 @@ from harness import ROOT
 from harness.release.file_tree import Tree, compress
 
 PACKAGING = ROOT / "packaging"
+# The names that GNU's tools, Rust and qemu have for Debian's architectures.
+PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 def output(*command: str | Path, cwd: Path = ROOT) -> str:
@@ -24,12 +26,14 @@ def output(*command: str | Path, cwd: Path = ROOT) -> str:
 
 
 class Inputs:
-    def __init__(self, program: Path) -> None:
+    def __init__(self, program: Path, architecture: str) -> None:
         package = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]
         self.version: str = package["version"]
         self.time = int(os.environ["SOURCE_DATE_EPOCH"])
-        self.architecture = output("dpkg", "--print-architecture").strip()
-        versions = output(program, "--version")
+        self.architecture, self.processor = architecture, PROCESSORS[architecture]
+        is_native = architecture == output("dpkg", "--print-architecture").strip()
+        self.emulator = [] if is_native else [f"qemu-{self.processor}"]
+        versions = self.run(program, "--version")
         if f"Daymark Version: {self.version}" not in versions.splitlines():
             sys.exit(f"error: {program} is not Daymark {self.version}, the version of this checkout")
         self.etcd_version: str = re.findall(r"^etcd Version: (\S+)", versions, re.MULTILINE)[0]
@@ -38,13 +42,22 @@ class Inputs:
         self.etcd_tag = f"{self.etcd_version}-daymark.{self.version}"
         self.program_path = program
         self.program = program.read_bytes()
-        loaded = output("ldd", program)
-        self.libraries = [Path(path) for path in re.findall(r"=> (/\S+)", loaded)]
-        self.loader = Path(re.findall(r"^\s+(/\S+)", loaded, re.MULTILINE)[0])
+        self.loader = Path(re.findall(r"program interpreter: (\S+)\]", output("readelf", "--segments", program))[0])
+        # As ldd does, which knows only this machine's loader.
+        loaded = self.run(self.loader, "--list", program)
+        self.libraries = [Path(path) for path in re.findall(r"^\s+[^/\s]+ => (/\S+)", loaded, re.MULTILINE)]
+
+    def run(self, *command: str | Path) -> str:
+        """What a program of the release's architecture prints."""
+        return output(*self.emulator, *command)
+
+    def tool(self, name: str) -> str:
+        """One of binutils, for the release's architecture."""
+        return f"{self.processor}-linux-gnu-{name}"
 
     def requirements(self) -> str:
         """The oldest system libraries that the program runs with. With the prebuilt RocksDB, it needs no libstdc++."""
-        headers = output("objdump", "-p", self.program_path)
+        headers = output(self.tool("objdump"), "-p", self.program_path)
         needed = []
         for family, name in [("GLIBC", "glibc "), ("GLIBCXX", "a libstdc++ with GLIBCXX_")]:
             if versions := re.findall(rf"\b{family}_([0-9.]+)", headers):
@@ -55,8 +68,8 @@ class Inputs:
         """Adds completion, manual page, documents and the files for monitoring below the directory `share`."""
         for shell, path in [("bash", "bash-completion/completions/daymark"), ("zsh", f"zsh/{zsh_directory}/_daymark"),
                             ("fish", "fish/vendor_completions.d/daymark.fish")]:
-            tree.add(f"{share}/{path}", output(self.program_path, "completion", shell))
-        tree.add(f"{share}/man/man1/daymark.1.gz", compress(output(self.program_path, "man"), 9))
+            tree.add(f"{share}/{path}", self.run(self.program_path, "completion", shell))
+        tree.add(f"{share}/man/man1/daymark.1.gz", compress(self.run(self.program_path, "man"), 9))
         tree.add(f"{share}/doc/daymark/README.md", (ROOT / "README.md").read_bytes())
         tree.add(f"{share}/doc/daymark/changelog.gz", compress((ROOT / "CHANGELOG.md").read_bytes(), 9))
         tree.add_directory(f"{share}/doc/daymark/docs", ROOT / "docs")

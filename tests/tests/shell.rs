@@ -327,3 +327,22 @@ fn the_system_tests_add_no_feature_to_the_program() {
     let changed: Vec<_> = program.difference(&with_tests).collect();
     assert!(changed.is_empty(), "the tests ask for more features of {changed:#?}");
 }
+
+#[test]
+fn a_release_page_gets_the_files_of_both_architectures() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let script = r#"cd "$1"
+        for kind in amd64 arm64; do
+            mkdir -p $kind/daymark-1.0.0
+            for file in daymark-1.0.0{-linux-$kind.tar.gz,/etcd-$kind.tar.gz,.tgz,.cdx.json,-licenses.txt}; do
+                echo $kind >$kind/$file
+                (cd $kind && sha256sum $file >>SHA256SUMS)
+            done
+        done
+        "$scripts_dir/release-assets" v1.0.1 . other-version || echo refused
+        "$scripts_dir/release-assets" v1.0.0 . assets
+        (cd assets && sha256sum --check SHA256SUMS | wc -l && cat *.cdx.json)
+        echo changed >arm64/daymark-1.0.0.tgz
+        "$scripts_dir/release-assets" v1.0.0 . changed >&2 || echo refused"#;
+    assert_eq!(String::from_utf8_lossy(&run(script, &[dir.path()]).stdout), "refused\n9\namd64\narm64\nrefused\n");
+}

@@ -16,6 +16,7 @@
 #   kubectl        kubectl
 #   console        Chromium, Playwright, Prometheus, kube-apiserver and Kubernetes' sample of each kind
 #   packaging      Helm, tools for packages and images, and a minimal Debian 12
+#   arm64          an emulator, for tests/tools/with-arm64.sh
 #   control-plane  Kubernetes' control plane
 #   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for harness/nodes
 #   0.5.0          that release of Daymark; also 0.2.0, 0.3.0 and 0.4.0
@@ -328,14 +329,16 @@ install_released() {
     rm -rf "$work" "$CARGO_TARGET_DIR/release/$program"*
 }
 
-# For harness/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm.
+# For harness/packaging: a Debian 12 without a compiler, into copies of which the package is installed, and Helm. It
+# also has the libraries that the package for arm64 needs.
 install_packaging_tools() {
-    local root="$tools_dir/debian-12"
+    local root="$tools_dir/debian-12-multiarch"
     install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci
     if [ ! -d "$root" ] && [ "$(id -u)" -eq 0 ]; then
         say "installing a minimal Debian 12 into $root"
         rm -rf --one-file-system "$root.new"
-        unshare --mount mmdebstrap --quiet --variant=minbase --include=systemd,etcd-client bookworm "$root.new" </dev/null >&2 &&
+        unshare --mount mmdebstrap --quiet --variant=minbase --architectures="$(dpkg --print-architecture),arm64" \
+            --skip=check/qemu --include=systemd,etcd-client,libstdc++6:arm64 bookworm "$root.new" </dev/null >&2 &&
             mv "$root.new" "$root" || fail "Debian 12 could not be installed into $root"
     fi
     install_helm
@@ -440,6 +443,7 @@ for group; do
         install_kubernetes_objects
         unpack_package 'prometheus=2.42.*' "$tools_dir/prometheus" prometheus promtool
         ;;
+    arm64) install_packages qemu-user-static util-linux ;;
     packaging) install_packaging_tools ;;
     control-plane) install_go; install_control_plane ;;
     nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_6; install_etcd_3_7 ;;

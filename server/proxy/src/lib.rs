@@ -69,7 +69,7 @@ pub async fn follow(directory: Directory) -> Arc<Table> {
 
 /// Starts the threads that serve clients by `table`. The caller gives them their listeners. `expose` adds metrics.
 ///
-/// This must not be generic: the whole request path would be compiled in the caller's crate, which is not optimised.
+/// This must not be generic: the whole request path would be compiled again in each caller's crate.
 pub fn start(
     table: Arc<Table>,
     options: Options,

@@ -1,5 +1,5 @@
 //! The bad night: the advice of status, undo, the times of revisions, and the log of destructive calls. The long suites
-//! `incidents` and `undos` run the two scripts at full size.
+//! `incidents` and `undos` generate more cases.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -7,9 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 
 use daymark_tests::cluster::Cluster;
+use daymark_tests::etcd;
 use daymark_tests::process::{Program, clear_settings};
 use daymark_tests::wait::eventually;
-use daymark_tests::{etcd, skip};
 use serde_json::{Value, json};
 
 use crate::commands::lettered;
@@ -21,22 +21,8 @@ fn script_passes(name: &str, arguments: &[&str]) {
 }
 
 #[test]
-fn generated_undos_agree_with_the_model() {
-    script_passes("models.undos", &["--rounds=60"]);
-}
-
-#[test]
 fn the_walk_knows_each_command_and_all_advice_parses() {
     script_passes("models.tenant_walk", &["--states"]);
-}
-
-#[test]
-fn the_advice_of_status_helps_and_does_no_harm() {
-    let may_mount = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).status();
-    if !may_mount.is_ok_and(|status| status.success()) {
-        return skip::unable("the_advice_of_status_helps_and_does_no_harm", "a volume needs the right to mount");
-    }
-    script_passes("models.incidents", &["down@b+full@c/outside", "bookmark@blue+quota@blue/blue", "--jobs=2"]);
 }
 
 /// The time at the end of the present second, after that has passed.

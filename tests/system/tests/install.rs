@@ -120,8 +120,9 @@ fn cargo_install_takes_the_readers_clone() {
             found.unwrap_or_else(|| panic!("`{command}` has not compiled {name}"))
         };
         assert!(unit("daymark").contains("opt-level=3") && unit("daymark_storage").contains("feature=\"rocksdb\""));
-        for name in ["daymark_member", "daymark_proxy", "daymark_benches"] {
-            assert!(unit(name).contains("opt-level=3"), "`{command}` has not optimised {name}");
+        for name in ["member", "proxy", "benches", "admin", "backup", "tools", "undo"] {
+            let name = format!("daymark_{name}");
+            assert!(unit(&name).contains("opt-level=3"), "`{command}` has not optimised {name}");
         }
         assert_eq!(reader.run("cargo uninstall daymark-server; ls cargo/bin"), "");
     }
@@ -147,8 +148,8 @@ fn cargo_builds_a_release_optimised_and_from_source() {
     let units: Vec<_> = compiled.lines().filter(|line| line.contains(" --target ")).collect();
     assert!(units.iter().any(|unit| unit.contains(" --crate-name daymark_tools ")));
     for unit in units {
-        let level = if unit.contains(" --crate-name opentelemetry") { "opt-level=z" } else { "opt-level=3" };
-        assert!(unit.contains(level) && unit.contains("-Cprofile-use=") && !unit.contains("incremental="), "{unit}");
+        let is_optimised = unit.contains("opt-level=3") && unit.contains("-Cprofile-use=");
+        assert!(is_optimised && !unit.contains("incremental="), "{unit}");
         assert!(!unit.contains(" --crate-name daymark") || unit.contains("codegen-units=1 "), "{unit}");
     }
 }

@@ -401,7 +401,7 @@ const ABSENT: &[(&str, &str)] = &[
     ("go_", "Go's runtime; there is none"),
     ("etcd_server_go_version", "Go's version; there is none"),
     ("etcd_debugging_disk_backend_commit_", "steps of bbolt; a commit is one write here"),
-    ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "there is no index to compact"),
+    ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "the index is compacted without a pause"),
     ("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "compaction does not pause"),
     ("etcd_debugging_mvcc_db_compaction_keys_total", "compaction drops whole files without counting keys"),
     (

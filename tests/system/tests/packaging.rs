@@ -88,7 +88,7 @@ fn check(test: &str, script: &str, argument: Option<&Path>) {
 
 #[test]
 fn the_package_installs_serves_upgrades_and_keeps_data() {
-    let (test, debian) = ("the_package_installs_serves_upgrades_and_keeps_data", tool("debian-12"));
+    let (test, debian) = ("the_package_installs_serves_upgrades_and_keeps_data", tool("debian-12-multiarch"));
     match can_isolate(test) {
         true if debian.exists() => check(test, "check_package", Some(&debian)),
         true => skip::missing_tool(test, "a minimal Debian 12", REMEDY),

@@ -127,12 +127,3 @@ fn status_tells_what_is_wrong_inside_a_tenant() {
         assert!(said.contains("tenant-corrupt") && said.contains("bookmark-lost"), "{said}");
     });
 }
-
-/// `./test.sh --long lives` has a thousand.
-#[test]
-fn generated_lives_of_a_host_show_no_violation() {
-    let mut command = daymark_tests::harness("models.host_lives");
-    command.args(["--lives", "8", "--seed", "1", "--program"]).arg(Program::daymark().binary);
-    let done = command.output().expect("Python runs");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&[done.stdout, done.stderr].concat()));
-}
