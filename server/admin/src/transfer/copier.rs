@@ -145,8 +145,9 @@ impl Copier {
             Some((backlog, revision)) if revision == found.revision => (backlog, None),
             Some((_, revision)) => fail!(
                 FailedPrecondition,
-                "the new cluster is at revision {}, the snapshot at {revision}: restore it from this snapshot with \
-                 daymark snapshot restore, without --bump-revision",
+                "the new cluster is at revision {}, the snapshot at {revision}: to continue an earlier copy, omit \
+                 --snapshot; to begin one, restore it from this snapshot with daymark snapshot restore, without \
+                 --bump-revision",
                 found.revision
             ),
             None => {

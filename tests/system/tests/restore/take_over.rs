@@ -242,13 +242,19 @@ fn a_directory_of_an_earlier_take_over_does_not_serve() {
     }
     (0..3).for_each(|place| spawn_taking_over(&mut cluster, &Program::daymark(), place));
     assert_all_serve_the_value(&mut cluster);
+    // A replica that is left running has the old data too, but must not vouch for it.
+    let replica = cluster.prepare_joiner(&[0, 1, 2]);
+    let add = format!("member add {} --peer-urls {} --replica", cluster.name(replica), cluster.peer_url(replica));
+    cluster.until(0, &add, |added| added.code == Some(0));
+    (0..3).for_each(|place| _ = cluster.ask(place, "member list").expect(0, &[]));
+    cluster.start(replica);
     // The operator goes back with own copies, which locks nothing.
     (0..3).for_each(|place| cluster.kill(place));
     cluster.set_program(&etcd);
     cluster.set_flags(&[]);
     (0..3).for_each(|place| swap(&cluster, place, "old", "copy"));
     (0..3).for_each(|place| cluster.spawn(place));
-    cluster.wait_all_healthy();
+    (0..3).for_each(|place| cluster.wait_healthy(place));
 
     cluster.kill(0);
     swap(&cluster, 0, "copy", "old");
@@ -256,6 +262,7 @@ fn a_directory_of_an_earlier_take_over_does_not_serve() {
     assert!(!cluster.wait_end(0).success());
     cluster.wait_logged(0, &["locked as outdated", "gone back to etcd"]);
     swap(&cluster, 0, "old", "copy");
+    cluster.kill(replica);
 
     // Both take-overs begin at the same revision, so only their ids differ.
     cluster.kill(2);
