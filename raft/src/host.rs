@@ -132,7 +132,8 @@ impl Host {
             }
             // These come after the tasks whose sockets have become ready.
             yielded.into_iter().for_each(Waker::wake);
-            woken.is_set.store(false, SeqCst);
+            // Both sides swap: after a plain store, the next poll could miss the work of a wake that it has just erased.
+            woken.is_set.swap(false, SeqCst);
         }
         YIELDED.set(None);
     }
@@ -151,7 +152,7 @@ impl Wake for Woken {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.is_set.store(true, SeqCst);
+        self.is_set.swap(true, SeqCst);
         self.waiting.wake();
     }
 }

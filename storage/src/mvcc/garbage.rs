@@ -115,7 +115,7 @@ impl Garbage {
     /// Notes that a compaction has left garbage, or that large values have left `cur`.
     pub fn note_new(&self) {
         self.state.lock().is_current_merged = false;
-        self.is_new.store(true, Ordering::Relaxed);
+        self.is_new.fetch_or(true, Ordering::Release);
     }
 }
 
@@ -139,7 +139,7 @@ impl Merges {
         let searched = Some((size.on_disk_bytes, is_urgent));
         let is_same = mem::replace(&mut garbage.state.lock().searched, searched) == searched;
         let wasteful = shared.backend.wasteful_ranges(WASTED_STEPS_MIN);
-        if !garbage.is_new.swap(false, Ordering::Relaxed) && is_same && wasteful.is_empty() {
+        if !garbage.is_new.swap(false, Ordering::Acquire) && is_same && wasteful.is_empty() {
             return Ok(None);
         }
         let threshold = if is_urgent { URGENT } else { RELAXED };

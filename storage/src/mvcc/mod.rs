@@ -225,7 +225,7 @@ impl Keyspace {
 
     /// The newest published revision.
     pub fn current_revision(&self) -> i64 {
-        self.shared.load().current_revision.load(Ordering::Acquire)
+        self.shared.load().current_revision.load(Ordering::SeqCst)
     }
 
     /// The compact revision, below which nothing can be read; -1 if there was no compaction.
@@ -439,7 +439,9 @@ impl KeyspaceState {
     fn publish(&self, position: &Position) {
         assert!(position.compact_revision <= position.current_revision);
         assert!(self.current_revision.load(Ordering::Relaxed) <= position.current_revision);
-        self.current_revision.store(position.current_revision, Ordering::Release);
+        // Apply next asks whether a thread has watchers, while that thread announces its first one and then loads this.
+        // Only `SeqCst` on both sides makes one of them see the other.
+        self.current_revision.store(position.current_revision, Ordering::SeqCst);
         self.compact_revision.store(position.compact_revision, Ordering::Release);
         if self.applied.load().as_deref() != position.applied.as_ref() {
             self.applied.store(position.applied.map(Arc::new));

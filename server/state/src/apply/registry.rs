@@ -152,7 +152,8 @@ impl Registry {
     /// Returns what has happened since the last call. Only one thread may call this.
     pub fn take_news(&self) -> News {
         let news = std::mem::take(&mut *self.news.lock());
-        news.changed.iter().for_each(|slot| slot.is_news.store(false, Ordering::SeqCst));
+        // A swap, so that the caller sees each change for which `note_changed` has found the flag still set.
+        news.changed.iter().for_each(|slot| _ = slot.is_news.swap(false, Ordering::SeqCst));
         news
     }
 
