@@ -35,6 +35,8 @@ QUICK = {
 }
 # These tests read the source, so a patch can fail them whatever its effect is.
 READ_THE_SOURCE = "package(daymark-tests) & test(/^(known_bugs|tidy)::/)"
+# A workspace of its own. nextest refuses a filter that names a package of another workspace.
+LOOM_MANIFEST = "--manifest-path=tests/loom/Cargo.toml"
 # A line in which nextest reports a failure, with the test program and the test.
 FAILURE = re.compile(r"^ *(?:FAIL|FAIL \+ LEAK|TIMEOUT|ABORT|SIG[A-Z]+) \[[^\]]*\] (?:\([^)]*\) )?(\S+) (\S+)$", re.MULTILINE)
 # Exit statuses of nextest.
@@ -150,8 +152,10 @@ class Copy:
         self.originals = {name: (self.source / name).read_bytes() for name in bug.files}
         if self.execute(["git", "apply", str(bug.patch)], log)[0] != 0:
             raise BrokenRun("the patch does not apply")
-        only = " - ".join(f"({tests})" for tests in [ci_filter(), READ_THE_SOURCE, *map(Test.filter, left_out)])
         for selection in bug.selections(extent):
+            is_loom = LOOM_MANIFEST in selection
+            excluded = [test.filter() for test in left_out if test.program.startswith("daymark-loom") == is_loom]
+            only = " - ".join(f"({tests})" for tests in [*(["all()"] if is_loom else [ci_filter(), READ_THE_SOURCE]), *excluded])
             if test := self.first_failure(selection, only, log):
                 return selection, test
         return None

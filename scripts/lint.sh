@@ -80,6 +80,7 @@ cargo_deny() {
 
 check_dependencies() {
     cargo_deny check licenses sources
+    cargo_deny --manifest-path tests/loom/Cargo.toml check --config deny.toml --allow license-not-encountered licenses sources
     # Tests may use any crate.
     cargo_deny --exclude-dev check --hide-inclusion-graph bans
 }
@@ -121,6 +122,9 @@ check_rust() {
     cargo clippy --locked -p daymark-testing -- -D warnings
     cargo clippy --locked -p daymark-fuzz -- -D warnings
     cargo clippy --locked -p daymark-client --no-default-features -- -D warnings
+    # It is outside the workspace, but includes sources of it.
+    cargo fmt --manifest-path tests/loom/Cargo.toml --check
+    cargo clippy --locked --manifest-path tests/loom/Cargo.toml --lib --test '*' -- -D warnings
 }
 
 check_documentation() {

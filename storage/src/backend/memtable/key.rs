@@ -7,6 +7,8 @@
 
 use std::cmp::Ordering;
 
+use super::sync::note_read;
+
 /// Bytes of an entry's tag.
 const TAG_BYTES: usize = 8;
 
@@ -30,6 +32,7 @@ impl<'a> Key<'a> {
     /// # Safety
     /// `entry` must point to one of these, which stays unchanged for `'a`.
     pub unsafe fn of_entry(entry: *const u8) -> Self {
+        note_read(entry);
         let (mut length, mut shift, mut at) = (0, 0, entry);
         loop {
             // SAFETY: a varint ends within the entry.

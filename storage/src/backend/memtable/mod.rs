@@ -3,13 +3,14 @@
 //!
 //! Reading order: `key`, `node`, `tree`, `cursor`. `bridge.cc` is the class that RocksDB needs, and `bridge.rs` has the
 //! functions that it calls. `versions` uses the same tree for the key index.
-//! `tests/runner/memcheck.sh` runs the tests under valgrind.
+//! `tests/runner/memcheck.sh` runs the tests under valgrind, and the models of `tests/loom`, which check the orderings.
 
 #[cfg(feature = "rocksdb")]
 mod bridge;
 mod cursor;
 mod key;
 mod node;
+mod sync;
 #[cfg(all(test, feature = "rocksdb"))]
 mod tests;
 mod tree;

@@ -7,12 +7,11 @@ use std::cmp::Ordering;
 use std::ffi::c_void;
 use std::ptr;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicPtr, AtomicU16, AtomicU32, AtomicU64, fence};
 
 use super::key::Key;
+pub(super) use super::sync::SLOTS;
+use super::sync::{AtomicPtr, AtomicU16, AtomicU32, AtomicU64, fence, note_retry, spin_loop};
 
-/// The most entries of a node.
-pub(super) const SLOTS: usize = 32;
 /// How often a reader checks a locked node before it yields its core.
 const SPINS: u32 = 64;
 
@@ -173,7 +172,7 @@ impl Node {
                 // The writer may have been preempted while it holds the lock.
                 std::thread::yield_now();
             }
-            std::hint::spin_loop();
+            spin_loop();
         }
     }
 
@@ -263,16 +262,16 @@ pub(super) fn node_bytes(level: u16) -> usize {
 }
 
 pub(super) fn allocate_node(arena: Arena, level: u16) -> *mut Node {
-    let bytes = node_bytes(level);
-    // SAFETY: the arena gives memory that is aligned and of that size. All zero is an empty leaf with nothing behind it, and
-    // children that are not there yet.
+    // SAFETY: the arena gives memory that is aligned and of that size.
     unsafe {
-        let node = (arena.allocate)(arena.context, bytes).cast::<Node>();
-        ptr::write_bytes(node.cast::<u8>(), 0, bytes);
+        let node = (arena.allocate)(arena.context, node_bytes(level)).cast::<Node>();
+        let mut children = ptr::null_mut::<Children>();
         if level > 0 {
-            (&raw mut (*node).level).write(level);
-            (&raw mut (*node).children).write(node.add(1).cast());
+            children = node.add(1).cast();
+            children.write(Default::default());
         }
+        let (version, len, skip, link, words, entries) = Default::default();
+        node.write(Node { version, len, level, skip, link, children, words, entries });
         node
     }
 }
@@ -283,6 +282,7 @@ pub(super) fn again<T>(mut attempt: impl FnMut() -> Result<T, Changed>) -> T {
         if let Ok(done) = attempt() {
             return done;
         }
+        note_retry();
     }
 }
 

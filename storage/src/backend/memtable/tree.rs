@@ -11,11 +11,11 @@
 
 use std::cell::Cell;
 use std::ptr;
-use std::sync::atomic::AtomicPtr;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use super::key::Key;
 use super::node::{Arena, Bounds, Changed, Node, SLOTS, again, allocate_node};
+use super::sync::{AtomicPtr, note_write};
 
 /// The greatest depth. Even with half-filled nodes, such a tree has more keys than memory has bytes.
 const DEPTH_MAX: usize = 16;
@@ -61,6 +61,7 @@ impl Tree {
     /// # Safety
     /// `entry` must be an entry in the arena that never changes again. Calls must not overlap.
     pub unsafe fn insert(&self, entry: *const u8) -> bool {
+        note_write(entry);
         // SAFETY: as above.
         let key = unsafe { Key::of_entry(entry) };
         // SAFETY: the arena keeps nodes as long as the tree.

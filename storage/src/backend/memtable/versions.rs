@@ -10,14 +10,15 @@ use std::ffi::c_void;
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::ptr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicPtr, AtomicUsize};
 
 use parking_lot::Mutex;
 
 use super::cursor::Cursor;
 use super::key::Key;
 use super::node::{Arena, prefetch};
+use super::sync::{AtomicPtr, note_read, note_write};
 use super::tree::Tree;
 use crate::backend::{Direction, Span};
 use crate::codec::put_varint;
@@ -98,6 +99,7 @@ impl<'a> Version<'a> {
     }
 
     fn header(self) -> &'a Header {
+        note_read(self.0);
         // SAFETY: it was written before its address was published, and stays as long as the tree.
         unsafe { &*self.0 }
     }
@@ -167,6 +169,7 @@ impl VersionTree {
             };
             // SAFETY: the lock is held. The allocation is aligned, and has room for both parts.
             newest = unsafe { place(chunks, header, record) };
+            note_write(newest);
         }
         match link {
             Some(link) => link.store(newest, Release),
