@@ -30,7 +30,18 @@ pub async fn write(
     known: &AtomicI64,
     write: impl Fn() -> Request,
 ) -> Result<Written, CallError> {
-    let (mut retries, mut expected) = (0, known.load(Ordering::Relaxed));
+    write_expecting(client, key, known, known.load(Ordering::Relaxed), write).await
+}
+
+/// As [`write`], but the first attempt compares with `expected`, as that of an API server whose cache is behind.
+pub async fn write_expecting(
+    client: &mut Client,
+    key: &Bytes,
+    known: &AtomicI64,
+    mut expected: i64,
+    write: impl Fn() -> Request,
+) -> Result<Written, CallError> {
+    let mut retries = 0;
     loop {
         let compare = Compare {
             key: key.clone(),

@@ -331,7 +331,7 @@ fn leases_are_renewed_and_missing_ones_noticed() {
 /// transaction.
 fn control_plane_store() -> FakeServer {
     let (store, txns) = (Store::default(), Arc::new(AtomicU64::new(0)));
-    let (events, _) = broadcast::channel(10_000);
+    let (events, _) = broadcast::channel::<KeyValue>(10_000);
     FakeServer::start(move |mut call: Call| {
         let (store, txns, events) = (store.clone(), txns.clone(), events.clone());
         async move {
@@ -349,6 +349,9 @@ fn control_plane_store() -> FakeServer {
                         stream.send(&WatchResponse { header: header(1), events, ..Default::default() });
                     }
                     while let Ok(kv) = received.recv().await {
+                        if !(&create.key..&create.range_end).contains(&&kv.key) {
+                            continue;
+                        }
                         let events = vec![Event { kv: Some(kv), ..Default::default() }];
                         stream.send(&WatchResponse { header: header(1), events, ..Default::default() });
                     }
@@ -395,6 +398,21 @@ fn updates_that_conflict_are_repeated_and_all_watched() {
     assert_eq!([count("update"), count("renewal"), count("page")], [989, 10, 1]);
     assert!(report["retries"].as_u64() >= Some(989 / 10), "{}", report["retries"]);
     assert_eq!((&report["watch"]["events"], &report["watch"]["events_missing"]), (&(3 * 989).into(), &0.into()));
+}
+
+#[test]
+fn the_realistic_mix_adds_gets_and_conflicts() {
+    let run = |flags: &str| {
+        let words = "kubernetes --nodes 1 --only-pods --full-speed --clients 1 --conns 1 --compact-every 0";
+        let (outcome, report) = bench(&control_plane_store(), &format!("{words} --api-servers 1 {flags}"));
+        outcome.expect("no errors");
+        assert_eq!(report["kinds"]["pod"]["succeeded"], 100);
+        (report["answer_keys"].as_u64(), report["retries"].as_u64().expect("a number"))
+    };
+    // This server causes some conflicts, too.
+    let (plain, realistic) = (run("--total 100"), run("--total 200 --realistic"));
+    assert_eq!((plain.0, realistic.0), (Some(0), Some(100)));
+    assert!((plain.1 + 3..plain.1 + 20).contains(&realistic.1), "{plain:?}, {realistic:?}");
 }
 
 #[test]

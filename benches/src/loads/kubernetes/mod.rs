@@ -1,11 +1,13 @@
 //! `daymark bench kubernetes` plays the API servers of a cluster with a given number of nodes, by the model of
 //! `docs/guides/scaling.md`. Its operations are their writes: of Leases, Nodes, Pods and Events. Meanwhile each API server watches
-//! the first three with previous values, and the module `chores` lists and compacts.
+//! the first three with previous values, and the module `chores` lists and compacts. With `--realistic`, a get follows
+//! each write, some updates conflict, and Pods are larger.
 
 mod chores;
 mod objects;
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc, Mutex,
         atomic::{AtomicI64, AtomicU64, Ordering},
@@ -16,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Arg, Args};
 use daymark_api::{
-    etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, WatchCreateRequest, request_op::Request},
+    etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, RangeRequest, WatchCreateRequest, request_op::Request},
     mvccpb::{Event, event::EventType},
 };
 use serde::Serialize;
@@ -43,6 +45,13 @@ const EVENT_BYTES: u32 = 1 << 10;
 const KEY_BYTES: u32 = 70;
 pub const PODS_ON_NODE: usize = 30;
 
+/// Pods with sidecars and managed fields.
+const REALISTIC_POD_BYTES: RangeInclusive<u32> = 10 << 10..=20 << 10;
+/// What the gets read in turn, as places in [`Kubernetes::watched`]: two Leases and two Pods for each Node.
+const REALISTIC_GETS: [usize; 5] = [0, 2, 0, 2, 1];
+/// The share of the updates whose first attempt has an outdated revision.
+const REALISTIC_CONFLICT_SHARE: f64 = 0.1;
+
 /// A store carries a control plane if its latencies stay below these.
 const WRITE_P99_MAX: Duration = Duration::from_millis(100);
 const EVENT_P99_MAX: Duration = Duration::from_secs(1);
@@ -59,11 +68,11 @@ enum Write {
 }
 
 impl Write {
-    fn value_bytes(self) -> u32 {
+    fn value_bytes(self, pod_bytes: u32) -> u32 {
         match self {
             Self::Lease => LEASE_BYTES,
             Self::Node => NODE_BYTES,
-            Self::CreatePod | Self::UpdatePod => POD_BYTES,
+            Self::CreatePod | Self::UpdatePod => pod_bytes,
             Self::DeletePod => 0,
             Self::Event => EVENT_BYTES,
         }
@@ -101,7 +110,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
     }),
     mut_arg("total", |flag| flag.default_value("0")),
     mut_arg("duration", |flag| flag.default_value("60")),
-    mut_arg("rate", |flag| flag.help("Writes per second, in place of those of --nodes").long_help(None))
+    mut_arg("rate", |flag| flag.help("Operations per second, in place of those of --nodes").long_help(None))
 )]
 pub struct KubernetesArgs {
     #[command(flatten)]
@@ -130,17 +139,33 @@ pub struct KubernetesArgs {
     /// Make each write an update of a Pod, as in a large rollout.
     #[arg(long)]
     only_pods: bool,
+    /// Follow each write with a get of a Lease, Pod or Node, let a tenth of the updates conflict and retry, and give
+    /// Pods 10 to 20 KB instead of 5. Gets count as operations, and each stored node has 470 KB of objects.
+    #[arg(long)]
+    realistic: bool,
 }
 
 impl KubernetesArgs {
+    /// The name and the sizes of the Pods. The names differ, so that no run takes over the Pods of the other mix.
+    fn pods(&self) -> (&'static str, RangeInclusive<u32>) {
+        if self.realistic { ("large-pods", REALISTIC_POD_BYTES) } else { ("pods", POD_BYTES..=POD_BYTES) }
+    }
+
+    fn ops_per_write(&self) -> u64 {
+        1 + u64::from(self.realistic)
+    }
+
     pub fn growth(&self) -> Growth {
+        let pod_bytes = *self.pods().1.end();
         let bytes = |value_bytes| put_bytes(KEY_BYTES, value_bytes);
-        let of_stored_node = bytes(NODE_BYTES) + PODS_ON_NODE as u64 * bytes(POD_BYTES);
+        let of_stored_node = bytes(NODE_BYTES) + PODS_ON_NODE as u64 * bytes(pod_bytes);
         let objects = u64::from(self.nodes) * bytes(LEASE_BYTES)
             + u64::from(self.stored_nodes.unwrap_or(self.nodes)) * of_stored_node;
-        let in_an_hour = IN_AN_HOUR.iter().map(|(write, count)| count * bytes(write.value_bytes())).sum::<u64>();
-        let per_write = if self.only_pods { bytes(POD_BYTES) } else { in_an_hour.div_ceil(WRITES_IN_AN_HOUR) };
-        Growth::new(&self.writes(), objects, per_write).compacting(self.compact_every > 0)
+        let in_an_hour =
+            IN_AN_HOUR.iter().map(|(write, count)| count * bytes(write.value_bytes(pod_bytes))).sum::<u64>();
+        let per_write = if self.only_pods { bytes(pod_bytes) } else { in_an_hour.div_ceil(WRITES_IN_AN_HOUR) };
+        Growth::new(&self.writes(), objects, per_write.div_ceil(self.ops_per_write()))
+            .compacting(self.compact_every > 0)
     }
 
     /// The shared flags, with the rate and the latency limits of the model.
@@ -151,7 +176,8 @@ impl KubernetesArgs {
         }
         if common.rate == 0.0 {
             // Rounded for the report.
-            common.rate = (f64::from(self.nodes) * WRITES_IN_AN_HOUR as f64 / 36.0).round() / 100.0;
+            let ops_in_an_hour = WRITES_IN_AN_HOUR * self.ops_per_write();
+            common.rate = (f64::from(self.nodes) * ops_in_an_hour as f64 / 36.0).round() / 100.0;
         }
         common.max_p99.get_or_insert(WRITE_P99_MAX);
         common.max_event_p99.get_or_insert(EVENT_P99_MAX);
@@ -175,6 +201,7 @@ struct Kubernetes {
     watchers: Watchers,
     api_servers: u64,
     only_pods: bool,
+    realistic: bool,
     seed: u64,
 }
 
@@ -193,6 +220,10 @@ impl Load for Kubernetes {
     type ClientData = ();
 
     async fn perform(&self, (): &mut (), client: &mut Client, op: u64) -> Result<OpResult, CallError> {
+        if self.realistic && op % 2 == 1 {
+            return self.get(client, op / 2).await;
+        }
+        let op = if self.realistic { op / 2 } else { op };
         let write = if self.only_pods { Write::UpdatePod } else { write_of(op) };
         let (place, kind) = match write {
             Write::Event => return self.write_event(client, op).await,
@@ -216,7 +247,11 @@ impl Load for Kubernetes {
             }
             _ => resource.put(object, op, 0),
         };
-        let written = guarded::write(client, &key, &resource.revisions[object], request).await?;
+        let is_update = matches!(write, Write::Lease | Write::Node | Write::UpdatePod);
+        let conflicts = self.realistic && is_update && fraction(!self.seed, op) < REALISTIC_CONFLICT_SHARE;
+        let known = &resource.revisions[object];
+        let expected = known.load(Ordering::Relaxed) - i64::from(conflicts);
+        let written = guarded::write_expecting(client, &key, known, expected, request).await?;
         self.changes[place].fetch_add(written.has_event.into(), Ordering::Relaxed);
         if write == Write::DeletePod {
             deleted().push(object);
@@ -236,6 +271,14 @@ fn in_turn(turn: u64, count: usize) -> usize {
 }
 
 impl Kubernetes {
+    /// The linearizable get with this number.
+    async fn get(&self, client: &mut Client, number: u64) -> Result<OpResult, CallError> {
+        let resource = &self.watched[REALISTIC_GETS[number as usize % REALISTIC_GETS.len()]];
+        let object = (fraction(self.seed.wrapping_add(1), number) * resource.revisions.len() as f64) as usize;
+        let response = client.call(&RangeRequest { key: resource.key(object), ..Default::default() }).await?;
+        Ok(OpResult { keys: response.kvs.len() as u64, kind: Some("get"), ..OpResult::default() })
+    }
+
     async fn write_event(&self, client: &mut Client, op: u64) -> Result<OpResult, CallError> {
         let number = self.next_event.fetch_add(1, Ordering::Relaxed);
         if number.is_multiple_of(EVENTS_PER_LEASE) {
@@ -260,7 +303,8 @@ fn prepare(address: &Address, resources: &[Arc<Resource>], leases: &Leases) -> R
         let connection = Connection::open(address).await.with_context(|| format!("cannot connect to {address}"))?;
         let mut client = connection.client(None).await;
         for resource in resources {
-            let hint = "cannot write the objects, which need 160 KB of the quota for each stored node";
+            let hint = "cannot write the objects, which need 160 KB of the quota for each stored node, or 470 KB \
+                        with --realistic";
             resource.fill(&connection).await.context(hint)?;
         }
         Ok((resources[0].store_revision(&mut client).await?, grant(&mut client, leases).await?))
@@ -272,10 +316,11 @@ pub fn run(args: &KubernetesArgs) -> Result<Report> {
     let (common, nodes, api_servers) = (args.writes(), args.nodes as usize, args.api_servers);
     let (stored, seed) = (args.stored_nodes.map_or(nodes, |stored| stored as usize), common.seed);
     ensure!(stored <= nodes, "--stored-nodes must not exceed --nodes");
+    let (pods, pod_bytes) = args.pods();
     let watched = [
-        Resource::new("leases", nodes, usize::MAX, LEASE_BYTES, &common),
-        Resource::new("nodes", stored, usize::MAX, NODE_BYTES, &common),
-        Resource::new("pods", stored * PODS_ON_NODE, PODS_IN_NAMESPACE, POD_BYTES, &common),
+        Resource::new("leases", nodes, usize::MAX, LEASE_BYTES..=LEASE_BYTES, &common),
+        Resource::new("nodes", stored, usize::MAX, NODE_BYTES..=NODE_BYTES, &common),
+        Resource::new(pods, stored * PODS_ON_NODE, PODS_IN_NAMESPACE, pod_bytes, &common),
     ]
     .map(Arc::new);
     let addresses = target::addresses(&common)?;
@@ -299,13 +344,14 @@ pub fn run(args: &KubernetesArgs) -> Result<Report> {
         begun: Default::default(),
         changes: Default::default(),
         deleted: Mutex::default(),
-        events: Resource::new("events", 0, PODS_IN_NAMESPACE, EVENT_BYTES, &common),
+        events: Resource::new("events", 0, PODS_IN_NAMESPACE, EVENT_BYTES..=EVENT_BYTES, &common),
         // An earlier run has written fewer Events than revisions.
         next_event: AtomicU64::new(revision as u64),
         event_lease: AtomicI64::new(event_lease),
         leases: common.scope.leases.clone(),
         api_servers: api_servers.into(),
         only_pods: args.only_pods,
+        realistic: args.realistic,
         seed,
     });
 
@@ -336,6 +382,8 @@ pub fn run(args: &KubernetesArgs) -> Result<Report> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -345,6 +393,20 @@ mod tests {
             assert_eq!(hour.iter().filter(|it| **it == write).count() as u64, count, "{write:?}");
         }
         assert!(hour.windows(20).all(|writes| writes.iter().any(|write| *write != Write::Lease)));
+    }
+
+    #[test]
+    fn pods_have_5_kb_or_else_10_to_20() {
+        for (flags, expected) in [(&["bench"][..], 5..=5), (&["bench", "--realistic"], 10..=19)] {
+            let flags = KubernetesArgs::augment_args(clap::Command::new("bench")).get_matches_from(flags);
+            let args: KubernetesArgs = clap::FromArgMatches::from_arg_matches(&flags).expect("valid flags");
+            let pods = Resource::new("pods", 0, PODS_IN_NAMESPACE, args.pods().1, &args.common);
+            let kilobytes = |pod| match pods.put(pod, 0, 0) {
+                Request::RequestPut(put) => put.value.len() >> 10,
+                other => panic!("{other:?}"),
+            };
+            assert_eq!((0..200).map(kilobytes).collect::<BTreeSet<_>>(), expected.collect());
+        }
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! The objects of `bench kubernetes`: their keys, their values, and the revisions that the API servers know of them.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicI64, Ordering},
+use std::{
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 
 use anyhow::{Context, Result};
@@ -14,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::{
     cli::CommonArgs,
     grpc::{CallError, Client, Connection},
-    keys::Values,
+    keys::{Values, fraction},
     watchers::MarkedValues,
 };
 
@@ -25,6 +28,7 @@ pub const PODS_IN_NAMESPACE: usize = 100;
 const PAGE_KEYS: i64 = 10_000;
 /// Objects that are written in one transaction before the run: etcd allows 128, and 1.5 MiB.
 const FILL_OBJECTS: usize = 100;
+const FILL_BYTES: usize = 1 << 20;
 const FILL_CLIENTS: usize = 8;
 
 /// All objects of one kind.
@@ -34,17 +38,19 @@ pub struct Resource {
     prefix: String,
     /// Objects in a namespace.
     group: usize,
+    /// The sizes of the objects are spread evenly over this range.
+    bytes: RangeInclusive<u32>,
     pub values: MarkedValues,
     /// The mod revision of each object, or 0.
     pub revisions: Vec<AtomicI64>,
 }
 
 impl Resource {
-    pub fn new(name: &str, count: usize, group: usize, bytes: u32, args: &CommonArgs) -> Self {
-        let values = MarkedValues::around(Values::like_objects(bytes - MarkedValues::MARK_BYTES, args.seed));
+    pub fn new(name: &str, count: usize, group: usize, bytes: RangeInclusive<u32>, args: &CommonArgs) -> Self {
+        let values = MarkedValues::around(Values::like_objects(bytes.end() - MarkedValues::MARK_BYTES, args.seed));
         let revisions = (0..count).map(|_| AtomicI64::new(0)).collect();
         let root = format!("{}{PREFIX}", args.scope.prefix);
-        Self { prefix: format!("{root}{name}/"), root: root.into(), group, values, revisions }
+        Self { prefix: format!("{root}{name}/"), root: root.into(), group, bytes, values, revisions }
     }
 
     pub fn key(&self, object: usize) -> Bytes {
@@ -69,12 +75,10 @@ impl Resource {
 
     /// A put of `object` with the value of the operation `op`.
     pub fn put(&self, object: usize, op: u64, lease: i64) -> Request {
-        Request::RequestPut(PutRequest {
-            key: self.key(object),
-            value: self.values.mark(op),
-            lease,
-            ..Default::default()
-        })
+        let spread = f64::from(self.bytes.end() - self.bytes.start()) * fraction(0, object as u64);
+        let mut value = self.values.mark(op);
+        value.truncate(*self.bytes.start() as usize + spread as usize);
+        Request::RequestPut(PutRequest { key: self.key(object), value, lease, ..Default::default() })
     }
 
     /// Lists all objects in pages of one revision, and calls `visit` with each key and its mod revision.
@@ -106,11 +110,11 @@ impl Resource {
         self.list(&mut connection.client(None).await, true, note).await.context("cannot list the objects")?;
         let is_missing = |object: &usize| self.revisions[*object].load(Ordering::Relaxed) == 0;
         let missing: Arc<[usize]> = (0..self.revisions.len()).filter(is_missing).collect();
-        let mut writers = JoinSet::new();
+        let (mut writers, batch) = (JoinSet::new(), FILL_OBJECTS.min(FILL_BYTES / *self.bytes.end() as usize));
         for first in 0..FILL_CLIENTS {
             let (this, missing, mut client) = (self.clone(), missing.clone(), connection.client(None).await);
             writers.spawn(async move {
-                for objects in missing.chunks(FILL_OBJECTS).skip(first).step_by(FILL_CLIENTS) {
+                for objects in missing.chunks(batch).skip(first).step_by(FILL_CLIENTS) {
                     let put = |object: &usize| RequestOp { request: Some(this.put(*object, !(*object as u64), 0)) };
                     let txn = TxnRequest { success: objects.iter().map(put).collect(), ..Default::default() };
                     let revision = client.call(&txn).await?.header.map_or(0, |header| header.revision);
