@@ -71,6 +71,11 @@ impl Usage {
     }
 }
 
+/// Whether this user may read the disk traffic of process `pid`. Otherwise its [`Usage`] has none.
+pub fn shows_disk_traffic(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/io")).is_ok()
+}
+
 /// The usage of all servers together at one moment of a run.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Sample {

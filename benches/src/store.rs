@@ -24,7 +24,7 @@ use crate::{
     grpc::{Address, CallError, Client, Connection},
     interrupt,
     stalls::ChoreLog,
-    target,
+    target::{self, Target},
 };
 
 /// What all keys begin with in a store that is in use.
@@ -129,6 +129,35 @@ impl std::fmt::Display for Product {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)?;
         self.version.iter().try_for_each(|version| write!(f, " {version}"))
+    }
+}
+
+/// The members of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct ClusterSize {
+    pub voters: usize,
+    pub learners: usize,
+}
+
+impl ClusterSize {
+    /// Asks for the member list, because the endpoints may name only some members. `None` if it is not shown.
+    pub fn of(target: &Target) -> Option<Self> {
+        let members = interrupt::block_on(async {
+            Ok(timeout(SURVEY_TIMEOUT, target.client()?.cluster().member_list(false)).await??.members)
+        });
+        let members = members.ok().filter(|members| !members.is_empty())?;
+        let learners = members.iter().filter(|member| member.is_learner).count();
+        Some(Self { voters: members.len() - learners, learners })
+    }
+}
+
+impl std::fmt::Display for ClusterSize {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let count = |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+        match self.learners {
+            0 => f.write_str(&count(self.voters, "member")),
+            _ => write!(f, "{} and {}", count(self.voters, "voting member"), count(self.learners, "learner")),
+        }
     }
 }
 

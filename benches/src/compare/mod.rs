@@ -31,13 +31,13 @@ use daymark_core::version;
 use crate::{
     cli::{Target, seconds},
     interrupt,
-    proc::Usage,
+    proc::{self, Usage},
     report::Report,
-    store::{self, Product},
+    store::{self, ClusterSize, Product},
 };
 use incidents::{Incident, IncidentSettings, Incidents, Run, Skipped};
 use machine::Machine;
-use plan::{Case, Pair, Preset, Settings};
+use plan::{Case, MIX_SECONDS, Pair, Preset, RESOURCE_SECONDS_MIN, Settings};
 use results::{Contender, Results, number};
 use servers::Program;
 use side::Side;
@@ -50,23 +50,27 @@ pub struct CompareArgs {
     /// Which loads run.
     #[arg(long, value_enum, default_value_t = Preset::Quick)]
     preset: Preset,
-    /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes. Or only
-    /// these incidents: defrag, leader-disk-hang, leader-disk-stalls, own-disk-stalls, leader-kill, leader-freeze,
-    /// own-disk-hang, rolling-restart, own-kill.
+    /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes, realistic.
+    /// Or only these incidents: defrag, leader-disk-hang, leader-disk-stalls, own-disk-stalls, leader-kill,
+    /// leader-freeze, own-disk-hang, rolling-restart, own-kill.
     #[arg(long, value_delimiter = ',')]
     loads: Vec<String>,
     /// How often each load runs on each side. Default: 6 for `quick`, 3 for `capacity`, 1 for `incidents` and with
     /// --alone, otherwise 4.
     #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// The length of a run. Default: 3 for `quick`, 300 for `steady`, 600 for `capacity`. For `incidents`, how long
-    /// a disk hangs or the leader is frozen. Default: 8.
+    /// The length of a run. Default: 10 for `quick` and 30 for its Kubernetes mixes, or 3 on existing clusters; 300 for
+    /// `steady`; 600 for `capacity`. For `incidents`, how long a disk hangs or the leader is frozen. Default: 8.
     #[arg(long, value_parser = seconds)]
     seconds: Option<Duration>,
-    /// Nodes of the Kubernetes mix. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, it replaces the search
-    /// for the first size to try; give one number, or one for each side, as in 4000,16000.
+    /// Nodes of the Kubernetes mixes. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, the size from which
+    /// the search goes up or down, in place of its short probes; give one number, or one for each side, as in
+    /// 4000,16000.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=2_000_000))]
     nodes: Vec<u32>,
+    /// The search of `capacity` goes no higher than this. Default: 50000.
+    #[arg(long, value_name = "NODES", value_parser = value_parser!(u32).range(1..=2_000_000))]
+    max_nodes: Option<u32>,
     /// Threads of the load generator in the loads at full speed. Default: a quarter of the cores, at most 8.
     #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
     threads: Option<u32>,
@@ -124,7 +128,9 @@ struct StartedArgs {
 impl CompareArgs {
     fn settings(&self, has_clusters: bool) -> Result<Settings> {
         let (rounds, seconds, members, nodes) = match self.preset {
-            Preset::Quick => (6, 3.0, 1, 5000),
+            // The history of longer runs would not fit into the default quota.
+            Preset::Quick if has_clusters => (6, 3.0, 1, 5000),
+            Preset::Quick => (6, RESOURCE_SECONDS_MIN, 1, 5000),
             Preset::Million => (4, 0.0, 1, 0),
             Preset::Steady => (4, 300.0, 1, 2000),
             Preset::Capacity => (3, 600.0, 3, 0),
@@ -155,13 +161,17 @@ impl CompareArgs {
         ensure!(self.seconds < Some(Duration::from_secs(86_400)), "--seconds must be less than a day");
         self.check_flags_of_presets()?;
         let rounds = if self.started.alone { 1 } else { rounds };
+        let mix_seconds = if self.preset == Preset::Quick && !has_clusters { MIX_SECONDS } else { seconds };
         Ok(Settings {
             preset: self.preset,
             rounds: self.rounds.unwrap_or(rounds),
             seconds: self.seconds.map_or(seconds, |seconds| seconds.as_secs_f64()),
+            mix_seconds: self.seconds.map_or(mix_seconds, |seconds| seconds.as_secs_f64()),
             members: (!has_clusters).then(|| self.started.members.unwrap_or(members)),
             nodes: self.nodes.first().copied().filter(|_| !is_capacity).unwrap_or(nodes),
             threads: self.threads.unwrap_or((machine::cores() as u32 / 4).clamp(1, 8)),
+            max_nodes: if is_capacity { self.max_nodes.unwrap_or(capacity::NODES_MAX) } else { 0 },
+            sees_disks: self.pid.iter().chain(&self.to_pid).all(|pid| proc::shows_disk_traffic(*pid)),
         })
     }
 
@@ -180,6 +190,8 @@ impl CompareArgs {
             "--snapshot-dir and --alone need --preset steady or capacity"
         );
         ensure!(!alone || self.nodes.len() == 1, "--alone needs one number in --nodes");
+        let is_search = self.preset == Preset::Capacity && !alone;
+        ensure!(is_search || self.max_nodes.is_none(), "--max-nodes needs --preset capacity, without --alone");
         if let Some(directory) = snapshot_dir {
             let probe = directory.join(format!("daymark-compare-{}", std::process::id()));
             check_writable(&probe).context("--snapshot-dir needs a directory that you can write to")?;
@@ -279,6 +291,7 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
         bytes = loads.iter().map(side::bytes_max).sum::<Result<u64>>()? * u64::from(settings.rounds);
     }
     let products = [sides[0].examine(bytes)?.product, sides[1].examine(bytes)?.product];
+    let contenders = contenders(&sides, products, [sides[0].size()?, sides[1].size()?]);
     let incidents = match args.incident_settings(&settings) {
         Some(settings) => Some(Incidents::new(settings, args.skip_disk_incidents(&mut loads, &sides[0])?)),
         None => None,
@@ -286,8 +299,8 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let mut results = Results {
         date: now.strftime("%Y-%m-%d %H:%M UTC").to_string(),
         generator_version: version::VERSION,
-        notes: caveats(&machine, &settings, &sides, &products),
-        sides: contenders(&sides, products),
+        notes: caveats(&machine, &settings, &sides, &contenders),
+        sides: contenders,
         machine,
         settings,
         loads,
@@ -350,11 +363,12 @@ fn check_writable(path: &Path) -> Result<()> {
     Ok(())
 }
 
-fn contenders(sides: &[Side; 2], products: [Option<Product>; 2]) -> [Contender; 2] {
+fn contenders(sides: &[Side; 2], products: [Option<Product>; 2], sizes: [Option<ClusterSize>; 2]) -> [Contender; 2] {
     let names = products.each_ref().map(|product| product.as_ref().map_or("server", |product| product.name));
     [0, 1].map(|at| Contender {
         label: if names[0] == names[1] { format!("{} {}", names[at], ["A", "B"][at]) } else { names[at].to_owned() },
         product: products[at].clone(),
+        size: sizes[at],
         source: match &sides[at] {
             Side::Started { program, .. } => format!("{} {}", program.path.display(), program.settings().join(" ")),
             Side::Existing { target, .. } => {
@@ -366,7 +380,7 @@ fn contenders(sides: &[Side; 2], products: [Option<Product>; 2]) -> [Contender; 
 }
 
 /// What distorts the results, as far as that is known before the runs.
-fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], products: &[Option<Product>; 2]) -> Vec<String> {
+fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], contenders: &[Contender; 2]) -> Vec<String> {
     let mut notes = Vec::new();
     if cfg!(debug_assertions) {
         notes.push("This build of Daymark is not optimised.".to_owned());
@@ -377,6 +391,17 @@ fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], products: 
     if matches!(machine.file_system.as_deref(), Some("tmpfs" | "ramfs")) {
         notes.push("The data was in memory, where a sync costs nothing. Give --dir a directory on a disk.".to_owned());
     }
+    let is_timed = matches!(settings.preset, Preset::Quick | Preset::Steady) && settings.members.is_some();
+    if is_timed && settings.seconds < RESOURCE_SECONDS_MIN {
+        notes.push(format!(
+            "Runs of {} s say little about memory and disk writes. Leave out --seconds.",
+            settings.seconds
+        ));
+    }
+    if !settings.sees_disks {
+        notes.push("Disk traffic is not compared, because this user may not read that of every process.".to_owned());
+    }
+    notes.extend(Contender::note_on_sizes(contenders));
     if let [Side::Existing { target: baseline, .. }, Side::Existing { target: candidate, .. }] = sides {
         for tenant in baseline.tenant.iter().chain(&candidate.tenant) {
             notes.push(format!(
@@ -385,12 +410,11 @@ fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], products: 
         }
         let [first, second] = [baseline, candidate].map(|target| target.config.endpoints.len());
         if first != second {
-            notes.push(format!(
-                "The sides have {first} and {second} endpoints. More members make writes more expensive."
-            ));
+            notes.push(format!("The loads were spread over {first} endpoints on one side, and {second} on the other."));
         }
     }
-    for etcd in products.iter().flatten().filter(|product| product.name == "etcd" && settings.members <= Some(1)) {
+    let lone = contenders.iter().filter(|side| side.size.is_none_or(|size| size.voters == 1));
+    for etcd in lone.flat_map(|side| &side.product).filter(|product| product.name == "etcd") {
         let version: Vec<u32> = etcd.version.iter().flat_map(|it| it.split('.')).flat_map(str::parse).collect();
         if matches!(version[..], [3, ..=3, _] | [3, 4, ..=20] | [3, 5, ..=4]) {
             notes.push(format!("With a single member, {etcd} answers a put before the log is synced."));
@@ -458,16 +482,20 @@ fn take_turns<T>(
 /// Each side needs hours and much of the machine's memory, so they do not alternate.
 fn find_capacities(sides: &[Side; 2], first_nodes: &[u32], results: &mut Results) -> Result<()> {
     say(&format!("{}. Ctrl-C ends early and reports what is known.", results.title()));
-    for (side, first) in [first_nodes.first(), first_nodes.last()].into_iter().enumerate() {
+    let outcome = [first_nodes.first(), first_nodes.last()].into_iter().enumerate().try_for_each(|(side, first)| {
         let label = &results.sides[side].label;
         say(label);
         let found = sides[side].find_capacity(&results.settings, first.copied(), &mut results.searches[side]);
-        found.with_context(|| format!("capacity of {label}"))?;
+        found.with_context(|| format!("capacity of {label}"))
+    });
+    // A search that has ended early may still have found a lower bound.
+    if results.searches.iter().any(|search| search.carried.is_none()) {
+        return outcome;
     }
     let [baseline, candidate] = results.searches.each_mut().map(|search| std::mem::take(&mut search.unpaired));
     let (load, runs) = (results.loads[0].name, baseline.into_iter().zip(candidate));
     results.pairs = runs.zip(1..).map(|(reports, round)| Pair { load, round, reports: reports.into() }).collect();
-    Ok(())
+    outcome
 }
 
 fn publish(args: &CompareArgs, results: &Results) -> Result<()> {
@@ -496,7 +524,7 @@ mod tests {
     fn loads_parse_and_are_bounded_on_existing_clusters() {
         for preset in [Preset::Quick, Preset::Million, Preset::Steady] {
             for members in [Some(1), None] {
-                let settings = Settings { preset, rounds: 6, seconds: 3.0, members, nodes: 5000, threads: 64 };
+                let settings = Settings { threads: 64, ..Settings::example(preset, members) };
                 for case in settings.cases("") {
                     for line in case.prepare.iter().chain([&case.command]) {
                         side::parse(line).expect(line);
@@ -504,8 +532,7 @@ mod tests {
                 }
             }
         }
-        let settings =
-            Settings { preset: Preset::Quick, rounds: 6, seconds: 3.0, members: None, nodes: 5000, threads: 1 };
+        let settings = Settings::example(Preset::Quick, None);
         let bytes: u64 = settings.cases("p/").iter().map(|case| side::bytes_max(case).expect("it parses")).sum();
         assert!(6 * bytes < 1 << 30, "six rounds of {bytes} bytes fit into half of the default quota");
     }

@@ -11,11 +11,13 @@ use super::{
     results::{Results, number},
     stats,
 };
+use crate::report::Report;
 
-const RESOURCES: [Metric; 5] = [
+const RESOURCES: [Metric; 6] = [
     Metric::CpuMicros,
     Metric::PeakMegabytes,
     Metric::AnonymousMegabytes,
+    Metric::WrittenKilobytesPerOp,
     Metric::WrittenMegabytes,
     Metric::ReadMegabytes,
 ];
@@ -118,7 +120,7 @@ fn loads_body(results: &Results) -> Result<String> {
     let table = table("results", results.cells().into_iter().map(Vec::from).zip(winners).collect());
     let measured = results.loads.iter().filter(|case| results.pairs_of(case.name).next().is_some());
     let loads = measured.map(|case| load(results, case)).collect::<Result<String>>()?;
-    let overview = plots::overview(&results.rows)?;
+    let overview = plots::overview(&results.rows, results.labels())?;
     let stalls = stalls(results);
     let setup = setup(results);
     let interval = results.interval_name();
@@ -130,14 +132,14 @@ fn loads_body(results: &Results) -> Result<String> {
         }
     };
     Ok(format!(
-        r#"<figure class=wide>
+        r#"<figure class=overview>
 {overview}
-<figcaption>{baseline} is better to the left, and {candidate} to the right. Each line is the
+<figcaption>The factor by which {baseline} or {candidate} is better. Each line is the
 {interval}. Grey rows name no winner.</figcaption></figure>
 {table}
 <p class=quiet>{legend} More operations and nodes are better; otherwise, less is better.</p>
 <h2>Loads</h2>
-<p>The plots show {baseline} and {candidate}. Resources are those of all members together.</p>
+<p>Resources are those of all members together.</p>
 {loads}
 {stalls}<h2>Setup</h2>
 {setup}
@@ -159,15 +161,15 @@ fn load(results: &Results, case: &Case) -> Result<String> {
     }
     let commands = case.prepare.iter().chain([&case.command]);
     let commands: String = commands.map(|line| format!("<br><code>daymark bench {}</code>", escape(line))).collect();
-    let head = [""].into_iter().chain(RESOURCES.map(Metric::name)).chain(["generator busy, %"]);
-    let mut rows = vec![(head.map(str::to_owned).collect(), None)];
-    for (side, contender) in results.sides.iter().enumerate() {
-        let mean = |metric: Metric| stats::mean(&results.values(case.name, side, |report| metric.of(report)));
-        let means = RESOURCES.map(|metric| mean(metric).filter(|_| results.settings.measures(metric)));
-        let busy = results.values(case.name, side, |report| Some(100.0 * report.cost.harness_busy_share));
-        let numbers = means.into_iter().chain([stats::mean(&busy)]).map(number);
-        rows.push(([contender.label.clone()].into_iter().chain(numbers).collect(), None));
+    let row = |name: &str, of: &dyn Fn(&Report) -> Option<f64>| {
+        let means = [0, 1].map(|side| number(stats::mean(&results.values(case.name, side, of))));
+        ([name.to_owned()].into_iter().chain(means).collect(), None)
+    };
+    let mut rows = vec![([""].into_iter().chain(results.labels()).map(str::to_owned).collect(), None)];
+    for metric in RESOURCES {
+        rows.push(row(metric.name(), &|report| metric.of(report).filter(|_| results.settings.measures(metric))));
     }
+    rows.push(row("generator busy, %", &|report| Some(100.0 * report.cost.harness_busy_share)));
     let (name, about, resources) = (case.name, escape(&case.about), table("resources", rows));
     Ok(format!("<h3>{name}</h3>\n<p>{about}{commands}</p>\n<div class=plots>{figures}</div>\n{resources}\n"))
 }
@@ -178,7 +180,10 @@ fn setup(results: &Results) -> String {
         let kind = if settings.preset == Preset::Capacity { "size, with" } else { "run, without" };
         format!("a new cluster of {members} for each {kind} TLS, on the machine of the load generator")
     });
-    let sides = results.sides.iter().map(|side| [side.name(), side.source.clone()]);
+    let sides = results.sides.iter().map(|side| {
+        let size = side.size.map(|size| format!("; {size}")).unwrap_or_default();
+        [side.name(), side.source.trim_end().to_owned() + &size]
+    });
     let others = [
         ("Clusters", clusters),
         ("Rounds", settings.rounds.to_string()),

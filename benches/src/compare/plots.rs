@@ -4,7 +4,11 @@
 use std::ops::Range;
 
 use anyhow::Result;
-use plotters::{coord::types::RangedCoordf64, prelude::*};
+use plotters::{
+    coord::types::RangedCoordf64,
+    prelude::*,
+    style::text_anchor::{HPos, Pos, VPos},
+};
 
 use super::{
     incidents::{Run, SLOT},
@@ -18,9 +22,15 @@ use crate::recorder::Latency;
 const COLOURS: [RGBColor; 2] = [RGBColor(0xc2, 0x57, 0x1a), RGBColor(0x1f, 0x62, 0xb5)];
 const GREY: RGBColor = RGBColor(0x80, 0x80, 0x80);
 const GRID: RGBColor = RGBColor(0xe4, 0xe4, 0xe4);
-const SMALL_SIZE: (u32, u32) = (300, 200);
+const SMALL_SIZE: (u32, u32) = (300, 220);
 /// Narrow enough that a phone shows it at nearly its full size.
-const TIMELINE_SIZE: (u32, u32) = (400, 250);
+const WIDTH_MAX: u32 = 400;
+const TIMELINE_SIZE: (u32, u32) = (WIDTH_MAX, 270);
+/// The height of the strip above each plot that names the sides.
+const NAMES_HEIGHT: u32 = 28;
+/// The room for the names of the rows in the overview, and the height of a row.
+const ROW_NAME_WIDTH: u32 = 164;
+const ROW_HEIGHT: u32 = 17;
 /// A shorter run gets no plot over time.
 const LONG_RUN_SECONDS: usize = 30;
 /// The axis of the overview ends at 2 to this power, in either direction.
@@ -39,13 +49,26 @@ fn whole(label: impl Fn(i32) -> Option<String>) -> impl Fn(&f64) -> String {
     move |at| label(at.round() as i32).filter(|_| (at - at.round()).abs() < 1e-6).unwrap_or_default()
 }
 
-fn plot(size: (u32, u32), left: u32, [x, y]: [Axis; 2], draw: &dyn Fn(&mut Chart) -> Result<()>) -> Result<String> {
+/// A plot may be copied out of the page, so each has the `names` of the sides in their colours.
+fn plot(
+    size: (u32, u32),
+    left: u32,
+    names: [&str; 2],
+    [x, y]: [Axis; 2],
+    draw: &dyn Fn(&mut Chart) -> Result<()>,
+) -> Result<String> {
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
         area.fill(&WHITE)?;
+        // The names begin above the axis, unless that would leave them too little room.
+        let ends = [(8 + left.min(66), HPos::Left), (size.0 - 20, HPos::Right)];
+        for ((name, colour), (at, end)) in names.into_iter().zip(COLOURS).zip(ends) {
+            let style = ("sans-serif", 17).into_font().color(&colour).pos(Pos::new(end, VPos::Center));
+            area.draw(&Text::new(name, (at as i32, NAMES_HEIGHT as i32 / 2), style))?;
+        }
         let mut builder = ChartBuilder::on(&area);
-        builder.margin(8).margin_right(20).x_label_area_size(22).y_label_area_size(left);
+        builder.margin(8).margin_top(NAMES_HEIGHT).margin_right(20).x_label_area_size(22).y_label_area_size(left);
         let mut chart = builder.build_cartesian_2d(x.range, y.range)?;
         let mut mesh = chart.configure_mesh();
         mesh.max_light_lines(0).bold_line_style(GRID).axis_style(GREY).label_style(("sans-serif", 15));
@@ -79,25 +102,52 @@ fn curves(chart: &mut Chart, sides: &[Vec<(f64, f64)>; 2]) -> Result<()> {
     Ok(())
 }
 
-/// For each row with a ratio: by which factor a side is better, with the interval. The candidate is on the right.
-pub fn overview(rows: &[Row]) -> Result<String> {
-    let rows: Vec<_> = rows.iter().rev().filter_map(|row| Some((row, row.ratio?))).collect();
+/// For each row with a ratio or a winner: by which factor a side is better, with the interval. The candidate is on the
+/// right. A winner without a ratio, and an interval that is open, reach the edge.
+pub fn overview(rows: &[Row], labels: [&str; 2]) -> Result<String> {
     let doublings = |row: &Row, ratio: f64| if row.metric.is_higher_better() { ratio.log2() } else { -ratio.log2() };
-    let widest = rows.iter().map(|(_, ratio)| ratio.estimate.log2().abs()).fold(1.0, f64::max);
-    let end = (widest + 0.5).ceil().min(DOUBLINGS_MAX);
-    let factor = whole(|power| Some(if power == 0 { "equal".to_owned() } else { format!("{}×", 1 << power.abs()) }));
-    let name =
-        whole(|at| rows.get(usize::try_from(at).ok()?).map(|(row, _)| format!("{}: {}", row.load, row.metric.name())));
-    let top = rows.len() as f64;
-    let x = Axis { range: -end..end, ticks_max: 2 * end as usize + 1, label: &factor };
-    let y = Axis { range: -1.0..top, ticks_max: rows.len() + 2, label: &name };
-    plot((920, 64 + 26 * rows.len() as u32), 210, [x, y], &|chart| {
-        line(chart, vec![(0.0, -1.0), (0.0, top)], GREY)?;
-        for (at, (row, ratio)) in rows.iter().enumerate() {
-            let colour = row.finding.winner().map_or(GREY, |side| COLOURS[side]);
-            let point = |ratio| (doublings(row, ratio).clamp(-end, end), at as f64);
-            line(chart, ratio.interval.into_iter().flatten().map(point).collect(), colour)?;
-            dot(chart, point(ratio.estimate), colour)?;
+    let edges = [f64::NEG_INFINITY, f64::INFINITY];
+    let estimate = |row: &Row| match row.ratio {
+        Some(ratio) => Some(doublings(row, ratio.estimate)).filter(|_| row.at_least != [true; 2]),
+        None => row.finding.winner().map(|side| edges[side]),
+    };
+    let rows: Vec<_> = rows.iter().filter_map(|row| Some((row, estimate(row)?))).collect();
+    let loads = || rows.chunk_by(|a, b| a.0.load == b.0.load);
+    let [left, right] = [-1.0, 1.0].map(|sign: f64| {
+        let widest = rows.iter().map(|(_, at)| sign * at).fold(0.75, f64::max);
+        sign * (widest + 0.3).min(DOUBLINGS_MAX)
+    });
+    let factor = whole(|power| Some(if power == 0 { "1".to_owned() } else { format!("{}×", 1 << power.abs()) }));
+    // Each load has a line for its name.
+    let lines = (rows.len() + loads().count()) as u32;
+    let top = f64::from(lines) + 0.5;
+    let x = Axis { range: left..right, ticks_max: ((right - left) as usize + 2).min(8), label: &factor };
+    let y = Axis { range: 0.0..top, ticks_max: 0, label: &|_| String::new() };
+    let names = [format!("← {} is better", labels[0]), format!("{} is better →", labels[1])];
+    let size = (WIDTH_MAX, NAMES_HEIGHT + 40 + ROW_HEIGHT * lines);
+    plot(size, ROW_NAME_WIDTH, [&names[0], &names[1]], [x, y], &|chart| {
+        let name = |chart: &mut Chart, text: String, height: f64, indent: i32, weight: FontStyle| {
+            let style = ("sans-serif", 15, weight).into_font().color(&BLACK).pos(Pos::new(HPos::Left, VPos::Center));
+            let text = Text::new(text, (indent - ROW_NAME_WIDTH as i32, 0), style);
+            chart.plotting_area().draw(&(EmptyElement::at((left, height)) + text))
+        };
+        line(chart, vec![(0.0, 0.0), (0.0, top)], GREY)?;
+        let mut height = top + 0.25;
+        for load in loads() {
+            height -= 1.0;
+            name(chart, load[0].0.load.to_owned(), height, 0, FontStyle::Bold)?;
+            for (row, estimate) in load {
+                height -= 1.0;
+                name(chart, row.metric.name().to_owned(), height, 8, FontStyle::Normal)?;
+                let point = |at: f64| (at.clamp(left, right), height);
+                chart.plotting_area().draw(&PathElement::new(edges.map(point), GRID))?;
+                let colour = row.finding.winner().map_or(GREY, |side| COLOURS[side]);
+                if let Some(ends) = row.ratio.and_then(|ratio| ratio.interval) {
+                    let end = |side: usize| if row.at_least[side] { edges[side] } else { doublings(row, ends[side]) };
+                    line(chart, vec![point(end(0)), point(end(1))], colour)?;
+                }
+                dot(chart, point(*estimate), colour)?;
+            }
         }
         Ok(())
     })
@@ -114,7 +164,7 @@ pub fn rounds(results: &Results, load: &str, metric: Metric) -> Result<String> {
     let round = whole(|round| Some(round.to_string()));
     let x = Axis { range: 0.5..rounds as f64 + 0.5, ticks_max: rounds.min(10) + 1, label: &round };
     let y = Axis { range: 0.0..if highest > 0.0 { highest * 1.1 } else { 1.0 }, ticks_max: 6, label: &tick };
-    plot(SMALL_SIZE, 52, [x, y], &|chart| curves(chart, &sides))
+    plot(SMALL_SIZE, 52, results.labels(), [x, y], &|chart| curves(chart, &sides))
 }
 
 /// The percentiles of the latency in milliseconds, as means over the rounds, on a logarithmic axis.
@@ -130,7 +180,7 @@ pub fn latencies(results: &Results, load: &str) -> Result<String> {
     });
     let name = whole(|at| Some((*NAMES.get(usize::try_from(at).ok()?)?).to_owned()));
     let x = Axis { range: -0.3..4.3, ticks_max: NAMES.len() + 1, label: &name };
-    plot(SMALL_SIZE, 52, [x, decades(&sides)], &|chart| curves(chart, &sides))
+    plot(SMALL_SIZE, 52, results.labels(), [x, decades(&sides)], &|chart| curves(chart, &sides))
 }
 
 /// The highest latency in each second of the first round, in milliseconds on a logarithmic axis. `None` for a short run.
@@ -141,10 +191,12 @@ pub fn slowest(results: &Results, load: &str) -> Result<Option<String>> {
         seconds.map(|(second, micros)| (second as f64, (micros / 1e3).log10())).collect::<Vec<_>>()
     });
     let seconds = pair.reports.iter().map(|report| report.slowest_micros_by_second.len()).max().unwrap_or(0);
-    let x = Axis { range: 0.0..seconds as f64, ticks_max: 12, label: &|second| format!("{second} s") };
+    let x = Axis { range: 0.0..seconds as f64, ticks_max: 7, label: &|second| format!("{second} s") };
     let draw =
         |chart: &mut Chart| sides.iter().zip(COLOURS).try_for_each(|(side, colour)| line(chart, side.clone(), colour));
-    (seconds >= LONG_RUN_SECONDS).then(|| plot((920, 260), 52, [x, decades(&sides)], &draw)).transpose()
+    (seconds >= LONG_RUN_SECONDS)
+        .then(|| plot(TIMELINE_SIZE, 52, results.labels(), [x, decades(&sides)], &draw))
+        .transpose()
 }
 
 /// The slowest request that was due in each slot of an incident in any round, in milliseconds on a logarithmic axis. Dots
@@ -161,19 +213,16 @@ pub fn timeline(pairs: &[&Pair<Run>], labels: [&str; 2]) -> Result<String> {
     let seconds = slots(0).max(slots(1)).max(1) as f64 * SLOT.as_secs_f64();
     let x = Axis { range: 0.0..seconds, ticks_max: 7, label: &|second| format!("{} s", tick(second)) };
     let Range { start: bottom, end: top } = decades(&sides).range;
-    // The axis includes the limit of 100 ms, and has room for the names and the bars.
+    // The axis includes the limit of 100 ms, and has room for the bars.
     let top = top.max(2.0);
     let bottom = bottom.min(1.0);
-    let room = (top - bottom) / 4.0;
+    let room = (top - bottom) / 8.0;
     let label = whole(|power| (f64::from(power) <= top).then(|| format!("{} ms", tick(&10_f64.powi(power)))));
     let y = Axis { range: bottom..top + room, ticks_max: (top + room - bottom) as usize + 2, label: &label };
-    plot(TIMELINE_SIZE, 66, [x, y], &|chart| {
+    plot(TIMELINE_SIZE, 66, labels, [x, y], &|chart| {
         chart.plotting_area().draw(&PathElement::new(vec![(0.0, 2.0), (seconds, 2.0)], GREY))?;
         for (side, colour) in COLOURS.into_iter().enumerate() {
-            let style = ("sans-serif", 17).into_font().color(&colour);
-            let corner = (seconds * (0.02 + 0.5 * side as f64), top + room);
-            chart.plotting_area().draw(&Text::new(labels[side], corner, style))?;
-            let height = top + room * (0.4 - 0.2 * side as f64);
+            let height = top + room * (0.8 - 0.4 * side as f64);
             for step in runs(side).take(1).flat_map(|run| &run.steps) {
                 // A kill takes no time, and still needs a mark.
                 let end = step.end_seconds.max(step.start_seconds + seconds / 100.0);

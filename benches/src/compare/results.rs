@@ -12,10 +12,16 @@ use super::{
     plan::{Case, Metric, Pair, Preset, Settings},
     stats::{self, CONFIDENCE_PERCENT, PAIRS_MIN, Ratio},
 };
-use crate::{report::Report, stalls::Stalls, store::Product};
+use crate::{
+    report::Report,
+    stalls::Stalls,
+    store::{ClusterSize, Product},
+};
 
 /// A smaller difference names no winner, however certain it is: two clusters of one program differ by that much.
 const DIFFERENCE_MIN: f64 = 1.05;
+/// Less disk traffic than this in a run is that of a server's own log and files, whatever the load is.
+const DISK_MEGABYTES_MIN: f64 = 1.0;
 
 /// Everything that a comparison has found. Arrays of two hold the baseline first, and the candidate second.
 #[derive(Serialize)]
@@ -46,6 +52,8 @@ pub struct Contender {
     /// A short name that the other side does not have.
     pub label: String,
     pub product: Option<Product>,
+    /// `None` if an existing cluster does not show its member list.
+    pub size: Option<ClusterSize>,
     /// Its program and flags, or its endpoints.
     pub source: String,
 }
@@ -61,6 +69,8 @@ pub struct Row {
     pub ratio: Option<Ratio>,
     /// Whether the load generator was the limit in at least half of the rounds.
     pub generator_limited: [bool; 2],
+    /// Whether a capacity is only a lower bound, because no larger size has failed.
+    pub at_least: [bool; 2],
     pub finding: Finding,
 }
 
@@ -78,6 +88,8 @@ pub enum Finding {
     LimitNotReached,
     OperationsFailed,
     TooFewRounds,
+    /// Neither side has had disk traffic worth comparing.
+    NoDiskTraffic,
     /// A value is 0 or missing.
     NoRatio,
 }
@@ -98,6 +110,19 @@ impl Finding {
         } else {
             Self::Noise
         }
+    }
+
+    /// What a ratio cannot tell of the megabytes of disk traffic in each round: that both sides have next to none, or
+    /// that only one has any. A ratio needs values above 0, and would hide the clearest of all losses.
+    fn of_idle_disks(megabytes: &[[f64; 2]]) -> Option<Self> {
+        let is_busy = |round: &[f64; 2], side: usize| round[side] >= DISK_MEGABYTES_MIN;
+        let never = |side| !megabytes.iter().any(|round| is_busy(round, side));
+        let always = |side| megabytes.len() >= PAIRS_MIN && megabytes.iter().all(|round| is_busy(round, side));
+        if never(0) && never(1) {
+            return Some(Self::NoDiskTraffic);
+        }
+        let winner = (0..2).find(|side| never(*side) && always(1 - side) && Ratio::of(megabytes).is_none())?;
+        Some([Self::BaselineIsBetter, Self::CandidateIsBetter][winner])
     }
 
     /// Each capacity is only known to within a step, which takes the place of a confidence interval.
@@ -135,7 +160,9 @@ impl Results {
             let search = &self.searches[side];
             let paired = self.pairs.iter().map(|pair| (pair.round, &pair.reports[side]));
             for (round, report) in paired.chain((1..).zip(&search.unpaired)) {
-                runs.push((format!("{label} with {} nodes, round {round}", report.settings["nodes"]), &report.stalls));
+                let mix = if report.settings["realistic"] == true { " in the realistic mix" } else { "" };
+                let title = format!("{label} with {} nodes{mix}, round {round}", report.settings["nodes"]);
+                runs.push((title, &report.stalls));
             }
             let failed = search.failed.iter();
             runs.extend(failed.map(|run| (format!("{label} with {} nodes, not carried", run.nodes), &run.stalls)));
@@ -165,8 +192,10 @@ impl Results {
             let labels = self.sides.each_ref().map(|side| side.label.as_str());
             self.notes.extend(incidents.conclude(&self.loads, labels));
         }
-        let cases = self.loads.iter().flat_map(|case| case.metrics.iter().map(|metric| (case.name, *metric)));
-        let cases = cases.filter(|(_, metric)| self.settings.measures(*metric));
+        let cases = self
+            .loads
+            .iter()
+            .flat_map(|case| self.settings.metrics(case).into_iter().map(|metric| (case.name, metric)));
         self.rows = cases.filter_map(|(load, metric)| self.row(load, metric)).collect();
         for load in self.loads.iter().map(|case| case.name) {
             for (side, Contender { label, .. }) in self.sides.iter().enumerate() {
@@ -198,8 +227,11 @@ impl Results {
     }
 
     fn row(&self, load: &'static str, metric: Metric) -> Option<Row> {
-        let both = |pair: &Pair| Some([metric.of(&pair.reports[0])?, metric.of(&pair.reports[1])?]);
-        let (values, rounds) = (self.pairs_of(load).filter_map(both).collect::<Vec<_>>(), self.pairs_of(load).count());
+        let values_of = |metric: Metric| {
+            let both = |pair: &Pair| Some([metric.of(&pair.reports[0])?, metric.of(&pair.reports[1])?]);
+            self.pairs_of(load).filter_map(both).collect::<Vec<_>>()
+        };
+        let (values, rounds) = (values_of(metric), self.pairs_of(load).count());
         if rounds == 0 || (values.is_empty() && metric.is_of_processes()) {
             return None;
         }
@@ -209,20 +241,29 @@ impl Results {
             let generator_limited = beyond.map(|run| run.is_some_and(|run| run.generator_limited));
             let (ratio, finding) =
                 Finding::of_capacities(*values.first()?, beyond.map(|run| run.is_some()), generator_limited);
-            return Some(Row { load, metric, values, means, ratio: Some(ratio), generator_limited, finding });
+            let at_least = beyond.map(|run| run.is_none());
+            return Some(Row { load, metric, values, means, ratio: Some(ratio), generator_limited, at_least, finding });
         }
         let generator_limited = [0, 1].map(|side| {
             !metric.is_of_processes() && 2 * self.count(load, side, |report| report.generator_limited) >= rounds
         });
-        let ratio = Ratio::of(&values);
+        let of_disks = metric.disk_total().and_then(|total| Finding::of_idle_disks(&values_of(total)));
+        let ratio = Ratio::of(&values).filter(|_| of_disks.is_none());
         let has_failures = [0, 1].iter().any(|side| self.count(load, *side, |report| report.failed > 0) > 0);
-        let finding =
-            if has_failures { Finding::OperationsFailed } else { Finding::of(metric, ratio, generator_limited) };
-        Some(Row { load, metric, values, means, ratio, generator_limited, finding })
+        let finding = if has_failures {
+            Finding::OperationsFailed
+        } else {
+            of_disks.unwrap_or(Finding::of(metric, ratio, generator_limited))
+        };
+        Some(Row { load, metric, values, means, ratio, generator_limited, at_least: [false; 2], finding })
     }
 
     pub fn title(&self) -> String {
-        let [baseline, candidate] = self.sides.each_ref().map(Contender::name);
+        let differ = self.sides[0].size != self.sides[1].size;
+        let [baseline, candidate] = self.sides.each_ref().map(|side| match side.size {
+            Some(size) if differ => format!("{} ({size})", side.name()),
+            _ => side.name(),
+        });
         format!("{candidate} compared with {baseline}")
     }
 
@@ -239,8 +280,11 @@ impl Results {
         let interval = self.interval_name();
         let head = ["load", "measurement", baseline, candidate, "ratio", &interval, "better"].map(str::to_owned);
         let cells = |row: &Row| {
-            let mean = |side: usize| number(row.means[side]) + if row.generator_limited[side] { "*" } else { "" };
-            let interval = row.ratio.and_then(|ratio| ratio.interval);
+            let mean = |side: usize| {
+                let bound = if row.at_least[side] { "at least " } else { "" };
+                format!("{bound}{}{}", number(row.means[side]), if row.generator_limited[side] { "*" } else { "" })
+            };
+            let [ratio, interval] = row.ratio_cells();
             let finding = match row.finding {
                 Finding::BaselineIsBetter => baseline,
                 Finding::CandidateIsBetter => candidate,
@@ -250,17 +294,10 @@ impl Results {
                 Finding::LimitNotReached => "(limit not reached)",
                 Finding::OperationsFailed => "(calls failed)",
                 Finding::TooFewRounds => "(too few rounds)",
+                Finding::NoDiskTraffic => "(under 1 MB)",
                 Finding::NoRatio => "(no ratio)",
             };
-            [
-                row.load.to_owned(),
-                row.metric.name().to_owned(),
-                mean(0),
-                mean(1),
-                row.ratio.map_or("-".to_owned(), |ratio| factor(ratio.estimate)),
-                interval.map_or("-".to_owned(), |[low, high]| format!("{} to {}", factor(low), factor(high))),
-                finding.to_owned(),
-            ]
+            [row.load.to_owned(), row.metric.name().to_owned(), mean(0), mean(1), ratio, interval, finding.to_owned()]
         };
         [head].into_iter().chain(self.rows.iter().map(cells)).collect()
     }
@@ -281,6 +318,10 @@ impl Results {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
         let interval = match self.settings.preset {
             Preset::Capacity => "The sizes that are tried differ by steps of 25 %.".to_owned(),
+            Preset::Quick if self.settings.members.is_some() => format!(
+                "An interval needs {PAIRS_MIN} rounds, and more rounds narrow it.\n\
+                 In put and lone-put, the faster server stores more keys, which takes more memory."
+            ),
             _ => format!("An interval needs {PAIRS_MIN} rounds, and more rounds narrow it."),
         };
         format!(
@@ -334,7 +375,38 @@ fn aligned(rows: &[Vec<String>], numbers: Range<usize>) -> String {
     rows.iter().map(|row| row.iter().enumerate().map(cell).collect::<String>().trim_end().to_owned() + "\n").collect()
 }
 
+impl Row {
+    /// The ratio and its interval. A capacity that is only a lower bound leaves them open at one end.
+    fn ratio_cells(&self) -> [String; 2] {
+        let Some(Ratio { estimate, interval }) = self.ratio else { return ["-", "-"].map(str::to_owned) };
+        let estimate = factor(estimate);
+        let Some([low, high]) = interval.map(|ends| ends.map(factor)) else { return [estimate, "-".to_owned()] };
+        match self.at_least {
+            [false, false] => [estimate, format!("{low} to {high}")],
+            [false, true] => [format!("at least {estimate}"), format!("{low} or more")],
+            [true, false] => [format!("at most {estimate}"), format!("{high} or less")],
+            [true, true] => ["-", "-"].map(str::to_owned),
+        }
+    }
+}
+
 impl Contender {
+    /// A warning, unless both clusters are known to have the same size.
+    pub fn note_on_sizes(sides: &[Self; 2]) -> Option<String> {
+        let [baseline, candidate] = sides.each_ref().map(|Self { label, size, .. }| match size {
+            Some(size) => format!("{label} has {size}"),
+            None => format!("{label} does not show its member list"),
+        });
+        let verb = match [sides[0].size, sides[1].size] {
+            [Some(first), Some(second)] if first == second => return None,
+            [Some(_), Some(_)] => "differ",
+            _ => "may differ",
+        };
+        Some(format!(
+            "The clusters {verb} in size: {baseline}, and {candidate}. More members make writes more expensive."
+        ))
+    }
+
     /// The label and the version.
     pub fn name(&self) -> String {
         let version = self.product.as_ref().and_then(|product| product.version.as_ref());
@@ -358,6 +430,110 @@ fn factor(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{compare::page, report::ProcessCost};
+
+    /// Three rounds of each load, in which the server of each side has had this cost.
+    fn concluded(preset: Preset, costs: [ProcessCost; 2]) -> Results {
+        let settings = Settings::example(preset, Some(1));
+        let loads = settings.cases("");
+        let report = |side: usize| {
+            let mut report = Report { succeeded: [1000, 4000][side], ..Report::default() };
+            report.settings = serde_json::json!({"nodes": report.succeeded});
+            report.cost.servers.push(costs[side]);
+            report
+        };
+        let rounds = |case: &Case| [1, 2, 3].map(|round| Pair { load: case.name, round, reports: [0, 1].map(report) });
+        let size = Some(ClusterSize { voters: 1, learners: 0 });
+        let side = |label: &str| Contender { label: label.to_owned(), product: None, size, source: String::new() };
+        let mut results = Results {
+            date: String::new(),
+            generator_version: "",
+            machine: Machine::describe(None),
+            sides: ["etcd", "Daymark"].map(side),
+            pairs: loads.iter().flat_map(rounds).collect(),
+            settings,
+            loads,
+            stopped: None,
+            rows: Vec::new(),
+            notes: Vec::new(),
+            searches: Default::default(),
+            incidents: None,
+        };
+        results.conclude();
+        results
+    }
+
+    fn cost(cpu_micros_per_op: f64, resident_bytes_peak: u64, written_bytes: u64) -> ProcessCost {
+        ProcessCost { cpu_micros_per_op, resident_bytes_peak, written_bytes, ..ProcessCost::default() }
+    }
+
+    fn findings(results: &Results, metrics: &[Metric]) -> Vec<Finding> {
+        results.rows.iter().filter(|row| metrics.contains(&row.metric)).map(|row| row.finding).collect()
+    }
+
+    #[test]
+    fn every_load_counts_cpu_memory_and_disk_writes() {
+        for preset in [Preset::Quick, Preset::Million, Preset::Steady] {
+            let results = concluded(preset, [cost(1.0, 30 << 20, 2 << 20), cost(2.0, 50 << 20, 16 << 20)]);
+            let disk = [Metric::WrittenKilobytesPerOp, Metric::WrittenMegabytes];
+            for metrics in [&[Metric::CpuMicros][..], &[Metric::PeakMegabytes], &disk] {
+                assert_eq!(findings(&results, metrics), vec![Finding::BaselineIsBetter; results.loads.len()]);
+            }
+            assert!(results.conclusion().contains(&format!("etcd in {},", 3 * results.loads.len())));
+        }
+    }
+
+    #[test]
+    fn disk_writes_count_by_operation_and_against_none() {
+        let finding = |bytes: [u64; 2]| {
+            let results = concluded(Preset::Quick, bytes.map(|bytes| cost(1.0, 1, bytes)));
+            findings(&results, &[Metric::WrittenKilobytesPerOp])[0]
+        };
+        assert_eq!(finding([2 << 20, 4 << 20]), Finding::CandidateIsBetter, "it has done four times the work");
+        assert_eq!(finding([0, 4 << 20]), Finding::BaselineIsBetter);
+        assert_eq!(finding([4096, 400_000]), Finding::NoDiskTraffic);
+    }
+
+    #[test]
+    fn clusters_of_unequal_size_are_named() {
+        let mut results = concluded(Preset::Million, [cost(1.0, 1, 1); 2]);
+        assert_eq!(
+            (results.title().as_str(), Contender::note_on_sizes(&results.sides)),
+            ("Daymark compared with etcd", None)
+        );
+        results.sides[0].size = Some(ClusterSize { voters: 3, learners: 1 });
+        assert_eq!(results.title(), "Daymark (1 member) compared with etcd (3 voting members and 1 learner)");
+        assert!(Contender::note_on_sizes(&results.sides).is_some_and(|note| note.contains("Daymark has 1 member")));
+        results.sides.iter_mut().for_each(|side| side.size = None);
+        assert!(Contender::note_on_sizes(&results.sides).is_some_and(|note| note.contains("may differ")));
+    }
+
+    #[test]
+    fn a_capacity_without_a_limit_is_a_lower_bound() {
+        let mut results = concluded(Preset::Capacity, Default::default());
+        assert_eq!(results.cells()[1][2..], ["at least 1000", "at least 4000", "-", "-", "(limit not reached)"]);
+        let why = String::new();
+        let limit = capacity::Failure { nodes: 1250, why, generator_limited: false, is_error: false, stalls: None };
+        results.searches[0].failed.push(limit);
+        results.conclude();
+        assert_eq!(results.cells()[1][2..], ["1000", "at least 4000", "at least 4.00", "3.17 or more", "Daymark"]);
+    }
+
+    #[test]
+    fn every_plot_names_both_sides_and_fits_a_phone() {
+        let mut results = concluded(Preset::Steady, [cost(1.0, 1, 1), cost(2.0, 2, 2)]);
+        results.pairs[0].reports[0].slowest_micros_by_second = vec![1000.0; 60];
+        let html = page::html(&results).expect("a page");
+        let plots: Vec<_> = html.split("<svg width=\"").skip(1).flat_map(|rest| rest.split("</svg>").next()).collect();
+        assert!(plots.len() > 3, "{html}");
+        for plot in plots {
+            let width = plot.split('"').next().and_then(|width| width.parse::<u32>().ok());
+            assert!(
+                width.is_some_and(|width| width <= 400) && plot.contains("etcd") && plot.contains("Daymark"),
+                "{plot}"
+            );
+        }
+    }
 
     #[test]
     fn a_winner_needs_a_certain_and_real_difference() {

@@ -24,7 +24,7 @@ use crate::{
     cli::{Command, CommonArgs, Target},
     interrupt,
     report::Report,
-    store::{self, Scope, Store},
+    store::{self, ClusterSize, Scope, Store},
 };
 
 /// How long the work that the data of an incident causes may delay that incident.
@@ -70,6 +70,21 @@ impl Side {
     /// Checks that the side works, and that an existing cluster has room for `bytes`. Returns what it says of itself.
     pub fn examine(&self, bytes: u64) -> Result<Store> {
         self.with_cluster(bytes, |cluster| Ok(cluster.store.clone()))
+    }
+
+    /// Its members, if it tells them. Fails if an existing cluster has more voters than processes were named.
+    pub fn size(&self) -> Result<Option<ClusterSize>> {
+        match self {
+            Self::Started { members, .. } => Ok(Some(ClusterSize { voters: *members as usize, learners: 0 })),
+            Self::Existing { target, pids, .. } => {
+                let size = ClusterSize::of(target);
+                if let Some(size) = size.filter(|size| (1..size.voters).contains(&pids.len())) {
+                    let endpoints = target.config.endpoints.join(",");
+                    bail!("--pid and --to-pid need the process of every member, and {endpoints} has {size}");
+                }
+                Ok(size)
+            }
+        }
     }
 
     /// What remains if the comparison is killed.

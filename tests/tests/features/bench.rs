@@ -112,7 +112,7 @@ async fn an_interrupted_comparison_reports_and_leaves_nothing() {
 async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
     let directory = tempfile::tempdir().expect("a directory");
     // The second side is too large to finish. On a busy machine, the first one may need a smaller size.
-    let sizes = "--preset=capacity --members=1 --rounds=1 --seconds=0.2 --nodes=3,5000";
+    let sizes = "--preset=capacity --members=1 --rounds=1 --seconds=0.2 --nodes=3,5000 --max-nodes=3";
     let line = format!("--etcd={} --dir=. {sizes}", Program::daymark().binary.display());
     let mut running = Running::start(&mut compare(directory.path(), &line));
     eventually("a search ends", || running.said().contains("of 5000 nodes") || running.has_ended());
@@ -122,7 +122,7 @@ async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
     assert!(!running.end().await.success(), "{}", running.said());
     assert_eq!(files(directory.path()), REPORTS, "{}", running.said());
     let page = fs::read_to_string(directory.path().join(REPORTS[0])).expect("the page");
-    assert!(page.contains("Daymark A carried") || page.contains("Daymark A did not carry"), "{page}");
+    assert!(page.contains("Daymark A carries at least 3 nodes") || page.contains("Daymark A did not carry"), "{page}");
 }
 
 #[test]
@@ -216,6 +216,21 @@ async fn a_comparison_leaves_existing_clusters_as_they_were() {
 }
 
 #[tokio::test]
+async fn a_comparison_counts_the_members_behind_an_endpoint() {
+    let ([three, one], directory) =
+        ([3, 1].map(|count| members(count).start()), tempfile::tempdir().expect("a directory"));
+    three.leader().await.expect("a leader");
+    let line =
+        format!("--endpoints={} --to={} --loads=lone-put --rounds=1 --seconds=0.1", three.endpoint(0), one.endpoint(0));
+    let pids = format!("--pid={} --to-pid={}", three.pid(0), one.pid(0));
+    compare(directory.path(), &format!("{line} {pids}"))
+        .run()
+        .expect(1, &["the process of every member", "has 3 members"]);
+    compare(directory.path(), &line).run().expect(0, &["Daymark A has 3 members, and Daymark B has 1 member."]);
+    assert_eq!(json(&directory.path().join(REPORTS[1]))["sides"][0]["size"]["voters"], 3);
+}
+
+#[tokio::test]
 async fn a_comparison_cleans_up_as_a_user_after_the_leader_has_died() {
     let (mut cluster, directory) = (members(3).start(), tempfile::tempdir().expect("a directory"));
     let (leader, all) = (cluster.leader().await.expect("a leader"), cluster.endpoints().join(","));
@@ -254,6 +269,7 @@ fn a_comparison_rejects_what_it_cannot_do() {
         ("--preset=incidents --members=2", "at least three --members"),
         ("--preset=incidents --loads=put", "choose from defrag, leader-disk-hang"),
         ("--rate=100", "need --preset incidents"),
+        ("--max-nodes=100", "needs --preset capacity"),
         ("--alone", "need --preset steady or capacity"),
         ("--preset=capacity --alone", "one number in --nodes"),
         ("--preset=steady --snapshot-dir=missing", "--snapshot-dir needs a directory"),
