@@ -1,6 +1,5 @@
 //! Finds how many Kubernetes nodes a store carries. Short probes on a growing store give a first estimate. Long runs on a
-//! new cluster then have to pass in every round, or else the estimate is lowered by a step. If no larger size has
-//! failed yet, it is raised by a step instead, so that the result is a limit of the store and not of the search.
+//! new cluster then have to pass in every round, or else the estimate is lowered by a step.
 
 use anyhow::{Result, bail, ensure};
 use serde::Serialize;
@@ -15,8 +14,8 @@ use crate::{interrupt, report::Report, stalls::Stalls};
 /// The factor between two sizes that are tried, and so the precision of the result.
 pub const STEP: f64 = 1.25;
 const FIRST_NODES: u32 = 500;
-/// Where a search ends by default, because the members then need about 40 GB of disk.
-pub const NODES_MAX: u32 = 50_000;
+/// Where the probes end, because the members then need about 40 GB of disk.
+const PROBED_NODES_MAX: u32 = 50_000;
 const PROBE_SECONDS_MAX: f64 = 30.0;
 
 /// A new cluster that serves a control plane.
@@ -37,11 +36,8 @@ pub struct Search {
     pub carried: Option<u32>,
     /// In the order of the runs, so the last one has the fewest nodes. Without any, the store may carry more.
     pub failed: Vec<Failure>,
-    /// The runs that have passed with `carried`, or else with the latest size. They move into pairs once both sides
-    /// have a capacity.
+    /// The runs that have passed with the latest size. They move into pairs once both sides have a capacity.
     pub unpaired: Vec<Report>,
-    /// Why no size above `carried` has failed, unless the search was interrupted.
-    pub open_because: Option<String>,
 }
 
 /// A size that a store has not carried.
@@ -100,64 +96,41 @@ fn failure(nodes: u32, error: anyhow::Error) -> Result<Failure> {
     Ok(Failure { nodes, why, generator_limited, is_error: missed.is_none(), stalls })
 }
 
-fn step_up(nodes: u32) -> u32 {
-    (f64::from(nodes) * STEP).ceil() as u32
-}
-
 impl Search {
     /// Begins the long runs with `first` nodes, or else with what the probes find.
     pub fn run(&mut self, settings: &Settings, first: Option<u32>, on_new: impl Fn(Trial) -> Result<()>) -> Result<()> {
-        let mut nodes = first.unwrap_or(FIRST_NODES.min(settings.max_nodes));
+        let mut nodes = first.unwrap_or(FIRST_NODES);
         if first.is_none() {
-            let (mut stored, mut next) = (0, nodes);
+            let (mut stored, mut next) = (0, FIRST_NODES);
             let probed = on_new(&mut |plane| {
-                while next <= settings.max_nodes {
+                while next <= PROBED_NODES_MAX {
                     plane.grow(stored, next)?;
                     let probe = || carry(plane, next, settings.seconds.min(PROBE_SECONDS_MAX), false);
                     // One disturbed probe would cap the whole search.
                     probe().or_else(|error| if error.is::<Missed>() { probe() } else { Err(error) })?;
-                    (nodes, stored, next) = (next, next, step_up(next));
+                    (nodes, stored, next) = (next, next, (f64::from(next) * STEP).ceil() as u32);
                 }
                 Ok(())
             });
             self.failed.extend(probed.err().map(|error| failure(next, error)).transpose()?);
         }
         while nodes > 0 {
-            let mut runs = Vec::new();
             let confirmed = on_new(&mut |plane| {
                 say(&format!("    storing and ageing the objects of {nodes} nodes"));
                 plane.grow(0, nodes)?;
                 for _ in 0..settings.rounds {
-                    runs.push(carry(plane, nodes, settings.seconds, true)?);
+                    self.unpaired.push(carry(plane, nodes, settings.seconds, true)?);
                 }
                 Ok(())
             });
-            if confirmed.is_ok() || self.carried.is_none() {
-                self.unpaired = runs;
-            }
-            match confirmed {
-                Ok(()) => {
-                    say(&format!("    it carries {nodes} nodes"));
-                    (self.carried, nodes) = (Some(nodes), step_up(nodes));
-                    if self.failed.is_empty() && nodes > settings.max_nodes {
-                        self.open_because = Some("the next size exceeds --max-nodes".to_owned());
-                    }
-                }
-                // What it has carried is still a lower bound, and the other side may need less room.
-                Err(error) if self.carried.is_some() && error.is::<DiskFull>() => {
-                    self.open_because = Some(format!("with {nodes} nodes, {error:#}"));
-                }
-                Err(error) => {
-                    self.failed.push(failure(nodes, error)?);
-                    if self.carried.is_none() {
-                        self.unpaired.clear();
-                    }
-                    nodes = (f64::from(nodes) / STEP) as u32;
-                }
-            }
-            if self.carried.is_some() && (!self.failed.is_empty() || self.open_because.is_some()) {
+            let Err(error) = confirmed else {
+                say(&format!("    it carries {nodes} nodes"));
+                self.carried = Some(nodes);
                 return Ok(());
-            }
+            };
+            self.failed.push(failure(nodes, error)?);
+            self.unpaired.clear();
+            nodes = (f64::from(nodes) / STEP) as u32;
         }
         bail!("it does not carry a single node")
     }
@@ -174,10 +147,9 @@ impl Search {
                 }
             }
         });
-        let open = self.carried.filter(|_| self.failed.is_empty()).map(|nodes| {
-            let why = self.open_because.as_deref().unwrap_or("the search has ended early");
-            format!("{label} carries at least {nodes} nodes. Its limit was not reached: {why}.")
-        });
+        let open = self.carried.filter(|_| self.failed.is_empty());
+        let open = open
+            .map(|nodes| format!("{label} carries at least {nodes} nodes, the most that were tried. Raise --nodes."));
         failed.chain(passed).chain(open).collect()
     }
 }
@@ -229,19 +201,8 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_finds_no_limit_says_at_least() {
-        let mut search = Search::default();
-        let bounded = Settings { max_nodes: 900, ..settings() };
-        search.run(&bounded, Some(640), |trial| trial(&Tiring::default())).expect("some nodes");
-        assert_eq!((search.carried, search.failed.len()), (Some(800), 0));
-        let note = "etcd carries at least 800 nodes. Its limit was not reached: the next size exceeds --max-nodes.";
-        assert_eq!(search.notes("etcd").last().map(String::as_str), Some(note));
-    }
-
-    #[test]
     fn a_capacity_has_passed_every_round() {
-        for (first, carried, failed) in
-            [(None, 978, Some(1223)), (Some(1250), 1000, Some(1250)), (Some(640), 1000, Some(1250))]
+        for (first, carried, failed) in [(None, 978, Some(1223)), (Some(1250), 1000, Some(1250)), (Some(10), 10, None)]
         {
             let mut search = Search::default();
             search.run(&settings(), first, |trial| trial(&Tiring::default())).expect("some nodes");

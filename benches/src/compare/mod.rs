@@ -63,14 +63,10 @@ pub struct CompareArgs {
     /// `steady`; 600 for `capacity`. For `incidents`, how long a disk hangs or the leader is frozen. Default: 8.
     #[arg(long, value_parser = seconds)]
     seconds: Option<Duration>,
-    /// Nodes of the Kubernetes mixes. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, the size from which
-    /// the search goes up or down, in place of its short probes; give one number, or one for each side, as in
-    /// 4000,16000.
+    /// Nodes of the Kubernetes mixes. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, it replaces the
+    /// search for the first size to try; give one number, or one for each side, as in 4000,16000.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=2_000_000))]
     nodes: Vec<u32>,
-    /// The search of `capacity` goes no higher than this. Default: 50000.
-    #[arg(long, value_name = "NODES", value_parser = value_parser!(u32).range(1..=2_000_000))]
-    max_nodes: Option<u32>,
     /// Threads of the load generator in the loads at full speed. Default: a quarter of the cores, at most 8.
     #[arg(long, value_parser = value_parser!(u32).range(1..=64))]
     threads: Option<u32>,
@@ -170,7 +166,6 @@ impl CompareArgs {
             members: (!has_clusters).then(|| self.started.members.unwrap_or(members)),
             nodes: self.nodes.first().copied().filter(|_| !is_capacity).unwrap_or(nodes),
             threads: self.threads.unwrap_or((machine::cores() as u32 / 4).clamp(1, 8)),
-            max_nodes: if is_capacity { self.max_nodes.unwrap_or(capacity::NODES_MAX) } else { 0 },
             sees_disks: self.pid.iter().chain(&self.to_pid).all(|pid| proc::shows_disk_traffic(*pid)),
         })
     }
@@ -190,8 +185,6 @@ impl CompareArgs {
             "--snapshot-dir and --alone need --preset steady or capacity"
         );
         ensure!(!alone || self.nodes.len() == 1, "--alone needs one number in --nodes");
-        let is_search = self.preset == Preset::Capacity && !alone;
-        ensure!(is_search || self.max_nodes.is_none(), "--max-nodes needs --preset capacity, without --alone");
         if let Some(directory) = snapshot_dir {
             let probe = directory.join(format!("daymark-compare-{}", std::process::id()));
             check_writable(&probe).context("--snapshot-dir needs a directory that you can write to")?;

@@ -49,8 +49,6 @@ pub struct Settings {
     /// The nodes of the Kubernetes mix; 0 if the preset has none, or varies them.
     pub nodes: u32,
     pub threads: u32,
-    /// The most nodes that the search for a capacity goes up to; 0 in the other presets.
-    pub max_nodes: u32,
     /// Whether this user may read the disk traffic of all members.
     #[serde(skip)]
     pub sees_disks: bool,
@@ -324,16 +322,6 @@ pub fn ageing(before: u32, nodes: u32) -> String {
 #[cfg(test)]
 impl Settings {
     pub fn example(preset: Preset, members: Option<u32>) -> Self {
-        Self {
-            preset,
-            rounds: 3,
-            seconds: 3.0,
-            mix_seconds: 3.0,
-            members,
-            nodes: 5000,
-            threads: 1,
-            max_nodes: 50_000,
-            sees_disks: true,
-        }
+        Self { preset, rounds: 3, seconds: 3.0, mix_seconds: 3.0, members, nodes: 5000, threads: 1, sees_disks: true }
     }
 }

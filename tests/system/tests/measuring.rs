@@ -100,10 +100,9 @@ fn distant_members_are_compared_with_etcd() {
 #[test]
 fn bench_compare_runs_its_presets_beside_etcd() {
     let Some(etcd) = etcd::oracle_or_skip("bench_compare_runs_its_presets_beside_etcd") else { return };
-    for (flags, rows) in [("--preset=quick", 41), ("--preset=steady", 9), ("--preset=capacity --max-nodes=10", 1)] {
+    for (flags, rows) in [("--preset=quick", 41), ("--preset=steady", 9), ("--preset=capacity", 1)] {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut compare = daymark(&["bench", "compare", "--rounds=1", "--seconds=0.5", "--nodes=10", "--dir=."]);
-        compare.args(flags.split(' '));
+        let mut compare = daymark(&["bench", "compare", flags, "--rounds=1", "--seconds=0.5", "--nodes=10", "--dir=."]);
         let outcome = compare.arg("--etcd").arg(&etcd.binary).current_dir(&dir).run();
         outcome.expect(0, &["compared with etcd 3.7.1"]);
         let json = fs::read(dir.path().join("daymark-compare.json")).expect("a report");

@@ -112,7 +112,7 @@ async fn an_interrupted_comparison_reports_and_leaves_nothing() {
 async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
     let directory = tempfile::tempdir().expect("a directory");
     // The second side is too large to finish. On a busy machine, the first one may need a smaller size.
-    let sizes = "--preset=capacity --members=1 --rounds=1 --seconds=0.2 --nodes=3,5000 --max-nodes=3";
+    let sizes = "--preset=capacity --members=1 --rounds=1 --seconds=0.2 --nodes=3,5000";
     let line = format!("--etcd={} --dir=. {sizes}", Program::daymark().binary.display());
     let mut running = Running::start(&mut compare(directory.path(), &line));
     eventually("a search ends", || running.said().contains("of 5000 nodes") || running.has_ended());
@@ -269,7 +269,6 @@ fn a_comparison_rejects_what_it_cannot_do() {
         ("--preset=incidents --members=2", "at least three --members"),
         ("--preset=incidents --loads=put", "choose from defrag, leader-disk-hang"),
         ("--rate=100", "need --preset incidents"),
-        ("--max-nodes=100", "needs --preset capacity"),
         ("--alone", "need --preset steady or capacity"),
         ("--preset=capacity --alone", "one number in --nodes"),
         ("--preset=steady --snapshot-dir=missing", "--snapshot-dir needs a directory"),
