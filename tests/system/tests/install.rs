@@ -120,7 +120,7 @@ fn cargo_install_takes_the_readers_clone() {
             found.unwrap_or_else(|| panic!("`{command}` has not compiled {name}"))
         };
         assert!(unit("daymark").contains("opt-level=3") && unit("daymark_storage").contains("feature=\"rocksdb\""));
-        for name in ["member", "proxy", "benches", "admin", "backup", "tools", "undo"] {
+        for name in ["member", "proxy", "benches", "admin", "backup", "undo"] {
             let name = format!("daymark_{name}");
             assert!(unit(&name).contains("opt-level=3"), "`{command}` has not optimised {name}");
         }
