@@ -35,6 +35,7 @@ mod status;
 mod tenant;
 mod top;
 
+use std::cell::LazyCell;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -179,8 +180,9 @@ pub enum Invocation {
 /// Parses a command line. `given` holds the arguments without the program's name, and `variables` is the environment.
 /// Prints the help or a usage error if the arguments call for one.
 pub fn read(given: &[OsString], variables: impl IntoIterator<Item = (OsString, OsString)>) -> Invocation {
-    let mut tree = tree();
-    let arguments = match command_first(&tree, given) {
+    // A member does without it. Building it would make megabytes of the sub-commands' code resident.
+    let mut tree = LazyCell::new(tree);
+    let arguments = match command_first(|| &tree, given) {
         Some(arguments) if arguments == ["help"] => return help(),
         Some(arguments) if arguments[0] == "etcdctl" => {
             let arguments = etcdctl::EtcdctlArgs::new(&arguments[1..], variables);
@@ -247,7 +249,7 @@ fn connects(command: &clap::Command) -> bool {
 
 /// Reorders the arguments so that the name of the sub-command comes first. Returns `None` if they name no sub-command.
 /// As with etcdctl, connection flags may precede the name.
-fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsString>> {
+fn command_first<'a>(tree: impl FnOnce() -> &'a clap::Command, given: &[OsString]) -> Option<Vec<OsString>> {
     let known = ClientFlags::augment_args(clap::Command::new(""));
     let mut at = 0;
     while let Some(flag) = given.get(at)?.to_string_lossy().strip_prefix('-') {
@@ -261,7 +263,7 @@ fn command_first(tree: &clap::Command, given: &[OsString]) -> Option<Vec<OsStrin
         at += if takes_next && name == flag { 2 } else { 1 };
     }
     // The flags go right behind the names, so that later flags override them, and a `--` does not make them values.
-    let mut command = tree;
+    let mut command = tree();
     let is_name = |word: &&OsString| command.find_subcommand(word).map(|inner| command = inner).is_some();
     let end = at + given[at..].iter().take_while(is_name).count().max(usize::from(given[at] == "help"));
     (end > at).then(|| [&given[at..end], &given[..at], &given[end..]].concat())
@@ -419,7 +421,8 @@ mod tests {
 
     #[test]
     fn flags_of_the_connection_may_precede_the_command() {
-        let first = |line| command_first(&tree(), &words(line));
+        let tree = tree();
+        let first = |line| command_first(|| &tree, &words(line));
         assert_eq!(first("--endpoints h:1 -w json health"), Some(words("health --endpoints h:1 -w json")));
         assert_eq!(first("--user=a --debug bookmark list"), Some(words("bookmark list --user=a --debug")));
         assert_eq!(first("-wjson put -wfields -- -a -b"), Some(words("put -wjson -wfields -- -a -b")));
