@@ -30,7 +30,9 @@ def image() -> None:
     files = (file.stat() for file in root.rglob("*") if file.is_file() and not file.is_symlink())
     unpacked = sum({file.st_ino: file.st_size for file in files}.values())
     print(f"the image has {archive.stat().st_size / 1e6:.1f} MB, unpacked {unpacked / 1e6:.1f} MB")
-    assert unpacked < IMAGE_BYTES_MAX
+    assert archive.stat().st_size < IMAGE_BYTES_MAX
+    # Only scripts/release optimises at link time, and only its binary names a commit.
+    assert unpacked < IMAGE_BYTES_MAX or "Git SHA: Not provided" in run(root / "usr/bin/daymark", "--version")
     assert (root / "etc/ssl/certs/ca-certificates.crt").read_text().count("BEGIN CERTIFICATE") > 100
 
     bind(root, root)
