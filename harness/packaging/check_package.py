@@ -29,7 +29,9 @@ esac
 
 
 def prepare_machine() -> None:
-    run("cp", "-a", sys.argv[3], ROOT)
+    ROOT.mkdir()
+    # No devices can be created in the user namespace of with-arm64.sh.
+    run("cp", "-a", *(path for path in Path(sys.argv[3]).iterdir() if path.name != "dev"), ROOT)
     add_kernel_files(ROOT)
     (ROOT / "etc/hosts").write_text("127.0.0.1 localhost\n")
     assert attempt(*INSIDE, "sh", "-c", "command -v cc || command -v cargo").returncode != 0
