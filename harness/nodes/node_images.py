@@ -61,7 +61,7 @@ def write_kubernetes(files: Path) -> None:
 def write_release(files: Path, program: Path) -> None:
     """The images and the chart of scripts/package, without the licence texts, and the program for the nodes' PATH."""
     os.environ["SOURCE_DATE_EPOCH"] = "0"
-    inputs = Inputs(program)
+    inputs = Inputs(program, "amd64")
     release = files / "release"
     release.mkdir(exist_ok=True)
     for name, content in [*oci_image.make(inputs, "").items(), make_chart(inputs), ("daymark", inputs.program)]:
