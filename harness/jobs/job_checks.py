@@ -364,6 +364,8 @@ def the_packaged_example_of_tls(reader: Reader) -> None:
     a = reader.machine("a")
     reader.make_certificates([a])
     a.run(f"sed -i -E '/INITIAL_CLUSTER=/!s/^#ETCD_/ETCD_/; /(CLIENT|PEER)_URLS/s/http:/https:/g' {SETTINGS}")
+    a.run("echo secret >password && install -o daymark -m 600 password /etc/daymark/root-password")
     a.run("systemctl start daymark")
-    put(a, "key", "value", "etcdctl --endpoints https://10.0.0.1:2379 --cacert ca.crt --cert client.crt --key client.key")
+    certificates = "--cacert ca.crt --cert client.crt --key client.key"
+    put(a, "key", "value", f"etcdctl --endpoints https://10.0.0.1:2379 {certificates} --user root:secret")
     assert_only_members_reach_the_peer_port(a)
