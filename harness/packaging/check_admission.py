@@ -19,6 +19,8 @@ from harness.fixtures.waiting import eventually
 
 Manifest = dict[str, Any]
 HELM = f"{TOOLS}/helm-4.2.0/bin/helm"
+# 0.6.0, whose chart lists a variable twice if a setting replaces it.
+RELEASED = "731e0ea070f3cb6f43242f9c764870a1a090da9c"
 NAMESPACE = "/api/v1/namespaces/store"
 EQUAL = {"cpu": "1", "memory": "1Gi"}
 LIMITED = {"image": {"repository": "registry.example.org/daymark"}, "resources": {"limits": EQUAL, "requests": EQUAL},
@@ -28,7 +30,8 @@ SECURE = f"{EVERYTHING},tls.enabled=true,auth.rootPasswordSecret=login,backup.to
 RESTORE = "clusterState=existing,restore.revision=5,storage.directory=restored"
 OWN = "readReplicas.resources.limits.cpu=2,readReplicas.resources.limits.memory=2Gi,hookResources.limits.cpu=1,hookResources.limits.memory=64Mi"
 RENDERINGS = ["replicas=1", "antiAffinity=preferred,recovery.pod=daymark-2,recovery.id=1", EVERYTHING, f"{EVERYTHING},{RESTORE}",
-              f"{SECURE},{RESTORE}", f"{SECURE},{OWN}", f"{SECURE},settings.ETCD_DAYMARK_PROXY_NAMES=fleet-proxy"]
+              f"{SECURE},{RESTORE}", f"{SECURE},{OWN}", f"{EVERYTHING},hookResources.requests.cpu=20m",
+              f"{SECURE},settings.ETCD_DAYMARK_PROXY_NAMES=fleet-proxy"]
 
 
 class Kubernetes:
@@ -76,16 +79,17 @@ class Kubernetes:
         assert done.returncode == 0, f"helm {' '.join(arguments)}: {done.stderr}"
         return done.stdout
 
+    def workloads(self) -> list[Manifest]:
+        return [each for kind in ("statefulsets", "deployments") for each in self.must("GET", f"/apis/apps/v1/namespaces/store/{kind}")["items"]]
+
     def install(self, values: str, more: Manifest) -> list[Manifest]:
         """Installs or upgrades the release. Returns its workloads as the API server has them, and its hooks, which do not run."""
         self.helm("upgrade", "--install", "--no-hooks", "--server-side=true", "daymark", self.chart, "--set", values,
                   "--values", self.save("values.json", more))
-        workloads = [each for kind in ("statefulsets", "deployments")
-                     for each in self.must("GET", f"/apis/apps/v1/namespaces/store/{kind}")["items"]]
         hooks = [each for each in yaml.safe_load_all(self.helm("get", "hooks", "daymark")) if each]
         for hook in hooks:
             self.must("POST", "/apis/batch/v1/namespaces/store/jobs?dryRun=All&fieldValidation=Strict", hook)
-        return workloads + self.must("GET", "/apis/batch/v1/namespaces/store/jobs")["items"] + hooks
+        return self.workloads() + self.must("GET", "/apis/batch/v1/namespaces/store/jobs")["items"] + hooks
 
     def submit_pod(self, workload: Manifest) -> Manifest:
         """Does what the workload's controller would do, as a dry run."""
@@ -139,6 +143,21 @@ def a_setting_replaces_the_variable_of_its_name(kubernetes: Kubernetes) -> None:
         for before, after in zip(defaults, merged, strict=True):
             assert expanded(after) == expanded(before + appended), (settings, after)
     assert member_variables(kubernetes.install(SECURE, LIMITED)) == defaults
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def settings_survive_a_client_side_upgrade_and_rollback(kubernetes: Kubernetes) -> None:
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASED, "packaging/helm/daymark"])
+    subprocess.run(["tar", "-x", "-C", kubernetes.directory], input=archive, check=True)
+    settings = {"ETCD_DATA_DIR": "/var/lib/daymark/$(ETCD_NAME)", "ETCD_PEER_CERT_ALLOWED_HOSTNAME": "peer.example.org"}
+    kubernetes.helm("install", "--no-hooks", "--server-side=false", "daymark", f"{kubernetes.directory}/packaging/helm/daymark",
+                    "--set", SECURE, "--values", kubernetes.save("values.json", {**LIMITED, "settings": settings}))
+    before = [expanded(variables) for variables in member_variables(kubernetes.workloads())]
+    assert [variables["ETCD_PEER_CERT_ALLOWED_HOSTNAME"] for variables in before] == ["peer.example.org"] * 2
+    for step in [("upgrade", "daymark", kubernetes.chart, "--reset-then-reuse-values"), ("rollback", "daymark")]:
+        kubernetes.helm(*step, "--no-hooks")
+        after = [expanded(variables) for variables in member_variables(kubernetes.workloads())]
+        assert after == before, (step, after)
 
 
 def main() -> None:
@@ -156,7 +175,8 @@ def main() -> None:
             server.start()
         kubernetes = Kubernetes(api, directory, options.chart)
         kubernetes.restrict_namespace()
-        for check in (pods_without_limits_are_refused, every_pod_is_admitted, a_setting_replaces_the_variable_of_its_name):
+        for check in (pods_without_limits_are_refused, every_pod_is_admitted, a_setting_replaces_the_variable_of_its_name,
+                      settings_survive_a_client_side_upgrade_and_rollback):
             check(kubernetes)
             print(f"ok: {check.__name__}", flush=True)
 

@@ -144,7 +144,7 @@ restore:
 # ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
-# For the jobs that apply tenants and remove members. Empty: small requests, and the limits of the members.
+# For the jobs that apply tenants and remove members. Merged into small requests and the limits of the members.
 hookResources: {}
 
 # "required": one member a node, so that the loss of a node costs one member. "preferred": also runs on fewer nodes.

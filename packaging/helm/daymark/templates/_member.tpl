@@ -47,8 +47,9 @@ spec:
       {{- else }}
       preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
       {{- end }}
+  {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
   containers:
-    - name: daymark
+    - name: {{ include "daymark.memberContainerName" (list . $own) }}
       {{- include "daymark.container" . | nindent 6 }}
       resources: {{ toJson .Values.resources }}
       ports:
@@ -57,7 +58,6 @@ spec:
         - {name: metrics, containerPort: 2381}
       envFrom:
         - configMapRef: {name: {{ $name }}-first-start}
-      {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
       env: {{- include "daymark.withSettings" (list . $own) | nindent 8 }}
       # An hour, because a member may have to apply a long log, or wait for the others.
       startupProbe:
@@ -140,6 +140,20 @@ spec:
 {{- end -}}
 
 {{/*
+The name of a member's container. Takes a list of the chart's context and the chart's variables.
+
+Up to 0.6.0, the chart listed a variable twice if a setting replaced it. A client-side patch from two entries to one deletes
+both, which could start the member on an empty directory. With another name, an upgrade or a rollback replaces the whole
+container instead of patching it.
+*/}}
+{{- define "daymark.memberContainerName" -}}
+{{- $settings := include "daymark.settings" (first .) | fromJson }}
+{{- $name := "daymark" }}
+{{- range last . }}{{ if hasKey $settings .name }}{{ $name = "member" }}{{ end }}{{ end }}
+{{- $name }}
+{{- end -}}
+
+{{/*
 A list of variables, followed by the settings. Takes a list of the chart's context and the variables.
 
 Server-side apply refuses a repeated name, so a setting replaces the variable of its name. But $(NAME) means the value
@@ -188,7 +202,7 @@ the members have them, because a ResourceQuota demands that of every container.
 {{- $requests := merge (dict "cpu" "10m" "memory" "32Mi") (pick ($members.requests | default dict) "ephemeral-storage") }}
 {{- $derived := dict "requests" $requests }}
 {{- with pick ($members.limits | default dict) "cpu" "memory" "ephemeral-storage" }}{{ $_ := set $derived "limits" . }}{{ end }}
-{{- toJson (.Values.hookResources | default $derived) }}
+{{- toJson (mergeOverwrite (deepCopy $derived) (.Values.hookResources | default dict)) }}
 {{- end -}}
 
 {{/*
