@@ -132,6 +132,14 @@ def examples_are_settings() -> None:
         assert f"--{variable.lower().replace('_', '-')} " in flags, variable
 
 
+def the_manual_has_its_pages() -> None:
+    """The changelog is there under the name that Debian requires."""
+    pages = [page for part in ("guides", "reference") for page in (ROOT / "usr/share/doc/daymark/docs" / part).glob("*.md")]
+    links = {page.parent / link for page in pages for link in re.findall(r"]\(([\w./-]+\.md)[#)]", page.read_text())}
+    missing = [link for link in links if not link.exists() and link.name != "CHANGELOG.md"]
+    assert links and not missing, missing
+
+
 def backups() -> None:
     backup = start_unit("daymark-backup")
     restore = [*INSIDE, "daymark", "backup", "restore", "--from", "/var/backups/daymark", "--data-dir", "/tmp/restored"]
@@ -190,6 +198,7 @@ prepare_machine()
 running = first_installation()
 first_steps()
 examples_are_settings()
+the_manual_has_its_pages()
 backups()
 upgrade()
 removal(running)

@@ -73,4 +73,8 @@ class Inputs:
         tree.add(f"{share}/doc/daymark/README.md", (ROOT / "README.md").read_bytes())
         tree.add(f"{share}/doc/daymark/changelog.gz", compress((ROOT / "CHANGELOG.md").read_bytes(), 9))
         tree.add_directory(f"{share}/doc/daymark/docs", ROOT / "docs")
+        # The manual leaves details to the READMEs beside the code.
+        for page in [*ROOT.glob("docs/guides/*.md"), *ROOT.glob("docs/reference/*.md")]:
+            for path in re.findall(r"]\(\.\./\.\./([\w/-]+/README\.md)", page.read_text()):
+                tree.add(f"{share}/doc/daymark/{path}", (ROOT / path).read_bytes())
         tree.add_directory(f"{share}/daymark/monitoring", ROOT / "monitoring")
