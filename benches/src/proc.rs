@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, fs, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
 /// Clock ticks per second in /proc/PID/stat: 100 on every Linux, whatever the kernel's own tick.
@@ -34,6 +34,15 @@ impl Usage {
     /// Reads the usage of process `pid`.
     pub fn of(pid: u32) -> Result<Self> {
         Self::read(&pid.to_string()).with_context(|| format!("cannot read the usage of process {pid}"))
+    }
+
+    /// Reads the usage of each of `pids`. Refuses a repeated one, which a sum would count twice.
+    pub fn of_each(pids: &[u32]) -> Result<Vec<Self>> {
+        let read = |(at, pid): (usize, &u32)| {
+            ensure!(!pids[..at].contains(pid), "process {pid} is named twice");
+            Self::of(*pid)
+        };
+        pids.iter().enumerate().map(read).collect()
     }
 
     /// Reads the usage of this process.

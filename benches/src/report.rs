@@ -84,7 +84,7 @@ impl Cost {
 impl Meter {
     /// Begins a measurement: reads the current usage of the servers `pids` and of this process.
     pub fn start(pids: &[u32]) -> Result<Self> {
-        let servers = pids.iter().map(|&pid| Usage::of(pid)).collect::<Result<Vec<_>>>()?;
+        let servers = Usage::of_each(pids)?;
         Ok(Self {
             pids: pids.to_vec(),
             servers_before: servers.clone(),

@@ -125,6 +125,15 @@ pub struct Product {
     pub version: Option<String>,
 }
 
+impl Product {
+    /// What holds for all `members`. During an upgrade, that is only the name.
+    fn common_to(members: &[Self]) -> Option<Self> {
+        let first = members.first().filter(|first| members.iter().all(|member| member.name == first.name))?;
+        let version = first.version.clone().filter(|_| members.iter().all(|member| member == first));
+        Some(Self { name: first.name, version })
+    }
+}
+
 impl std::fmt::Display for Product {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)?;
@@ -177,6 +186,7 @@ impl Store {
         let addresses = target::addresses(args)?;
         interrupt::block_on(async {
             let mut store = Self { product: None, leader: None, room_bytes: None };
+            let mut products = Vec::new();
             for (endpoint, address) in args.target.config.endpoints.iter().zip(&addresses) {
                 let Ok(mut client) = connect(address, SURVEY_TIMEOUT).await else { continue };
                 let status = match client.call(&StatusRequest {}).await {
@@ -195,10 +205,9 @@ impl Store {
                 if status.as_ref().is_some_and(|it| it.header.is_some_and(|header| header.member_id == it.leader)) {
                     store.leader = Some(endpoint.clone());
                 }
-                if store.product.is_none() {
-                    store.product = product(args, &metrics, status.map(|status| status.version)).await;
-                }
+                products.extend(product(args, &metrics, status.map(|status| status.version)).await);
             }
+            store.product = Product::common_to(&products);
             Ok(store)
         })
     }

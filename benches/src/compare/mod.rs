@@ -201,8 +201,8 @@ impl CompareArgs {
     /// `name` distinguishes the keys and the files from those of other comparisons.
     fn sides(&self, clusters: Option<[Target; 2]>, settings: &Settings, name: &str) -> Result<[Side; 2]> {
         if let Some([baseline, candidate]) = clusters {
-            self.pid.iter().chain(&self.to_pid).try_for_each(|pid| Usage::of(*pid).map(drop))?;
             for (target, pids) in [(&baseline, &self.pid), (&candidate, &self.to_pid)] {
+                Usage::of_each(pids)?;
                 let is_complete = pids.is_empty() || pids.len() >= target.config.endpoints.len();
                 ensure!(is_complete, "--pid and --to-pid need the process of every member");
             }

@@ -304,6 +304,9 @@ fn begin_each_feature(test: &str, release: &Release) {
         });
         ask(&cluster, 0, "status")
             .expect(0, &[&format!("Daymark {}", release.version), concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
+        let endpoints = format!("--endpoints={}", VOTERS.map(|member| cluster.endpoint(member)).join(","));
+        // No version holds for all of them.
+        daymark(&["bench", "put", "--total=1", &endpoints]).run().expect(0, &[": Daymark, revision"]);
     }
 }
 

@@ -226,6 +226,8 @@ async fn a_comparison_counts_the_members_behind_an_endpoint() {
     compare(directory.path(), &format!("{line} {pids}"))
         .run()
         .expect(1, &["the process of every member", "has 3 members"]);
+    let repeated = format!("--pid={0},{0},{0} --to-pid={1}", three.pid(0), one.pid(0));
+    compare(directory.path(), &format!("{line} {repeated}")).run().expect(1, &["is named twice"]);
     compare(directory.path(), &line).run().expect(0, &["Daymark A has 3 members, and Daymark B has 1 member."]);
     assert_eq!(json(&directory.path().join(REPORTS[1]))["sides"][0]["size"]["voters"], 3);
 }
