@@ -15,6 +15,8 @@ const file = (path) => fileURLToPath(new URL(path, import.meta.url));
 const [JOB, OTHER_JOB, REPLICA_JOB] = ['any-name', 'other', 'replicas'];
 /** `daymark backup run` has this metric, and no member. */
 const OF_BACKUPS = 'daymark_backup_last_success_timestamp_seconds';
+/** A member has this metric only while its peers would refuse its certificate. */
+const OF_REFUSALS = 'daymark_certificate_refused';
 
 let a, b, c, single, replica, proxy, prometheus;
 
@@ -180,7 +182,7 @@ describe('monitoring', () => {
     for (const query of [...dashboardQueries(), ...(await rules()).map((rule) => rule.query)]) {
       await series(query);
       const names = query.match(/\b(etcd|daymark|process|grpc_server)_\w+/g);
-      names.forEach((name) => assert.ok(known.includes(name) || name === OF_BACKUPS, name));
+      names.forEach((name) => assert.ok([...known, OF_BACKUPS, OF_REFUSALS].includes(name), name));
     }
   });
 
