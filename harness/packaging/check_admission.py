@@ -1,5 +1,5 @@
 """Installs each rendering of the chart into a real kube-apiserver with Helm, and submits each of its pods, also those of hooks.
-The namespace has a ResourceQuota and the Pod Security level "restricted". Needs `tests/tools/install.sh api-server packaging`."""
+The namespace has a ResourceQuota, later also a LimitRange, and the Pod Security level "restricted". Needs `tests/tools/install.sh api-server packaging`."""
 import argparse
 import contextlib
 import json
@@ -23,14 +23,15 @@ HELM = f"{TOOLS}/helm-4.2.0/bin/helm"
 RELEASED = "731e0ea070f3cb6f43242f9c764870a1a090da9c"
 NAMESPACE = "/api/v1/namespaces/store"
 EQUAL = {"cpu": "1", "memory": "1Gi"}
-LIMITED = {"image": {"repository": "registry.example.org/daymark"}, "resources": {"limits": EQUAL, "requests": EQUAL},
-           "backup": {"resources": {"limits": EQUAL}}, "proxy": {"resources": {"limits": EQUAL}}}
+RESOURCES = {"resources": {"limits": EQUAL, "requests": EQUAL}}
+LIMITED = {"image": {"repository": "registry.example.org/daymark"}, **RESOURCES, "backup": RESOURCES, "proxy": RESOURCES}
 EVERYTHING = "backup.enabled=true,proxy.enabled=true,readReplicas.count=2,tenants.blue.open=true"
 SECURE = f"{EVERYTHING},tls.enabled=true,auth.rootPasswordSecret=login,backup.to=s3://bucket/prefix,backup.caSecret=ca"
 RESTORE = "clusterState=existing,restore.revision=5,storage.directory=restored"
 OWN = "readReplicas.resources.limits.cpu=2,readReplicas.resources.limits.memory=2Gi,hookResources.limits.cpu=1,hookResources.limits.memory=64Mi"
 RENDERINGS = ["replicas=1", "antiAffinity=preferred,recovery.pod=daymark-2,recovery.id=1", EVERYTHING, f"{EVERYTHING},{RESTORE}",
               f"{SECURE},{RESTORE}", f"{SECURE},{OWN}", f"{EVERYTHING},hookResources.requests.cpu=20m",
+              f"{EVERYTHING},hookResources.limits.cpu=null,hookResources.limits.memory=30Mi", f"{EVERYTHING},hookResources.requests.memory=2Gi",
               f"{SECURE},settings.ETCD_DAYMARK_PROXY_NAMES=fleet-proxy"]
 
 
@@ -79,6 +80,26 @@ class Kubernetes:
         assert done.returncode == 0, f"helm {' '.join(arguments)}: {done.stderr}"
         return done.stdout
 
+    def refusal(self, *arguments: str) -> str:
+        done = subprocess.run([HELM, *arguments], env=self.variables, capture_output=True, text=True, check=False, timeout=600)
+        assert done.returncode != 0, f"helm {' '.join(arguments)} has succeeded"
+        return done.stderr
+
+    def install_released(self, settings: dict[str, str]) -> None:
+        """Installs or upgrades the release with the chart of 0.6.0. Later upgrades and rollbacks are client-side, too."""
+        archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASED, "packaging/helm/daymark"])
+        subprocess.run(["tar", "-x", "-C", self.directory], input=archive, check=True)
+        self.helm("upgrade", "--install", "--no-hooks", "--server-side=false", "daymark", f"{self.directory}/packaging/helm/daymark",
+                  "--set", SECURE, "--values", self.save("values.json", {**LIMITED, "settings": settings}))
+
+    def upgrade_to(self, settings: dict[str, str]) -> list[str]:
+        """The arguments of an upgrade to today's chart."""
+        values = self.save("values.json", {**LIMITED, "settings": settings})
+        return ["upgrade", "--install", "--no-hooks", "--server-side=false", "daymark", self.chart, "--set", SECURE, "--values", values]
+
+    def environments(self) -> list[dict[str, str]]:
+        return [expanded(variables) for variables in member_variables(self.workloads())]
+
     def workloads(self) -> list[Manifest]:
         return [each for kind in ("statefulsets", "deployments") for each in self.must("GET", f"/apis/apps/v1/namespaces/store/{kind}")["items"]]
 
@@ -110,7 +131,9 @@ def expanded(variables: list[Manifest]) -> dict[str, str]:
 
 
 def member_variables(workloads: list[Manifest]) -> list[list[Manifest]]:
-    return [each["spec"]["template"]["spec"]["containers"][0]["env"] for each in workloads if "volumeClaimTemplates" in each["spec"]]
+    pods = [each["spec"]["template"]["spec"] for each in workloads if "volumeClaimTemplates" in each["spec"]]
+    assert all(len(pod["containers"]) == 1 for pod in pods), [[each["name"] for each in pod["containers"]] for pod in pods]
+    return [pod["containers"][0]["env"] for pod in pods]
 
 
 def pods_without_limits_are_refused(kubernetes: Kubernetes) -> None:
@@ -122,6 +145,8 @@ def pods_without_limits_are_refused(kubernetes: Kubernetes) -> None:
 
 def every_pod_is_admitted(kubernetes: Kubernetes) -> None:
     containers = set()
+    bounds = {"type": "Container", "maxLimitRequestRatio": {"cpu": "4", "memory": "4"}}
+    kubernetes.must("POST", f"{NAMESPACE}/limitranges", {"metadata": {"name": "team"}, "spec": {"limits": [bounds]}})
     for values in RENDERINGS:
         for workload in kubernetes.install(values, LIMITED):
             pod = kubernetes.submit_pod(workload)
@@ -146,18 +171,64 @@ def a_setting_replaces_the_variable_of_its_name(kubernetes: Kubernetes) -> None:
     kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
-def settings_survive_a_client_side_upgrade_and_rollback(kubernetes: Kubernetes) -> None:
-    archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASED, "packaging/helm/daymark"])
-    subprocess.run(["tar", "-x", "-C", kubernetes.directory], input=archive, check=True)
+def join_looks_where_the_member_writes(kubernetes: Kubernetes) -> None:
+    settings = {"ETCD_NAME": "x-$(ETCD_NAME)", "ETCD_DATA_DIR": "/data/$(ETCD_NAME)", "ETCD_WAL_DIR": "/wal/$(ETCD_NAME)"}
+    pod = kubernetes.install("replicas=3", {**LIMITED, "settings": settings})[0]["spec"]["template"]["spec"]
+    [join], member = pod["initContainers"], expanded(pod["containers"][0]["env"])
+    flags = expanded(join["env"] + [dict(zip(("name", "value"), flag.split("=", 1))) for flag in join["args"]])
+    assert (flags["--data-dir"], flags["--wal-dir"]) == (member["ETCD_DATA_DIR"], member["ETCD_WAL_DIR"]), join["args"]
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
+    assert "ETCD_DATA_DIR is empty" in kubernetes.refusal(*kubernetes.upgrade_to({"ETCD_DATA_DIR": ""}))
+
+
+def a_restore_can_be_retried_in_another_directory(kubernetes: Kubernetes) -> None:
+    for settings in [{"ETCD_DATA_DIR": "/a"}, {"ETCD_DATA_DIR": "/b"}, {"ETCD_DATA_DIR": "/b", "ETCD_WAL_DIR": "/c"}]:
+        kubernetes.install(f"{EVERYTHING},{RESTORE}", {**LIMITED, "settings": settings})
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def variables_survive_client_side_upgrades_and_rollbacks(kubernetes: Kubernetes) -> None:
+    kubernetes.helm(*kubernetes.upgrade_to({}))
+    defaults = kubernetes.environments()
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
     settings = {"ETCD_DATA_DIR": "/var/lib/daymark/$(ETCD_NAME)", "ETCD_PEER_CERT_ALLOWED_HOSTNAME": "peer.example.org"}
-    kubernetes.helm("install", "--no-hooks", "--server-side=false", "daymark", f"{kubernetes.directory}/packaging/helm/daymark",
-                    "--set", SECURE, "--values", kubernetes.save("values.json", {**LIMITED, "settings": settings}))
-    before = [expanded(variables) for variables in member_variables(kubernetes.workloads())]
-    assert [variables["ETCD_PEER_CERT_ALLOWED_HOSTNAME"] for variables in before] == ["peer.example.org"] * 2
-    for step in [("upgrade", "daymark", kubernetes.chart, "--reset-then-reuse-values"), ("rollback", "daymark")]:
-        kubernetes.helm(*step, "--no-hooks")
-        after = [expanded(variables) for variables in member_variables(kubernetes.workloads())]
-        assert after == before, (step, after)
+    # Each number is a revision to roll back to.
+    histories: list[list[dict[str, str] | int]] = [[settings, 1], [{}, 1, 2], [settings, {}, 1, 3, 2]]
+    for history in histories:
+        kubernetes.install_released(settings)
+        revisions = [kubernetes.environments()]
+        assert [variables["ETCD_PEER_CERT_ALLOWED_HOSTNAME"] for variables in revisions[0]] == ["peer.example.org"] * 2
+        for step in history:
+            if isinstance(step, int):
+                kubernetes.helm("rollback", "--no-hooks", "daymark", str(step))
+                revisions.append(revisions[step - 1])
+            else:
+                kubernetes.helm(*kubernetes.upgrade_to(step))
+                revisions.append(revisions[0] if step else defaults)
+            assert kubernetes.environments() == revisions[-1], (history, step, kubernetes.environments())
+        kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def a_failed_upgrade_leaves_no_second_container(kubernetes: Kubernetes) -> None:
+    kubernetes.helm(*kubernetes.upgrade_to({}))
+    before = kubernetes.environments()
+    # Without controllers, no pod gets ready.
+    kubernetes.refusal(*kubernetes.upgrade_to({"ETCD_LISTEN_CLIENT_URLS": "http://typo:2379"}), "--wait", "--timeout=2s")
+    assert kubernetes.environments() != before
+    kubernetes.helm(*kubernetes.upgrade_to({}))
+    assert kubernetes.environments() == before
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def a_data_directory_that_the_released_chart_ignored_is_refused(kubernetes: Kubernetes) -> None:
+    ignored, in_use = {"ETCD_DATA_DIR": "/var/lib/daymark/own"}, {"ETCD_DATA_DIR": "/var/lib/daymark/data"}
+    kubernetes.install_released({})
+    kubernetes.install_released(ignored)
+    before = kubernetes.environments()
+    assert "settings.ETCD_DATA_DIR=/var/lib/daymark/data" in kubernetes.refusal(*kubernetes.upgrade_to(ignored))
+    kubernetes.helm(*kubernetes.upgrade_to(in_use))
+    assert kubernetes.environments() == before
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
 def main() -> None:
@@ -176,7 +247,9 @@ def main() -> None:
         kubernetes = Kubernetes(api, directory, options.chart)
         kubernetes.restrict_namespace()
         for check in (pods_without_limits_are_refused, every_pod_is_admitted, a_setting_replaces_the_variable_of_its_name,
-                      settings_survive_a_client_side_upgrade_and_rollback):
+                      join_looks_where_the_member_writes, a_restore_can_be_retried_in_another_directory,
+                      variables_survive_client_side_upgrades_and_rollbacks, a_failed_upgrade_leaves_no_second_container,
+                      a_data_directory_that_the_released_chart_ignored_is_refused):
             check(kubernetes)
             print(f"ok: {check.__name__}", flush=True)
 

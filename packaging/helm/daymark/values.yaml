@@ -63,7 +63,8 @@ proxy:
   topologySpreadConstraints: []
 
 # Further settings of the members, as variables. Each replaces the chart's own variable of that name, which $(NAME) in its
-# value refers to. Put numbers in quotes. A change restarts one member after the other.
+# value refers to; directories may only refer to $(ETCD_NAME). Put numbers in quotes. A change restarts one member after
+# the other.
 #   ETCD_AUTO_COMPACTION_RETENTION: 1h
 #   ETCD_QUOTA_BACKEND_BYTES: "4294967296"
 settings: {}
@@ -127,8 +128,8 @@ recovery:
 
 restore:
   # With a time or a revision, members and backups stop, and one job for each member restores the backup into
-  # storage.directory, which has to be new. So has settings.ETCD_WAL_DIR, if it is set. A restore needs
-  # clusterState=existing.
+  # storage.directory, which has to be new. So have settings.ETCD_DATA_DIR and ETCD_WAL_DIR, if they are set. A restore
+  # needs clusterState=existing.
   time: ""
   revision: ""
   # With them: the series of backups, as `daymark backup list` names it, if the cluster has had several histories.
@@ -144,7 +145,8 @@ restore:
 # ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
-# For the jobs that apply tenants and remove members. Merged into small requests and the limits of the members.
+# For the jobs that apply tenants and remove members. If the members have limits, a job requests and is limited to 100m
+# of CPU and 128Mi. A request or limit here replaces both figures, unless you give both.
 hookResources: {}
 
 # "required": one member a node, so that the loss of a node costs one member. "preferred": also runs on fewer nodes.

@@ -135,6 +135,9 @@ lifecycle: {preStop: {sleep: {seconds: 5}}}
 {{- if not (has (get $settings "ETCD_FORCE_NEW_CLUSTER" | toString | lower) (list "" "0" "f" "false")) }}
 {{- fail "settings.ETCD_FORCE_NEW_CLUSTER would make each pod a cluster of its own: set it to false, and use recovery.pod" }}
 {{- end }}
+{{- if and (hasKey $settings "ETCD_DATA_DIR") (not $settings.ETCD_DATA_DIR) }}
+{{- fail "settings.ETCD_DATA_DIR is empty: name a directory, or remove it with null and --reset-then-reuse-values" }}
+{{- end }}
 {{- /* When a proxy restarts, idle watchers resume from their last notification, which must not be compacted yet. */}}
 {{- if and $settings.ETCD_DAYMARK_PROXY_NAMES (not $settings.ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL) }}
 {{- $settings = merge $settings (dict "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL" "1m") }}

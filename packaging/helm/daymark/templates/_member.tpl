@@ -49,7 +49,7 @@ spec:
       {{- end }}
   {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
   containers:
-    - name: {{ include "daymark.memberContainerName" (list . $own) }}
+    - name: {{ include "daymark.memberContainerName" (list . $own (ternary (print $name "-read") $name $isReplica)) }}
       {{- include "daymark.container" . | nindent 6 }}
       resources: {{ toJson .Values.resources }}
       ports:
@@ -140,16 +140,35 @@ spec:
 {{- end -}}
 
 {{/*
-The name of a member's container. Takes a list of the chart's context and the chart's variables.
+The name of a member's container. Takes a list of the chart's context, the chart's variables and the StatefulSet's name.
 
 Up to 0.6.0, the chart listed a variable twice if a setting replaced it. A client-side patch from two entries to one deletes
 both, which could start the member on an empty directory. With another name, an upgrade or a rollback replaces the whole
 container instead of patching it.
+
+After that the name stays, whatever becomes of the settings: a rollback may reach back to 0.6.0, and Helm would not remove
+the container that a failed upgrade has added. `helm template` sees no StatefulSet, and has to go by the settings.
 */}}
 {{- define "daymark.memberContainerName" -}}
-{{- $settings := include "daymark.settings" (first .) | fromJson }}
+{{- $chart := first . }}
+{{- $settings := include "daymark.settings" $chart | fromJson }}
+{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace (last .) }}
+{{- $isOldOrUnknown := dig "metadata" "labels" "app.kubernetes.io/version" "0.0.0" $live | semverCompare "<0.7.0-0" }}
 {{- $name := "daymark" }}
-{{- range last . }}{{ if hasKey $settings .name }}{{ $name = "member" }}{{ end }}{{ end }}
+{{- range index . 1 }}{{ if and $isOldOrUnknown (hasKey $settings .name) }}{{ $name = "member" }}{{ end }}{{ end }}
+{{- range dig "spec" "template" "spec" "containers" list $live }}
+{{- if has .name (list "daymark" "member") }}
+{{- $values := dict }}
+{{- range .env }}{{ $_ := set $values .name .value }}{{ end }}
+{{- if or (eq .name "member") (lt (len $values) (len (.env | default list))) }}{{ $name = "member" }}{{ end }}
+{{- /* The same fault made those versions drop a setting that an upgrade added. */}}
+{{- $inUse := $values.ETCD_DATA_DIR | default "$(ETCD_NAME).etcd" }}
+{{- $wanted := $settings.ETCD_DATA_DIR | default $inUse }}
+{{- if and $isOldOrUnknown (ne $wanted $inUse) (not (include "daymark.restoring" $chart)) }}
+{{- fail (printf "the members keep their data in %s, not in %s: upgrade the chart with settings.ETCD_DATA_DIR=%s" $inUse $wanted $inUse) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $name }}
 {{- end -}}
 
@@ -194,15 +213,22 @@ variable stays as CHART_NAME if anything refers to it.
 {{- end -}}
 
 {{/*
-The resources of a hook's container. Its requests are small, so that it finds a node beside the members. It has limits if
-the members have them, because a ResourceQuota demands that of every container.
+The resources of a hook's container. They are small, so that it finds room beside the members, on a node and in a quota. It
+has limits if the members have them, because a ResourceQuota demands that of every container. These equal its requests, which
+suits any ratio of a LimitRange.
 */}}
 {{- define "daymark.hookResources" -}}
 {{- $members := .Values.resources | default dict }}
-{{- $requests := merge (dict "cpu" "10m" "memory" "32Mi") (pick ($members.requests | default dict) "ephemeral-storage") }}
-{{- $derived := dict "requests" $requests }}
-{{- with pick ($members.limits | default dict) "cpu" "memory" "ephemeral-storage" }}{{ $_ := set $derived "limits" . }}{{ end }}
-{{- toJson (mergeOverwrite (deepCopy $derived) (.Values.hookResources | default dict)) }}
+{{- $requests := include "daymark.withoutNulls" (.Values.hookResources).requests | fromJson }}
+{{- $limits := include "daymark.withoutNulls" (.Values.hookResources).limits | fromJson }}
+{{- $small := dict "cpu" "100m" "memory" "128Mi" "ephemeral-storage" "64Mi" }}
+{{- range $resource, $amount := $small }}
+{{- if get ($members.limits | default dict) $resource }}
+{{- $limits = merge $limits (dict $resource (get $requests $resource | default $amount)) }}
+{{- end }}
+{{- end }}
+{{- $least := merge (dict "cpu" "10m" "memory" "32Mi") (pick ($members.requests | default dict) "ephemeral-storage") }}
+{{- toJson (dict "requests" (merge $requests $limits $least) "limits" $limits) }}
 {{- end -}}
 
 {{/*
@@ -242,7 +268,8 @@ looked elsewhere would take the member's data for lost, so no other variable of 
 {{- define "daymark.directoryFlags" -}}
 {{- $values := (first .).Values }}
 {{- $data := ($values.settings).ETCD_DATA_DIR | default (printf "/var/lib/daymark/%s" $values.storage.directory) }}
-{{- $wal := ($values.settings).ETCD_WAL_DIR | default "" }}
+{{- /* The settings follow in alphabetical order, so only this one sees the setting ETCD_NAME. */}}
+{{- $wal := ($values.settings).ETCD_WAL_DIR | default "" | replace "$(ETCD_NAME)" (($values.settings).ETCD_NAME | default "$(ETCD_NAME)") }}
 {{- if print $data " " $wal | replace "$(ETCD_NAME)" "" | contains "$(" }}
 {{- fail "settings.ETCD_DATA_DIR and settings.ETCD_WAL_DIR may refer to $(ETCD_NAME), but to no other variable" }}
 {{- end -}}

@@ -4,6 +4,7 @@
 {{- fail "set clusterState=existing for a restore: otherwise the members found an empty cluster if it fails" }}
 {{- end }}
 {{- $name := include "daymark.name" . }}
+{{- $directories := compact (list .Values.storage.directory (.Values.settings).ETCD_DATA_DIR (.Values.settings).ETCD_WAL_DIR) }}
 {{- range $index := until (int .Values.replicas) }}
 {{- with $ }}
 {{- $pod := printf "%s-%d" $name $index }}
@@ -12,7 +13,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A job cannot be changed, so each attempt has its own.
-  name: {{ $pod }}-restore-{{ list .Values.restore .Values.storage.directory | toJson | sha256sum | trunc 6 }}
+  name: {{ $pod }}-restore-{{ prepend $directories .Values.restore | toJson | sha256sum | trunc 6 }}
   labels: {{- include "daymark.labels" . | nindent 4 }}
     app.kubernetes.io/component: restore
 spec:
