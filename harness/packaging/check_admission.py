@@ -226,8 +226,30 @@ def a_data_directory_that_the_released_chart_ignored_is_refused(kubernetes: Kube
     kubernetes.install_released(ignored)
     before = kubernetes.environments()
     assert "settings.ETCD_DATA_DIR=/var/lib/daymark/data" in kubernetes.refusal(*kubernetes.upgrade_to(ignored))
-    kubernetes.helm(*kubernetes.upgrade_to(in_use))
-    assert kubernetes.environments() == before
+    kubernetes.install_released(in_use)
+    for step in [kubernetes.upgrade_to(in_use), ["rollback", "--no-hooks", "daymark"]]:
+        kubernetes.helm(*step)
+        assert kubernetes.environments() == before, step
+    kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def a_forced_command_recovers_from_a_failed_rollback(kubernetes: Kubernetes) -> None:
+    settings = {"ETCD_DATA_DIR": "/var/lib/daymark/own"}
+    for step in [["rollback", "--no-hooks", "daymark", "1"], kubernetes.upgrade_to(settings)]:
+        kubernetes.install_released(settings)
+        before = kubernetes.environments()
+        kubernetes.helm(*kubernetes.upgrade_to(settings))
+        # Either its hook times out, or the wait after its patch.
+        kubernetes.refusal("rollback", "daymark", "1", "--timeout=1s", *(["--no-hooks", "--wait"] if step[0] == "upgrade" else []))
+        kubernetes.helm(*step, "--force-replace")
+        assert kubernetes.environments() == before, step
+        kubernetes.helm("uninstall", "--no-hooks", "daymark")
+
+
+def any_version_label_allows_an_upgrade(kubernetes: Kubernetes) -> None:
+    kubernetes.helm(*kubernetes.upgrade_to({}))
+    kubernetes.must("PATCH", "/apis/apps/v1/namespaces/store/statefulsets/daymark", {"metadata": {"labels": {"app.kubernetes.io/version": "main"}}})
+    kubernetes.helm(*kubernetes.upgrade_to({}))
     kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
@@ -249,7 +271,8 @@ def main() -> None:
         for check in (pods_without_limits_are_refused, every_pod_is_admitted, a_setting_replaces_the_variable_of_its_name,
                       join_looks_where_the_member_writes, a_restore_can_be_retried_in_another_directory,
                       variables_survive_client_side_upgrades_and_rollbacks, a_failed_upgrade_leaves_no_second_container,
-                      a_data_directory_that_the_released_chart_ignored_is_refused):
+                      a_data_directory_that_the_released_chart_ignored_is_refused, a_forced_command_recovers_from_a_failed_rollback,
+                      any_version_label_allows_an_upgrade):
             check(kubernetes)
             print(f"ok: {check.__name__}", flush=True)
 

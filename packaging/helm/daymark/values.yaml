@@ -145,8 +145,8 @@ restore:
 # ETCD_DAYMARK_MEMORY_BUDGET_BYTES says otherwise.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
-# For the jobs that apply tenants and remove members. If the members have limits, a job requests and is limited to 100m
-# of CPU and 128Mi. A request or limit here replaces both figures, unless you give both.
+# For the jobs that apply tenants and remove members. Where the members have a limit, a job requests and is limited to
+# 100m of CPU, 128Mi of memory and 64Mi of ephemeral storage. A request or limit here replaces both, unless you give both.
 hookResources: {}
 
 # "required": one member a node, so that the loss of a node costs one member. "preferred": also runs on fewer nodes.

@@ -136,7 +136,7 @@ lifecycle: {preStop: {sleep: {seconds: 5}}}
 {{- fail "settings.ETCD_FORCE_NEW_CLUSTER would make each pod a cluster of its own: set it to false, and use recovery.pod" }}
 {{- end }}
 {{- if and (hasKey $settings "ETCD_DATA_DIR") (not $settings.ETCD_DATA_DIR) }}
-{{- fail "settings.ETCD_DATA_DIR is empty: name a directory, or remove it with null and --reset-then-reuse-values" }}
+{{- fail "settings.ETCD_DATA_DIR is empty: name the directory in which the members keep their data" }}
 {{- end }}
 {{- /* When a proxy restarts, idle watchers resume from their last notification, which must not be compacted yet. */}}
 {{- if and $settings.ETCD_DAYMARK_PROXY_NAMES (not $settings.ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL) }}

@@ -49,7 +49,7 @@ spec:
       {{- end }}
   {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
   containers:
-    - name: {{ include "daymark.memberContainerName" (list . $own (ternary (print $name "-read") $name $isReplica)) }}
+    - name: {{ include "daymark.memberContainerName" (list . $own $isReplica) }}
       {{- include "daymark.container" . | nindent 6 }}
       resources: {{ toJson .Values.resources }}
       ports:
@@ -140,7 +140,7 @@ spec:
 {{- end -}}
 
 {{/*
-The name of a member's container. Takes a list of the chart's context, the chart's variables and the StatefulSet's name.
+The name of a member's container. Takes a list of the chart's context, the chart's variables and whether it is a replica.
 
 Up to 0.6.0, the chart listed a variable twice if a setting replaced it. A client-side patch from two entries to one deletes
 both, which could start the member on an empty directory. With another name, an upgrade or a rollback replaces the whole
@@ -152,8 +152,9 @@ the container that a failed upgrade has added. `helm template` sees no StatefulS
 {{- define "daymark.memberContainerName" -}}
 {{- $chart := first . }}
 {{- $settings := include "daymark.settings" $chart | fromJson }}
-{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace (last .) }}
-{{- $isOldOrUnknown := dig "metadata" "labels" "app.kubernetes.io/version" "0.0.0" $live | semverCompare "<0.7.0-0" }}
+{{- $isReplica := last . }}
+{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace (print (include "daymark.name" $chart) (ternary "-read" "" $isReplica)) }}
+{{- $isOldOrUnknown := dig "metadata" "labels" "app.kubernetes.io/version" "0.0.0" $live | regexMatch `^v?0\.[0-6]\.` }}
 {{- $name := "daymark" }}
 {{- range index . 1 }}{{ if and $isOldOrUnknown (hasKey $settings .name) }}{{ $name = "member" }}{{ end }}{{ end }}
 {{- range dig "spec" "template" "spec" "containers" list $live }}
@@ -161,11 +162,12 @@ the container that a failed upgrade has added. `helm template` sees no StatefulS
 {{- $values := dict }}
 {{- range .env }}{{ $_ := set $values .name .value }}{{ end }}
 {{- if or (eq .name "member") (lt (len $values) (len (.env | default list))) }}{{ $name = "member" }}{{ end }}
-{{- /* The same fault made those versions drop a setting that an upgrade added. */}}
+{{- /* The same fault made those versions ignore a setting that an upgrade added. A rollback would put it into effect, too. */}}
 {{- $inUse := $values.ETCD_DATA_DIR | default "$(ETCD_NAME).etcd" }}
 {{- $wanted := $settings.ETCD_DATA_DIR | default $inUse }}
-{{- if and $isOldOrUnknown (ne $wanted $inUse) (not (include "daymark.restoring" $chart)) }}
-{{- fail (printf "the members keep their data in %s, not in %s: upgrade the chart with settings.ETCD_DATA_DIR=%s" $inUse $wanted $inUse) }}
+{{- if and $isOldOrUnknown (ne $wanted $inUse) (not $isReplica) (not (include "daymark.restoring" $chart)) }}
+{{- $remedy := printf "First set settings.ETCD_DATA_DIR=%s with the chart that is installed, and never roll back past that" $inUse }}
+{{- fail (printf "the voters keep their data in %s, not in %s. %s" $inUse $wanted $remedy) }}
 {{- end }}
 {{- end }}
 {{- end }}
