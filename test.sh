@@ -21,7 +21,7 @@ END
 }
 
 if [ "${1:-}" = --long ]; then
-    install_packages python3
+    require_python
     exec python3 -B -m harness.long.suites "${@:2}"
 fi
 
@@ -60,6 +60,7 @@ done
 profile=${profile:-$level}
 program=$CARGO_TARGET_DIR/${cargo_profile/dev/debug}/daymark
 
+require_python
 prepare_build
 # $selection and $targets say what is tested, and $programs what the tests start.
 selection=(--workspace) programs=(--bins)

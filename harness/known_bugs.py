@@ -57,7 +57,7 @@ class Bug(NamedTuple):
     files: list[str]
 
     @classmethod
-    def read(cls, patch: pathlib.Path) -> "Bug":
+    def read(cls, patch: pathlib.Path) -> Bug:
         text = patch.read_text()
         named = [tuple(shlex.split(line)) for line in re.findall(r"^Try: (.+)$", text, re.MULTILINE)]
         return cls(patch, named, sorted(set(re.findall(r"^(?:--- a|\+\+\+ b)/(\S+)", text, re.MULTILINE))))

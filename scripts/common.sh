@@ -56,7 +56,7 @@ has_package() {
     ca-certificates) [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] || [ -s /etc/ssl/ca-bundle.pem ]; return ;;
     libclang-dev) has_libclang ''; return ;;
     libprotobuf-dev) [ -f /usr/include/google/protobuf/descriptor.proto ]; return ;;
-    python3-pip | python3-yaml) python3 -c "import ${1#python3-}" 2>/dev/null; return ;;
+    python3-pip) python3 -c 'import pip' 2>/dev/null; return ;;
     binutils) programs='ar readelf strip' ;;
     dpkg-dev) programs=dpkg-shlibdeps ;;
     e2fsprogs) programs=mkfs.ext4 ;;
@@ -170,6 +170,8 @@ claim_target_dir() {
     local checkout owner profile
     checkout=$(realpath "$scripts_dir/..") owner=$(target_owner)
     [ "$owner" != "$checkout" ] || return 0
+    # Cargo cleans no directory without this tag, and writes it only into one that it has created itself.
+    mkdir -p "$CARGO_TARGET_DIR" && echo 'Signature: 8a477f597d28d172789f06886806bc55' >"$CARGO_TARGET_DIR/CACHEDIR.TAG"
     if [ -n "$owner" ]; then
         for profile in dev release; do
             (cd "$checkout" && cargo clean --quiet --workspace --profile "$profile" --target-dir "$CARGO_TARGET_DIR" "$@" </dev/null) ||
@@ -178,7 +180,7 @@ claim_target_dir() {
         # Plain Cargo does not ask who owns the directory, so in that checkout it goes back to ./target.
         [ ! -w "$owner/.cargo/local.toml" ] || sed -i '/^build\.target-dir = /d' "$owner/.cargo/local.toml"
     fi
-    mkdir -p "$CARGO_TARGET_DIR" && echo "$checkout" >"$CARGO_TARGET_DIR/built-from"
+    echo "$checkout" >"$CARGO_TARGET_DIR/built-from"
 }
 
 # toml_string TEXT
@@ -203,9 +205,19 @@ configure_cargo() {
     fi
 }
 
-# is_recent_go GO: whether that is Go 1.26 or later.
+# require_python: the tests need the Python of .python-version. Building and packaging also work with Debian 12's own.
+require_python() {
+    python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || fail "put Python 3.15 or later on PATH as python3"
+}
+
+# require_node
+require_node() {
+    [[ $(node --version 2>/dev/null) =~ ^v([0-9]+) && ${BASH_REMATCH[1]} -ge 26 ]] || fail "put Node.js 26 or later on PATH"
+}
+
+# is_recent_go GO: whether that is Go 1.27 or later.
 is_recent_go() {
-    [[ $(GOTOOLCHAIN=local "$1" env GOVERSION 2>/dev/null) =~ go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 26 ]
+    [[ $(GOTOOLCHAIN=local "$1" env GOVERSION 2>/dev/null) =~ go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 27 ]
 }
 
 # install_go: sets $go to the go command. That is the one on PATH if it is recent enough, else one of our own.
@@ -213,10 +225,12 @@ install_go() {
     go=$(command -v go) && is_recent_go "$go" && return 0
     (install_conda "$tools_dir/go-1.26.3" 'take go' \
         go=1.26.3=h1a1113d_0@79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da) ||
-        fail "put Go 1.26 or later on PATH"
-    go=$tools_dir/go-1.26.3/go/bin/go
+        fail "put Go 1.27 or later on PATH"
     # It would name the library of another Go.
     unset GOROOT
+    # conda-forge's Go only fetches the one that we use, as a module.
+    go=$(cd / && GOTOOLCHAIN=go1.27.5 "$tools_dir/go-1.26.3/go/bin/go" env GOROOT </dev/null)/bin/go ||
+        fail "put Go 1.27 or later on PATH"
 }
 
 # install_nextest: sets $nextest to the runner of the tests. That is the one on PATH if it has the pinned version.
@@ -234,7 +248,7 @@ compiling() {
     local scripts entry names=()
     scripts=$(cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\0' '\n' | grep -aF "$CARGO_TARGET_DIR/") || true
     for entry in librocksdb-sys=RocksDB aws-lc-sys=AWS-LC tikv-jemalloc-sys=jemalloc; do
-        grep -q "/${entry%=*}-[0-9a-f]*/build-script-" <<<"$scripts" && names+=("${entry#*=}")
+        grep -q "/${entry%=*}/[0-9a-f]*/out/build_script_" <<<"$scripts" && names+=("${entry#*=}")
     done
     entry=${names[*]:-}
     echo "${entry// /, }"

@@ -6,7 +6,7 @@ has_files() { [ -n "$(find -H "$1" -type f -print -quit 2>/dev/null)" ]; }
 
 # install_rattler: the conda client for machines without micromamba, in $rattler_dir.
 install_rattler() {
-    local version=0.30.0 partial
+    local version=0.30.2 partial
     rattler_dir=$tools_dir/py-rattler-$version
     has_files "$rattler_dir" && return 0
     say "there is no micromamba: fetching py-rattler $version into $rattler_dir"

@@ -9,8 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 lint_dir="$tools_dir/lint"
 python_tools=scripts/lint-requirements.txt
-# The last one that runs on Debian 12's Node.
-javascript_tool=oxlint@1.10.0
+javascript_tool=oxlint@1.101.0
 
 # sources PATTERN: the files with such a name, without hidden directories and what was built.
 sources() { find . \( -path './.?*' -o -path ./target -o -name node_modules \) -prune -o -type f -name "$1" -print; }
@@ -34,7 +33,7 @@ check_shell() {
 }
 
 check_python() {
-    command -v python3 >/dev/null || install_packages python3
+    require_python
     once "$lint_dir/python" "$(python3 --version; cat "$python_tools")" \
         run_pip install --target "$lint_dir/python" -r "$python_tools"
     "$lint_dir/python/bin/ruff" check --no-cache .
@@ -42,7 +41,7 @@ check_python() {
 }
 
 check_javascript() {
-    command -v npm >/dev/null || install_packages nodejs npm
+    require_node
     once "$lint_dir/javascript" "$javascript_tool" npm install --no-save --no-package-lock --ignore-scripts --no-audit \
         --no-fund --loglevel=error --prefix "$lint_dir/javascript" "$javascript_tool"
     "$lint_dir/javascript/node_modules/.bin/oxlint" --deny-warnings .
@@ -104,7 +103,7 @@ check_manifests() {
     done
 }
 
-check_suites() { python3 -B -m harness.long.suites --check; }
+check_suites() { require_python && python3 -B -m harness.long.suites --check; }
 
 # Links between the documents, and to their headings. Those to other sites are not checked.
 check_links() {

@@ -3,6 +3,9 @@
 use std::env;
 use std::path::PathBuf;
 
+// Cargo.toml says why these are dependencies.
+use {bitflags as _, either as _, regex as _, syn as _};
+
 const SOURCES: [&str; 5] = [
     "src/backend/memtable/bridge.cc",
     "src/backend/rocks/no_waiting.cc",
@@ -24,7 +27,7 @@ fn main() {
     // What changes the layout of classes must be as the bindings have it.
     cc::Build::new()
         .cpp(true)
-        .std("c++20")
+        .std("c++23")
         .include(source.join("include"))
         .include(&source)
         .define("NDEBUG", "1")

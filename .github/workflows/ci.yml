@@ -21,17 +21,20 @@ jobs:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    # The system tests need Debian 12, and root with namespaces, loop devices and real-time scheduling.
+    # The system tests need Debian 12 (bookworm), and root with namespaces, loop devices and real-time scheduling.
     container:
-      image: debian:12
+      image: python:3.15-slim-bookworm
       options: --privileged --init
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git libatomic1
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build the last release from the history.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
 
@@ -48,7 +51,7 @@ jobs:
     if: github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    container: debian:12
+    container: python:3.15-slim-bookworm
     strategy:
       matrix:
         architecture: [amd64, arm64]

@@ -44,11 +44,15 @@ impl Authority {
     async fn serve(&self) -> Config {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).expect("an authority");
-        let clients = WebPkiClientVerifier::builder(Arc::new(roots)).build().expect("a verifier");
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().expect("a verifier");
         let (certificate, key) = self.issue();
         let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).expect("a certificate")];
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
-        let config = ServerConfig::builder().with_client_cert_verifier(clients).with_single_cert(chain, key);
+        let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config =
+            config.expect("supported versions").with_client_cert_verifier(clients).with_single_cert(chain, key);
         let acceptor = TlsAcceptor::from(Arc::new(config.expect("they match")));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();

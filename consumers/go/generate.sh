@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 install_go
 install_packages protobuf-compiler
 plugins=()
-for plugin in protobuf/cmd/protoc-gen-go@v1.36.11 grpc/cmd/protoc-gen-go-grpc@v1.6.2; do
+for plugin in protobuf/cmd/protoc-gen-go@v1.36.12 grpc/cmd/protoc-gen-go-grpc@v1.6.2; do
     name=${plugin##*/}
     program=$tools_dir/$name/${name%@*}
     [ -x "$program" ] || GOBIN=$tools_dir/$name "$go" install -trimpath "google.golang.org/$plugin"

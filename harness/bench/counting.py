@@ -21,7 +21,6 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
-from typing import TypeVar
 
 from harness.fixtures.gateway import call
 from harness.fixtures.members import PORTS, Server
@@ -46,7 +45,6 @@ FLAGS = [
 ]
 
 Counts = collections.Counter[str]
-Result = TypeVar("Result")
 
 
 def allocator_settings(binary: str) -> str:
@@ -69,7 +67,7 @@ class Priority(enum.IntEnum):
     BUSY_CLIENT = 4
 
 
-def run_job(job: Callable[[], Result], share: int, sender: Connection) -> None:
+def run_job[Result](job: Callable[[], Result], share: int, sender: Connection) -> None:
     """Runs in a new process, with a core and ports that no other job uses."""
     # Only the parent stops this process, so that no second signal interrupts its clean-up.
     os.setpgrp()
@@ -79,7 +77,7 @@ def run_job(job: Callable[[], Result], share: int, sender: Connection) -> None:
     sender.send(job())
 
 
-def run_on_cores(jobs: Sequence[Callable[[], Result]]) -> list[Result]:
+def run_on_cores[Result](jobs: Sequence[Callable[[], Result]]) -> list[Result]:
     """Runs one job at a time on each core. A failure or a signal stops them all.
 
     Each job has a process. Threads would not do: a relay that waits for Python's lock lets its client overtake it.

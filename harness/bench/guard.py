@@ -105,10 +105,10 @@ class Reading(NamedTuple):
     counts: Counts
 
     @staticmethod
-    def of(running: Cluster) -> "Reading":
+    def of(running: Cluster) -> Reading:
         return Reading(time.monotonic(), running.counts())
 
-    def since(self, before: "Reading") -> "Reading":
+    def since(self, before: Reading) -> Reading:
         return Reading(self.seconds - before.seconds, self.counts - before.counts)
 
 

@@ -48,7 +48,7 @@ class Suite:
     tools: list[str] = field(default_factory=list)
     full: dict[str, Any] = field(default_factory=dict)
 
-    def sized(self, size: record.Size) -> "Suite":
+    def sized(self, size: record.Size) -> Suite:
         return replace(self, **self.full) if size == "full" else self
 
     def steps(self, arguments: list[str]) -> list[list[str]]:

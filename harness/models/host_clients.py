@@ -66,7 +66,7 @@ class Gateway:
         self.token = ""
         self.unique = (f"{cluster}-{number}" for number in itertools.count())
 
-    def another(self) -> "Gateway":
+    def another(self) -> Gateway:
         """For another thread, which writes no keys."""
         return Gateway(self.cluster, self.member, self.contexts)
 

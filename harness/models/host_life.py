@@ -6,14 +6,11 @@ import functools
 import random
 import threading
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from harness.fixtures.waiting import polls
 from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway, Refused, Seen, Watcher
 from harness.models.host_model import GAP, LOST, SETTINGS, TWO_WRITERS, WRONG_TENANT, Model, Tenant, Violation, two_writers
 from harness.models.host_site import CLUSTERS, Site
-
-T = TypeVar("T")
 
 # So few that names meet again all the time.
 TENANT_NAMES = ("a", "b", "c")
@@ -21,7 +18,7 @@ CLIENT_NAMES = ("x", "y", "z")
 PAUSE_SECONDS_MAX = 0.008
 
 
-def patiently(call: Callable[[], T]) -> T:
+def patiently[T](call: Callable[[], T]) -> T:
     """Repeats a call while it fails for a passing reason."""
     for _ in polls(WAIT_SECONDS_MAX, pause=0.01):
         try:

@@ -36,7 +36,7 @@ class Tenant:
     # A repeated restore discards, as it should, the writes that have begun before this time.
     keeps_from: float = 0
 
-    def data(self) -> "Tenant":
+    def data(self) -> Tenant:
         """What a snapshot that begins now has at least."""
         return Tenant(self.marker, set(self.writes), set(self.clients), dict(self.limits))
 

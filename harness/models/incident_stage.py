@@ -25,7 +25,7 @@ MOUNT = ["sh", "-c", 'mount -t tmpfs -o size=1g none "$0" && echo && exec cat']
 class Member(Server):
     """A member with TLS between the peers, which reach it through a relay."""
 
-    def __init__(self, stage: "Stage", name: str) -> None:
+    def __init__(self, stage: Stage, name: str) -> None:
         super().__init__("daymark", stage.program, stage.directory, name, QUOTA_BYTES)
         self.stage, self.volume, self.is_cut_off = stage, self.dir, False
         self.source = f"127.0.0.{10 + NAMES.index(name)}"

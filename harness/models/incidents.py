@@ -56,7 +56,7 @@ class Incident(NamedTuple):
         return "+".join(f"{fault}@{place or 'outside'}" for fault, place in self.faults) + f"/{self.tenant or 'outside'}"
 
     @staticmethod
-    def parse(text: str) -> "Incident":
+    def parse(text: str) -> Incident:
         faults, _, tenant = text.replace("outside", "").partition("/")
         return Incident(tuple((fault.partition("@")[0], fault.partition("@")[2]) for fault in faults.split("+")), tenant)
 

@@ -7,7 +7,7 @@ import http.client
 import itertools
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from harness.fixtures import gateway
 from harness.fixtures.gateway import EVERYTHING
@@ -16,7 +16,6 @@ from harness.fixtures.members import Cluster, Server
 from harness.fixtures.waiting import DEADLINE_SECONDS
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 # The fields of a tenant's usage that are replicated, and that no member counts in the background.
 REPLICATED_USAGE = ("revision", "compact_revision", "bytes", "leases", "held_bytes", "alarms", "lost_bookmarks")
@@ -90,7 +89,7 @@ class MixedCluster:
         """Lets this member take the next write."""
         self.turns = itertools.cycle(self.members if member is self.members[0] else reversed(self.members))
 
-    def at_each(self, ask: Callable[[Server], T]) -> list[T]:
+    def at_each[T](self, ask: Callable[[Server], T]) -> list[T]:
         return list(self.threads.map(ask, self.members))
 
     def agreed(self, when: str, ask: Callable[[Server], Json]) -> Json:

@@ -70,7 +70,7 @@ class Event(NamedTuple):
     token: str
 
     @staticmethod
-    def of(pair: Message) -> "Event":
+    def of(pair: Message) -> Event:
         key = decoded(pair["key"])
         token = decoded(pair.get("value", "")[:TOKEN_BYTES // 3 * 4]).strip()
         return Event(int(pair["mod_revision"]), key, int(pair.get("version", 0)), token or key)

@@ -7,13 +7,12 @@ import json
 import random
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from harness.fixtures.gateway import EVERYTHING, Failed, connect, decoded, encoded, send
 from harness.fixtures.members import Server
 from harness.fixtures.waiting import polls
 
-T = TypeVar("T")
 PASSWORDS = ("one", "two")
 # How long any step may take. Only a failing round waits this long.
 DEADLINE_SECS = 300
@@ -57,7 +56,7 @@ class Client:
         return False
 
 
-def eventually(attempt: Callable[[], T]) -> T:
+def eventually[T](attempt: Callable[[], T]) -> T:
     for _ in polls(DEADLINE_SECS, pause=0.25):
         with contextlib.suppress(Failed):
             return attempt()
@@ -155,7 +154,7 @@ class Dump:
     events: list[dict[str, Any]]
     tables: dict[str, object]
 
-    def assert_continues(self, earlier: "Dump") -> None:
+    def assert_continues(self, earlier: Dump) -> None:
         """Only the writers of unique keys may have changed something since."""
         for name in self.tables | earlier.tables:
             ours, theirs = self.tables.get(name), earlier.tables.get(name)

@@ -2,8 +2,6 @@
 
 Needs root, Debian 12 on x86-64, cgroups v1 with one hierarchy for each controller, about 4 GB each of memory and disk,
 and `tests/tools/install.sh nodes`. DAYMARK_BIN names the program; the default is the one that ./run.sh builds.
-
-Run it with /usr/bin/python3, which has Debian's YAML library.
 """
 import argparse
 import os

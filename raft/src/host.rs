@@ -22,7 +22,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
-use parking_lot::RwLock;
+use parking_lot::RecursiveRwLock;
 use tokio::runtime::Runtime;
 
 /// The thread "raft" looks for the guest this often in a heartbeat interval. It takes over if the guest was away
@@ -38,7 +38,7 @@ thread_local! {
 #[derive(Debug)]
 pub struct Host {
     /// `None` once the node has ended. The guest holds the lock for reading.
-    runtime: RwLock<Option<Runtime>>,
+    runtime: RecursiveRwLock<Option<Runtime>>,
     /// Counts the guest's departures and returns. It is odd while the guest is away, and while there is none.
     moves: AtomicU64,
     has_ended: AtomicBool,
@@ -54,7 +54,7 @@ pub struct Host {
 impl Host {
     pub(crate) fn new(runtime: Runtime, heartbeat: Duration) -> Arc<Self> {
         Arc::new(Self {
-            runtime: RwLock::new(Some(runtime)),
+            runtime: RecursiveRwLock::new(Some(runtime)),
             moves: AtomicU64::new(1),
             has_ended: AtomicBool::new(false),
             look_interval: heartbeat / LOOKS_PER_HEARTBEAT,
@@ -116,7 +116,7 @@ impl Host {
     /// Makes the calling thread the guest until `work` ends. The sockets and timers of `work` belong to the runtime, but
     /// its tasks must be those of a `LocalSet`. There is one guest at a time. Does nothing if the node has ended.
     pub fn share(&self, work: impl Future<Output = ()>) {
-        let runtime = self.runtime.read_recursive();
+        let runtime = self.runtime.read();
         let Some(runtime) = &*runtime else { return };
         let (_entered, mut work, woken) = (runtime.enter(), pin!(work), Arc::new(Woken::default()));
         let waker = Waker::from(woken.clone());

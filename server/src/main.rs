@@ -116,7 +116,7 @@ fn member(given: flags::RawSettings, is_etcd: bool) -> ExitCode {
     let member = match prepared.and_then(|()| start()) {
         Ok(member) => member,
         Err(error) => {
-            refuse(&error.cause, &error.remedy);
+            let _ = refuse(&error.cause, &error.remedy);
             if error.kind == Cause::Removed { exit_removed() } else { exit_at_once(1) }
         }
     };

@@ -55,7 +55,7 @@ impl Program {
     /// # Panics
     /// When it has not been built.
     pub fn daymark() -> Self {
-        let binary = std::env::var_os("DAYMARK_BIN").map_or_else(beside_the_tests, PathBuf::from);
+        let binary = std::env::var_os("DAYMARK_BIN").map_or_else(|| profile_directory().join("daymark"), PathBuf::from);
         let remedy = "run ./test.sh or cargo test --workspace, or set DAYMARK_BIN";
         assert!(binary.is_file(), "no server binary at {}: {remedy}", binary.display());
         let dialect = match std::env::var("DAYMARK_DIALECT").as_deref() {
@@ -95,10 +95,11 @@ impl Program {
     }
 }
 
-fn beside_the_tests() -> PathBuf {
+/// The directory into which Cargo has put the programs that were built with this test.
+pub fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().expect("a running test has a path");
-    // <target>/<profile>/deps/<test>
-    test.ancestors().nth(2).expect("test binaries are two levels below the profile's directory").join("daymark")
+    // <target>/<profile>/build/<package>/<hash>/out/<test>
+    test.ancestors().nth(5).expect("test binaries are five levels below the profile's directory").to_owned()
 }
 
 /// A child process, which is killed when this is dropped.

@@ -95,9 +95,9 @@ fn a_version_is_told_by_the_first_line_however_many_follow() {
 }
 
 #[test]
-fn only_go_1_26_or_later_will_do() {
+fn only_go_1_27_or_later_will_do() {
     for (version, will_do) in
-        [("go1.19.8", false), ("go1.9", false), ("", false), ("go1.26.0", true), ("go1.30rc1", true)]
+        [("go1.26.3", false), ("go1.9", false), ("", false), ("go1.27.0", true), ("go1.30rc1", true)]
     {
         assert_eq!(succeeds(&format!("go() {{ echo {version}; }}; is_recent_go go"), &[]), will_do, "{version}");
     }
@@ -114,7 +114,7 @@ fn a_stage_ends_at_its_first_failure() {
 #[test]
 fn a_build_says_what_it_compiles_and_passes_its_failure_on() {
     let work = tempfile::tempdir().expect("a directory");
-    let build_script = work.path().join("release/build/librocksdb-sys-0123abcd/build-script-build");
+    let build_script = work.path().join("release/build/librocksdb-sys/0123abcd/out/build_script_build");
     place(&build_script);
     fs::write(&build_script, "until grep -q RocksDB said; do sleep 0.1; done; exit 7\n").expect("written");
     let script = r#"cd "$1"; CARGO_TARGET_DIR=$1 DAYMARK_REPORT_SECONDS=0.1 built=$2

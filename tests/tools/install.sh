@@ -241,11 +241,12 @@ install_rust_client() {
 # install_requirements FILE DIR
 install_requirements() {
     local source=$1 dir=$2
-    is_built "$dir" "$source" && return 0
+    require_python
+    is_built "$dir" "$source" "$here/.python-version" && return 0
     say "fetching Python packages into $dir"
     rm -rf "$dir"
     run_pip install --target "$dir" -r "$source" || fail "the packages of $source could not be installed"
-    stamp "$source" >"$dir/built-from"
+    stamp "$source" "$here/.python-version" >"$dir/built-from"
 }
 
 install_python_clients() {
@@ -269,7 +270,7 @@ install_patroni() {
 install_node_client() {
     local source="$here/tests/clients/node" dir="$tools_dir/client-node"
     is_built "$dir" "$source"/package*.json && return 0
-    command -v npm >/dev/null || install_packages nodejs npm
+    require_node
     say "fetching the Node client into $dir"
     mkdir -p "$dir"
     cp "$source"/package*.json "$dir/"
@@ -281,7 +282,7 @@ install_node_client() {
 install_browser() {
     local source="$here/tests/operator" dir="$tools_dir/browser"
     install_packages chromium fonts-dejavu-core
-    command -v npm >/dev/null || install_packages nodejs npm
+    require_node
     is_built "$dir" "$source"/package*.json && return 0
     say "fetching Playwright into $dir"
     mkdir -p "$dir"
@@ -292,7 +293,7 @@ install_browser() {
 }
 
 # install_released COMMIT: a released program, from the history of this clone. tests/src/released.rs names the same
-# commits. It is compiled in the same target directory, where the libraries are ready. Its program has another name, so
+# commits. It is compiled in the same target directory, where unchanged libraries are ready. Its program has another name, so
 # that it does not replace today's. Cargo tells its packages from today's by their version.
 install_released() {
     local released=$1 program="daymark-${1::7}" work package unoptimised=()
@@ -333,7 +334,7 @@ install_released() {
 # also has the libraries that the package for arm64 needs.
 install_packaging_tools() {
     local root="$tools_dir/debian-12-multiarch"
-    install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap python3-yaml skopeo umoci
+    install_packages binutils busybox-static ca-certificates dpkg-dev lintian mmdebstrap skopeo umoci
     if [ ! -d "$root" ] && [ "$(id -u)" -eq 0 ]; then
         say "installing a minimal Debian 12 into $root"
         rm -rf --one-file-system "$root.new"
@@ -344,8 +345,9 @@ install_packaging_tools() {
     install_helm
 }
 
-# Debian has no Helm.
+# Debian has no Helm. The checks read its output with PyYAML.
 install_helm() {
+    install_requirements "$here/tests/tools/requirements.txt" "$tools_dir/python"
     if [ "$(uname -m)" = x86_64 ] || ! command -v helm >/dev/null; then
         install_conda "$tools_dir/helm-4.2.0" 'take bin/helm' \
             kubernetes-helm=4.2.0=h519d9b9_0@3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b
@@ -355,7 +357,7 @@ install_helm() {
 # The programs of a Kubernetes node. Debian's packages are only unpacked, because installing them would start a service.
 install_node_programs() {
     local runtime="$tools_dir/containerd-1.6" package
-    install_packages binutils ca-certificates conntrack curl iproute2 iptables libseccomp2 openssl python3-yaml util-linux
+    install_packages binutils ca-certificates conntrack curl iproute2 iptables libseccomp2 openssl util-linux
     install_conda "$tools_dir/kubernetes-1.34.3" 'take bin' \
         kubernetes-server=1.34.3=h6950dcc_0@631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907 \
         kubernetes-node=1.34.3=h6950dcc_0@d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16 \
@@ -397,7 +399,7 @@ install_kubernetes_objects() {
 
 install_ci() {
     # Not etcd-server, which would start an etcd on the ports that run.sh needs.
-    install_packages etcd-client e2fsprogs mount openssl rsync strace util-linux python3 python3-pip iproute2 curl valgrind
+    install_packages etcd-client e2fsprogs mount openssl rsync strace util-linux iproute2 curl valgrind
     unpack_package 'etcd-server=3.4.*' "$tools_dir/etcd-3.4" etcd
     install_etcd_3_5
     install_backup_tools

@@ -45,7 +45,9 @@ pub use verifier::Verifier;
 /// Returns the cryptographic algorithms for a rustls configuration: rustls' defaults from AWS-LC, plus key exchange on
 /// the curve P-521.
 pub fn provider() -> rustls::crypto::CryptoProvider {
-    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    provider.kx_groups.push(&key_exchange::P521);
-    provider
+    use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+    // In Go's order. A client computes key shares for the first two, and rustls' own order has the slow P-384 there.
+    let kx_groups =
+        vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1, &key_exchange::P521];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

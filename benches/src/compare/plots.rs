@@ -108,7 +108,7 @@ pub fn overview(rows: &[Row], labels: [&str; 2]) -> Result<String> {
     let doublings = |row: &Row, ratio: f64| if row.metric.is_higher_better() { ratio.log2() } else { -ratio.log2() };
     let edges = [f64::NEG_INFINITY, f64::INFINITY];
     let estimate = |row: &Row| match row.ratio {
-        Some(ratio) => Some(doublings(row, ratio.estimate)).filter(|_| row.at_least != [true; 2]),
+        Some(ratio) => (row.at_least != [true; 2]).then(|| doublings(row, ratio.estimate)),
         None => row.finding.winner().map(|side| edges[side]),
     };
     let rows: Vec<_> = rows.iter().filter_map(|row| Some((row, estimate(row)?))).collect();

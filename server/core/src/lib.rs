@@ -26,7 +26,6 @@ pub mod parts;
 pub mod positions;
 #[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
 pub mod queue_pace;
-#[cfg(feature = "replication")]
 mod replication_errors;
 pub mod request;
 #[allow(clippy::disallowed_methods, reason = "it waits for clients")]

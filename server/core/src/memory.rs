@@ -57,7 +57,7 @@ impl Gauge {
     #[inline]
     fn is_short(&self, bytes: usize) -> bool {
         let rest = |credit: usize| (credit > bytes).then(|| credit - bytes);
-        self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_err() && self.measures_short(bytes)
+        self.credit.try_update(Ordering::Relaxed, Ordering::Relaxed, rest).is_err() && self.measures_short(bytes)
     }
 
     #[cold]

@@ -2,7 +2,7 @@
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// The member id in the alarm CORRUPT with which `daymark migrate` stops a cluster that has no fence, such as etcd. It
 /// spells "migrated", and tells the switch from damage.
@@ -20,8 +20,7 @@ pub fn is_disk_error(error: &str) -> bool {
 
 /// Iterates over the ranges, puts and deletes in both branches of a transaction and of its nested transactions.
 pub fn all_ops(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
-    let mut left: SmallVec<[std::slice::Iter<'_, pb::RequestOp>; 4]> =
-        smallvec![txn.success.iter(), txn.failure.iter()];
+    let mut left: SmallVec<std::slice::Iter<'_, pb::RequestOp>, 4> = [txn.success.iter(), txn.failure.iter()].into();
     std::iter::from_fn(move || {
         loop {
             match left.last_mut()?.next().map(|op| &op.request) {

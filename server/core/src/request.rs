@@ -42,7 +42,7 @@ pub type RequestStream<T> = LocalBoxStream<'static, Result<T, Error>>;
 
 /// One encoded protobuf message, split into parts so that several streams can share a part. For example, many watchers
 /// may receive the same event. The message is the concatenation of the parts. The transport adds its own framing.
-pub type MessageParts = SmallVec<[Bytes; 3]>;
+pub type MessageParts = SmallVec<Bytes, 3>;
 
 /// Counts the bytes that wait in a set of [`Sink`]s, to limit the memory that slow clients take together. A buffer that
 /// several sinks share counts once, until the last of them drops it.

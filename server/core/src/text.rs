@@ -11,15 +11,14 @@
 
 use std::fmt::Write;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Whether a character is invisible or changes how others are shown: Unicode's categories C and Z, except the space.
 pub fn is_hidden(character: char) -> bool {
     if character.is_ascii() {
         return character.is_ascii_control();
     }
-    // The standard library offers its table only through escaping. The space keeps it from escaping an accent.
-    let mut pair = [b' '; 5];
-    let length = 1 + character.encode_utf8(&mut pair[1..]).len();
-    str::from_utf8(&pair[..length]).is_ok_and(|pair| pair.escape_debug().nth(1) == Some('\\'))
+    matches!(character.general_category_group(), GeneralCategoryGroup::Other | GeneralCategoryGroup::Separator)
 }
 
 /// Writes a name or a key on one line, in the console's notation: `\xNN` for each byte that is hidden or not UTF-8, and

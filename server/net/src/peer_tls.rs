@@ -144,7 +144,7 @@ fn names_fit(hosts: &[&str], names: &[String]) -> bool {
 
 fn load(files: &Files, options: &PeerTlsOptions) -> Result<Current, TlsError> {
     let identity = files.identity()?;
-    let server = tls::server_config(&identity, &options.server)?;
+    let server = tls::server_config(&identity, &options.server, tls::provider(&options.server))?;
     let of_client = options.client_certificate.as_ref();
     let of_client = of_client.map(|(certificate, key)| {
         let identity = files::identity(("peer-client-cert-file", certificate), ("peer-client-key-file", key));

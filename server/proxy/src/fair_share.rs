@@ -43,7 +43,7 @@ impl Account {
             let held = self.held();
             free.checked_sub(amount).filter(|left| held == 0 || held + amount <= left.saturating_mul(HELD_PER_FREE_MAX))
         };
-        self.resource.free.fetch_update(Relaxed, Relaxed, take).ok()?;
+        self.resource.free.try_update(Relaxed, Relaxed, take).ok()?;
         self.held.fetch_add(amount, Relaxed);
         Some(Reservation { account: self.clone(), amount })
     }

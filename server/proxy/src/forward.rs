@@ -265,7 +265,7 @@ fn headers(context: &Context, Target { name, store, .. }: Target<'_>) -> Result<
     }
     if let Some(version) = &context.caller.client_api_version {
         let version = version.as_ref().map_err(|_| Error::InvalidClientApiVersion)?;
-        let value = HeaderValue::from_str(version).ok().filter(|_| version.len() <= 64);
+        let value = HeaderValue::from_bytes(version.as_bytes()).ok().filter(|_| version.len() <= 64);
         headers.extend(value.map(|value| (const { HeaderName::from_static("client-api-version") }, value)));
     }
     Ok(headers)

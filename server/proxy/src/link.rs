@@ -108,8 +108,8 @@ impl Link {
                     _ = &mut connection => break,
                     Ok(()) = wanted_window.changed() => {}
                 }
-                // It never shrinks, because `h2` sends no update for a stream whose window that would close. A change
-                // fails while the previous one is unacknowledged; the next measurement repeats it.
+                // It never shrinks. A change fails while the previous one is unacknowledged; the next measurement
+                // repeats it.
                 let wanted = *wanted_window.borrow();
                 if wanted > window && connection.set_initial_window_size(wanted).is_ok() {
                     window = wanted;

@@ -61,7 +61,7 @@ pub async fn follow(forwarder: &Forwarder, entry: &Entry) {
 
 /// The original and the copy, while it is unknown which of them serves.
 fn ends_of(entry: &Entry) -> Option<(Target<'_>, Target<'_>)> {
-    let (record, home) = (Some(&entry.record).filter(|_| !entry.has_switched)?, &entry.record.home);
+    let (record, home) = ((!entry.has_switched).then_some(&entry.record)?, &entry.record.home);
     if let Some(part) = record.parts.iter().find(|part| part.stage == Stage::Splitting) {
         let original = Target { cell: &home.cell, name: &entry.name, store: home.store };
         return Some((original, Target { cell: &part.place.cell, name: &part.name, store: part.place.store }));

@@ -63,7 +63,7 @@ impl Reach<'_> {
     }
 
     /// The stores to ask, in this order. At most one of them serves the keys at any moment.
-    pub fn targets<'e>(&self, entry: &'e Entry) -> Result<SmallVec<[Target<'e>; 2]>, Error> {
+    pub fn targets<'e>(&self, entry: &'e Entry) -> Result<SmallVec<Target<'e>, 2>, Error> {
         let mut targets = SmallVec::new();
         let mut add = |name: &'e str, place: &'e Place| {
             let cells = [&place.cell].into_iter().chain(&place.next);

@@ -100,7 +100,7 @@ impl Choice {
             Some(until) => revision_at(timeline, home, until).await??.min(now),
             None => now,
         };
-        Ok(Some(Revisions::of(vec![first..=last])))
+        Ok(Some(Revisions::of(vec![RangeInclusive::new(first, last)])))
     }
 }
 

@@ -404,8 +404,8 @@ pub fn encode_position(position: &Position) -> [u8; 33] {
     let applied = position.applied.unwrap_or_default();
     let fields = [applied.term, applied.index, position.current_revision as u64, position.compact_revision as u64];
     bytes[0] = position.applied.is_some().into();
-    for (field, place) in fields.iter().zip(bytes[1..].chunks_exact_mut(8)) {
-        place.copy_from_slice(&field.to_le_bytes());
+    for (field, place) in fields.iter().zip(bytes[1..].as_chunks_mut().0) {
+        *place = field.to_le_bytes();
     }
     bytes
 }

@@ -1,7 +1,7 @@
 // etcd's own Go client against a server under test.
 module daymark/tests/clients/go
 
-go 1.26
+go 1.27
 
 require (
 	go.etcd.io/etcd/api/v3 v3.7.1

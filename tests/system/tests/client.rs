@@ -32,7 +32,7 @@ mod recipes;
 mod stores;
 mod terms;
 
-use std::{env, path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use daymark_client::{
     Client, Config, Namespace,
@@ -50,11 +50,6 @@ use crate::link::Link;
 const TEST_MAX: Duration = Duration::from_secs(180);
 /// A TTL that no load of the machine lets expire.
 const LONG: Duration = Duration::from_secs(300);
-
-/// The directory above `deps`, in which the test binary is.
-fn profile_directory() -> PathBuf {
-    env::current_exe().expect("a path").ancestors().nth(2).expect("two levels").to_owned()
-}
 
 async fn run(program: Program, test: impl AsyncFnOnce(Program)) {
     tokio::time::timeout(TEST_MAX, test(program)).await.expect("the test ends");

@@ -107,7 +107,7 @@ async fn write(endpoint: &str, writes_per_tick: u64, samples: Arc<Mutex<Vec<Samp
     let clients: Vec<_> = (0..CONNECTIONS).map(connect).collect();
     let mut turn = tokio::time::interval(TICK);
     turn.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let due = turn.tick().await.into_std();
         for write in number * writes_per_tick..(number + 1) * writes_per_tick {
             let (kv, samples) = (clients[write as usize % CONNECTIONS].kv(), samples.clone());

@@ -80,8 +80,7 @@ fn check(test: &str, script: &str, argument: Option<&Path>) {
     let Some(release) = release(test) else { return };
     let work = tempfile::tempdir().expect("a directory");
     let mut command = Command::new("unshare");
-    // Debian's Python, which has Debian's YAML library.
-    command.args(NAMESPACES).args(["/usr/bin/python3", "-B", "-m"]).arg(format!("harness.packaging.{script}"));
+    command.args(NAMESPACES).args(["python3", "-B", "-m"]).arg(format!("harness.packaging.{script}"));
     command.env("PYTHONPATH", checkout());
     print!("{}", output(command.arg(release.path()).arg(work.path()).args(argument)));
 }
@@ -116,8 +115,7 @@ fn the_charts_commands_found_repair_and_shrink_a_cluster() {
 fn the_chart_takes_null_and_refuses_wrong_values() {
     let helm = helm();
     if has("the_chart_takes_null_and_refuses_wrong_values", &[helm.to_str().expect("a plain path")]) {
-        let mut python = Command::new("/usr/bin/python3");
-        python.args(["-B", "-m", "harness.packaging.check_rendering"]).env("PYTHONPATH", checkout());
+        let mut python = daymark_tests::harness("packaging.check_rendering");
         output(python.arg(helm).arg(checkout().join("packaging/helm/daymark")));
     }
 }

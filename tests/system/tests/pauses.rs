@@ -33,7 +33,7 @@ async fn write(endpoint: String, answers: Answers) {
     let config = Config { request_timeout: Some(LOOK), read_retries: 0, ..Config::new([&endpoint]) };
     let client = Client::new(config).expect("a valid endpoint");
     let mut turn = tokio::time::interval(EVERY);
-    for n in 0_u64.. {
+    for n in 0..u64::MAX {
         turn.tick().await;
         let (client, answers) = (client.clone(), answers.clone());
         tokio::spawn(async move {

@@ -107,7 +107,7 @@ fn names_the_flood(method: &str, flood: impl AsyncFnOnce(TcpStream, &Connection)
         };
         join_all((0..1000).map(&turn)).await;
         let usual = async {
-            for round in 0.. {
+            for round in 0..usize::MAX {
                 join_all((0..20).map(|number| turn(round * 20 + number))).await;
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -146,7 +146,7 @@ fn names_the_flood(method: &str, flood: impl AsyncFnOnce(TcpStream, &Connection)
 /// Makes eight calls at a time, for ever.
 async fn without_end(socket: TcpStream, call: impl AsyncFn(&Connection, usize)) {
     let connection = calling(socket).await;
-    for round in 0.. {
+    for round in 0..usize::MAX {
         join_all((0..8).map(|number| call(&connection, round * 8 + number))).await;
     }
 }

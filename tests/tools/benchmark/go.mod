@@ -2,7 +2,7 @@
 // harness/bench/generators.py asks for it; go.sum pins every byte.
 module daymark/tests/tools/benchmark
 
-go 1.26
+go 1.27
 
 tool go.etcd.io/etcd/v3/tools/benchmark
 

@@ -2,7 +2,7 @@
 // go.sum pins every byte. gRPC has the version of ../etcd, so that it is compiled once.
 module daymark/tests/tools/collector
 
-go 1.26.0
+go 1.27
 
 require (
 	go.opentelemetry.io/collector/component v1.60.0

@@ -2,7 +2,7 @@
 // as published.
 module daymark/tests/tools/control-plane
 
-go 1.26.0
+go 1.27
 
 require (
 	github.com/stretchr/testify v1.11.1

@@ -2,7 +2,7 @@
 // from outside go.etcd.io start from the versions in ../etcd, so that Go can reuse what it has compiled there.
 module daymark/tests/tools/etcd-3.6
 
-go 1.26
+go 1.27
 
 tool (
 	go.etcd.io/etcd/etcdutl/v3

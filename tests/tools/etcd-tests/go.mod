@@ -2,7 +2,7 @@
 // tests/tools/install.sh; go.sum pins every byte.
 module daymark/tests/tools/etcd-tests
 
-go 1.26
+go 1.27
 
 require go.etcd.io/etcd/tests/v3 v3.7.1
 

@@ -2,7 +2,7 @@
 // tests/tools/install.sh; go.sum pins every byte.
 module daymark/tests/tools/etcd
 
-go 1.26
+go 1.27
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

@@ -2,7 +2,7 @@
 // pins every byte.
 module daymark/tests/tools/h2spec
 
-go 1.26.0
+go 1.27
 
 tool github.com/summerwind/h2spec/cmd/h2spec
 

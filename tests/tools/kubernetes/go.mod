@@ -2,6 +2,6 @@
 // together with the files here; go.sum pins the library, whose own go.sum pins the rest.
 module daymark/tests/tools/kubernetes
 
-go 1.26.0
+go 1.27
 
 require k8s.io/apiserver v0.37.4

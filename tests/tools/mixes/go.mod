@@ -1,7 +1,7 @@
 // Generated loads under a memory limit, with etcd as the judge.
 module daymark/tests/tools/mixes
 
-go 1.26
+go 1.27
 
 require (
 	go.etcd.io/etcd/api/v3 v3.7.1

@@ -327,7 +327,7 @@ impl Replay {
             let (witness, options) =
                 (revision.witness(), GetOptions { revision: revision.number, ..GetOptions::default() });
             let stored = self.new_cluster().kv().get_with(KeyRange::Key(witness.kv.key.clone()), options).await?.kvs;
-            if stored.first() != Some(&witness.kv).filter(|_| !witness.is_delete) {
+            if stored.first() != (!witness.is_delete).then_some(&witness.kv) {
                 break;
             }
             self.advance();

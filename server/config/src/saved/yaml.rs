@@ -231,6 +231,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_quoted_item_may_continue_without_indentation() {
+        read("a:\n  - \"b\n  c\"\n", |_| Ok(())).expect("etcd accepts it");
+    }
+
+    #[test]
     fn empty_documents_are_skipped() {
         for (text, line, second_line) in [
             ("a: 1\n---\n", 1, None),

@@ -61,7 +61,7 @@ impl Supervisor {
     pub async fn run(self) {
         let (tenants, activity) = (&self.router.tenants, &self.router.zero.shared.published.activity);
         let (mut all, mut version) = (BTreeMap::new(), None);
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             let current = Some(tenants.registry.version());
             if std::mem::replace(&mut version, current) != current {
                 self.follow_directory(&mut all);

@@ -17,7 +17,6 @@ use daymark_api::v3electionpb::{
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Sink};
 use prost::Message;
-use smallvec::smallvec;
 
 use super::inner_watch::InnerWatch;
 use super::queue::{self, Candidate, Queues};
@@ -144,5 +143,5 @@ impl Queues {
 async fn tell(sink: &Sink, header: pb::ResponseHeader, kv: mvccpb::KeyValue) {
     sink.wait_for_credit().await;
     let response = LeaderResponse { header: Some(header), kv: Some(kv) };
-    sink.push(smallvec![response.encode_to_vec().into()]);
+    sink.push([response.encode_to_vec().into()].into());
 }

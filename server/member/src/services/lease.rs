@@ -22,7 +22,6 @@ use daymark_state::published::Published;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{Stream, StreamExt};
 use prost::Message;
-use smallvec::smallvec;
 use tokio::time::Instant;
 
 use crate::access::Access;
@@ -212,7 +211,7 @@ impl Leases {
                 biased;
                 Some(renewed) = renewals.next() => {
                     let (response, _counted): (pb::LeaseKeepAliveResponse, InProgress) = renewed?;
-                    sink.push(smallvec![response.encode_to_vec().into()]);
+                    sink.push([response.encode_to_vec().into()].into());
                 }
                 request = requests.next(), if !has_ended && InProgress::has_room(renewals.len()) => match request {
                     Some(request) => renewals.push_back(renew(request, InProgress::begin())),

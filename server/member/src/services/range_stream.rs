@@ -13,7 +13,6 @@ use daymark_core::request::{Context, Reply, Sink};
 use daymark_core::response::PIECE_BYTES;
 use daymark_state::scan::STEP_PAIRS_MAX;
 use prost::Message;
-use smallvec::smallvec;
 
 use super::STREAM_FIRST_PAIRS;
 use super::kv::Kv;
@@ -64,7 +63,7 @@ impl Kv {
             Reply::Long(long) => sink.push_long(long.into_message().into_field(1)),
             Reply::Range(range) => {
                 let message = pb::RangeStreamResponse { range_response: Some(range) }.encode_to_vec();
-                sink.push(smallvec![context.caller.responses().count(message.len()).attach(message)]);
+                sink.push([context.caller.responses().count(message.len()).attach(message)].into());
             }
             other => unreachable!("{other:?} is no range"),
         }

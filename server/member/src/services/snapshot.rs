@@ -23,7 +23,6 @@ use daymark_state::snapshot_writer::{Export, Exported, MESSAGE_BYTES};
 use daymark_storage::disk::Disk;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use smallvec::smallvec;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::maintenance::Maintenance;
@@ -281,7 +280,7 @@ fn push(sink: &Sink, blob: Bytes, remaining_bytes: u64) {
     let mut head = others.encode_to_vec();
     encode_key(BLOB_FIELD, WireType::LengthDelimited, &mut head);
     encode_varint(blob.len() as u64, &mut head);
-    let mut parts: MessageParts = smallvec![head.into()];
+    let mut parts: MessageParts = [head.into()].into();
     parts.extend(Some(blob).filter(|blob| !blob.is_empty()));
     sink.push(parts);
 }

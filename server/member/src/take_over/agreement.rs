@@ -272,7 +272,7 @@ mod tests {
             steps in prop::collection::vec((0..60_usize, 0..10, prop::array::uniform5(0..5_usize)), 0..120),
         ) {
             let size = logs.len();
-            let mut model = Model::new(&logs, Some(diverged).filter(|_| size > 2));
+            let mut model = Model::new(&logs, (size > 2).then_some(diverged));
             for (member, action, ages) in steps {
                 match action {
                     0 => model.extend_log(member % size),

@@ -217,8 +217,8 @@ fn redirect(method: &Method, path: &str, query: &str) -> Response<ResponseBody> 
     if is_read {
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     }
-    // The encoded path is printable ASCII, and so is the query: the HTTP library has checked it.
-    if let Ok(location) = HeaderValue::from_str(&location) {
+    // The encoded path is printable ASCII. The query may also have UTF-8.
+    if let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
@@ -396,6 +396,11 @@ pub(super) fn answer(status: StatusCode, content_type: &'static str, body: impl 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_redirect_keeps_any_query() {
+        assert_eq!(redirect(&Method::GET, "/a", "ü").headers()[header::LOCATION].as_bytes(), "/a?ü".as_bytes());
+    }
 
     #[test]
     fn the_port_is_split_off_as_in_go() {

@@ -462,7 +462,7 @@ impl Receiver {
             return Err(ConnectionError::calm("too many SETTINGS"));
         }
         self.has_settings = true;
-        for setting in payload.chunks_exact(6) {
+        for setting in payload.as_chunks::<6>().0 {
             let name = u16::from_be_bytes([setting[0], setting[1]]);
             let value = u32::from_be_bytes([setting[2], setting[3], setting[4], setting[5]]);
             streams.peer.apply(name, value)?;

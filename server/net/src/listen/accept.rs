@@ -84,7 +84,7 @@ pub(crate) async fn run(
     // Connections that wait for the start may take at most a quarter of the limit of open connections.
     let held = Arc::new(Semaphore::new(early::HELD_MAX.min(distributor.limit() as usize / 4).max(1)));
     let accept = async {
-        for count in 1.. {
+        for count in 1..u64::MAX {
             if count % ACCEPTS_PER_TURN == 0 {
                 yield_turn().await;
             }

@@ -63,7 +63,8 @@ pub(crate) async fn accept<D>(
         Ok(Ok(hello)) => {
             let tls = tls.clone();
             let handshake = async move {
-                let accepted = hello.into_stream(tls.fresh().await).into_fallible().await;
+                let offered = hello.client_hello().named_groups().unwrap_or_default().to_vec();
+                let accepted = hello.into_stream(tls.fresh_for(&offered).await).into_fallible().await;
                 Ok(accepted.map_err(|(error, refused)| (error, Some(refused))))
             };
             let handshake = REFUSED_NAME.scope(refused_name.clone(), handshake);

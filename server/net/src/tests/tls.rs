@@ -10,6 +10,7 @@ use rcgen::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{HandshakeKind, NamedGroup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -130,12 +131,14 @@ pub(super) struct Connect<'a> {
     protocols: &'a [&'a str],
     versions: &'a [&'static rustls::SupportedProtocolVersion],
     suite: Option<&'a str>,
+    /// The key exchanges that it leaves out.
+    lacks: &'a [NamedGroup],
 }
 
 impl<'a> Connect<'a> {
     pub(super) fn new(authority: &'a Authority) -> Self {
         let versions = rustls::ALL_VERSIONS;
-        Self { trusts: &authority.certificate, shows: None, protocols: &["h2"], versions, suite: None }
+        Self { trusts: &authority.certificate, shows: None, protocols: &["h2"], versions, suite: None, lacks: &[] }
     }
 
     fn showing(self, pair: &'a Pair) -> Self {
@@ -145,6 +148,7 @@ impl<'a> Connect<'a> {
     pub(super) async fn to(&self, server: &Server) -> std::io::Result<TlsStream<TcpStream>> {
         let mut provider = daymark_tls::provider();
         provider.cipher_suites.retain(|suite| self.suite.is_none_or(|wanted| format!("{:?}", suite.suite()) == wanted));
+        provider.kx_groups.retain(|group| !self.lacks.contains(&group.name()));
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.trusts.as_bytes()).expect("PEM")).expect("authority");
         let builder = rustls::ClientConfig::builder_with_provider(Arc::new(provider));
@@ -187,6 +191,23 @@ pub(super) fn run<F: Future<Output = ()>>(server: Server, test: impl FnOnce(Rc<S
     let server = Rc::new(server);
     runtime.block_on(test(server.clone()));
     assert!(Rc::into_inner(server).expect("the test is over").threads.stop(), "a net thread panicked");
+}
+
+#[test]
+fn a_clients_first_key_share_is_taken() {
+    use NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1, secp521r1};
+    let authority = Authority::new("ca");
+    let files = Files::new();
+    let server = serve(&files.options(&authority.issue("server", |_| {})));
+    run(server, |server| async move {
+        let groups = [X25519MLKEM768, X25519, secp256r1, secp384r1, secp521r1];
+        for (index, first) in groups.into_iter().enumerate() {
+            let stream = Connect { lacks: &groups[..index], ..Connect::new(&authority) }.to(&server).await;
+            let (_, session) = stream.expect("handshake").into_inner();
+            let group = session.negotiated_key_exchange_group().map(|group| group.name());
+            assert_eq!((group, session.handshake_kind()), (Some(first), Some(HandshakeKind::Full)));
+        }
+    });
 }
 
 #[test]

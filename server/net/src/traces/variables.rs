@@ -95,7 +95,7 @@ fn pair(entry: &str) -> Option<(&str, String)> {
 fn headers(variable: &str, list: &str) -> HeaderMap {
     let parse = |entry| {
         let (name, value) = pair(entry)?;
-        let mut value = HeaderValue::from_str(value.trim()).ok()?;
+        let mut value = HeaderValue::from_bytes(value.trim().as_bytes()).ok()?;
         value.set_sensitive(true);
         Some((name.parse::<HeaderName>().ok()?, value))
     };
@@ -136,5 +136,15 @@ impl TlsFiles {
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_may_have_any_text() {
+        assert_eq!(headers("OTEL_EXPORTER_OTLP_HEADERS", "team=Z%C3%BCrich")["team"].as_bytes(), "Zürich".as_bytes());
     }
 }

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 pub(super) const KEYS_MAX: usize = 96;
 pub(super) const BYTES_MAX: usize = 64 << 10;
 
-pub(super) type Keys<'a> = SmallVec<[&'a Bytes; 8]>;
+pub(super) type Keys<'a> = SmallVec<&'a Bytes, 8>;
 
 /// Whether `command` is quick. Adds the keys that it may read or write to `keys`. With `checks_leases`, a put with a
 /// lease reads all keys of that lease, to check the caller's rights.

@@ -167,7 +167,7 @@ pub fn change_of_members(table: &AuthTable, caller: Option<&Identity>) -> Result
 
 /// Returns the ids of the leases that a command revokes, or to which it attaches a key or a bookmark. The command takes
 /// effect only if the caller may write all keys that are attached to these leases.
-pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
+pub fn leases_of(command: &Command) -> SmallVec<i64, 2> {
     let mut leases = SmallVec::new();
     match command {
         Command::Put(put) => leases.push(put.lease),
@@ -186,7 +186,7 @@ pub fn leases_of(command: &Command) -> SmallVec<[i64; 2]> {
     leases
 }
 
-fn leases_in(txn: &pb::TxnRequest, leases: &mut SmallVec<[i64; 2]>) {
+fn leases_in(txn: &pb::TxnRequest, leases: &mut SmallVec<i64, 2>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Op::RequestPut(put)) => leases.push(put.lease),

@@ -14,7 +14,7 @@ use daymark_core::request::{Backlog, MessageParts};
 use daymark_core::response::{LongMessage, Piece};
 use daymark_storage::mvcc::{Event, KeyValue};
 use prost::Message;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::published::headers::Responder;
 use crate::query::{encode_event, encoded_event_len, put_event};
@@ -51,7 +51,7 @@ impl<'a> EventBytes<'a> {
 /// The encoded events of one response. The response may be sent whole or in fragments.
 #[derive(Clone, Default)]
 pub struct Payload {
-    events: SmallVec<[Bytes; 1]>,
+    events: SmallVec<Bytes, 1>,
     bytes: usize,
     /// All of `events` in one piece, after [`Payload::join`].
     joined: Option<Bytes>,
@@ -106,7 +106,7 @@ impl Payload {
     /// Returns the response as one message: `prefix`, from [`Prefixes::get`], followed by all events. If many watchers
     /// get the payload, call [`Payload::join`] first.
     pub fn whole(&self, prefix: Bytes) -> MessageParts {
-        let mut parts: MessageParts = smallvec![prefix];
+        let mut parts: MessageParts = [prefix].into();
         match &self.joined {
             Some(joined) => parts.push(joined.clone()),
             None => parts.extend(self.events.iter().cloned()),
@@ -129,7 +129,7 @@ impl Payload {
                 bytes += rest[count].len();
                 count += 1;
             }
-            let mut parts: MessageParts = smallvec![prefix.clone()];
+            let mut parts: MessageParts = [prefix.clone()].into();
             if count < rest.len() {
                 parts.push(mark.clone());
             }
@@ -233,7 +233,7 @@ fn prefix(header: &Bytes, watch_id: i64) -> Bytes {
 /// Encodes a whole response into one buffer. This is for responses without events, because such responses share no
 /// bytes.
 pub fn message(response: &pb::WatchResponse) -> MessageParts {
-    smallvec![Bytes::from(response.encode_to_vec())]
+    [Bytes::from(response.encode_to_vec())].into()
 }
 
 #[cfg(test)]

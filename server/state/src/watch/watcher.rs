@@ -231,7 +231,7 @@ impl Interest {
 pub struct Group {
     pub interest: Interest,
     /// Its live watchers, in no order.
-    pub live: SmallVec<[SlotKey; 1]>,
+    pub live: SmallVec<SlotKey, 1>,
     /// The number of all its watchers. The group is removed with the last one.
     pub watchers: u32,
     /// While the engine delivers a revision, it builds a list with the encoded events of each matching group. This is

@@ -120,8 +120,8 @@ impl Rows {
         }
         let length = (rows.len() - HEADER_BYTES) as u64;
         let header = [flush, length, checksum(&rows[HEADER_BYTES..])];
-        for (place, number) in rows.chunks_exact_mut(8).zip(header) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in rows.as_chunks_mut().0.iter_mut().zip(header) {
+            *place = number.to_le_bytes();
         }
         let path = dir.join(FILES[flush as usize % 2]);
         let mode = if self.disk.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };

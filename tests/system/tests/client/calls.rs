@@ -54,7 +54,7 @@ async fn a_list_has_one_revision_in_all_pages(program: Program) {
     }
     // The first and the last key always have the same value.
     let writes = async {
-        for round in 1.. {
+        for round in 1..i32::MAX {
             client.put_json("k/0000", &round).and(client.put_json("k/2499", &round)).await.unwrap();
         }
     };

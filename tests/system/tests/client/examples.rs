@@ -16,7 +16,7 @@ use daymark_tests::{
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{members, pairs, profile_directory, set};
+use super::{members, pairs, set};
 
 against_both!(
     controllers_take_turns_and_finish_all_updates,
@@ -28,7 +28,7 @@ against_both!(
 fn start(cluster: &Cluster, command: &str) -> Process {
     let command = command.replace('@', &cluster.endpoints().join(","));
     let mut words = command.split(' ');
-    let binary = profile_directory().join("examples").join(words.next().unwrap());
+    let binary = daymark_tests::process::profile_directory().join("examples").join(words.next().unwrap());
     assert!(binary.is_file(), "{} is missing: run ./test.sh --system, which builds it", binary.display());
     Process(Command::new(binary).args(words).current_dir(cluster.home()).stdout(Stdio::piped()).spawn().unwrap())
 }

@@ -40,7 +40,7 @@ async fn each_change_comes_once_while_members_are_killed(program: Program) {
     let store = client.store("k/").json::<u32>().await.unwrap();
     let (mut changes, start) = (store.changes(), store.revision());
     let writes = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             set(&client, &format!("k/{}", number % 7), &number.to_string()).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

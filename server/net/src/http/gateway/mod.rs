@@ -340,7 +340,7 @@ pub(crate) fn failure(status: &Status) -> Response<ResponseBody> {
     let text = json_status(status).to_string();
     let mut answer = answer(http_status(status.code), ResponseBody::Whole(text.into()));
     if status.code == Code::Unauthenticated as u8
-        && let Ok(challenge) = HeaderValue::from_str(&status.text)
+        && let Ok(challenge) = HeaderValue::from_bytes(status.text.as_bytes())
     {
         answer.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
     }

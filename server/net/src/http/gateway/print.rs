@@ -31,7 +31,7 @@ pub(super) enum Wire<'a> {
 
 impl Serialize for Message<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (mut fields, mut rest): (SmallVec<[_; 8]>, _) = (SmallVec::new(), self.bytes);
+        let (mut fields, mut rest): (SmallVec<_, 8>, _) = (SmallVec::new(), self.bytes);
         while let Some(field) = take_field(&mut rest) {
             fields.push(field);
         }

@@ -15,13 +15,17 @@ use std::sync::Arc;
 use daymark_tls::{Identity, Role};
 use rustls::crypto::CryptoProvider;
 use rustls::server::NoServerSessionStorage;
-use rustls::{ServerConfig, SupportedCipherSuite};
+use rustls::{NamedGroup, ServerConfig, SupportedCipherSuite};
 
 use crate::options::{CertificateSource, TlsOptions, Versions};
 pub use files::TlsError;
 use files::identity;
 use own_certs::OwnCertificate;
 use reload::Reloaded;
+
+/// The key exchanges for which clients send a key share. rustls would prefer P-384 to the curves among these, which
+/// takes another round trip and several times the CPU time.
+const FAST_GROUPS: [NamedGroup; 3] = [NamedGroup::X25519MLKEM768, NamedGroup::X25519, NamedGroup::secp256r1];
 
 /// The TLS configuration of the client listeners. It is rebuilt when a certificate, key, CA or revocation file changes.
 #[derive(Debug)]
@@ -35,6 +39,8 @@ pub struct Tls {
 #[derive(Debug)]
 struct Current {
     config: Arc<ServerConfig>,
+    /// The same with only the [`FAST_GROUPS`].
+    fast: Arc<ServerConfig>,
     own: OwnCertificate,
 }
 
@@ -46,12 +52,18 @@ impl Tls {
         let (paths, client_cert_auth, options) = (files.paths(options), options.client_cert_auth, options.clone());
         let read = move || {
             let identity = files.identity()?;
-            let mut config = server_config(&identity, &options)?;
-            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+            let build = |provider| {
+                let mut config = server_config(&identity, &options, provider)?;
+                config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+                Ok::<_, TlsError>(Arc::new(config))
+            };
+            let mut fast = provider(&options);
+            fast.kx_groups.retain(|group| FAST_GROUPS.contains(&group.name()));
+            let (config, fast) = (build(provider(&options))?, build(fast)?);
             let names = ("server", "cert-file");
             // This member does not know which authorities its clients trust.
             let own = OwnCertificate::check(names, &files.certificate, &identity, &[Role::Server], None);
-            Ok(Current { config: Arc::new(config), own })
+            Ok(Current { config, fast, own })
         };
         let current = Reloaded::start("TLS certificates", paths, read)?;
         Ok(Arc::new(Self { current, client_cert_auth }))
@@ -60,6 +72,14 @@ impl Tls {
     /// Returns the configuration for a new handshake, after reloading the TLS files if they have changed.
     pub async fn fresh(&self) -> Arc<ServerConfig> {
         self.current.fresh().await.config.clone()
+    }
+
+    /// Like [`Self::fresh`], for a client that offers these key exchanges.
+    pub(crate) async fn fresh_for(&self, offered: &[NamedGroup]) -> Arc<ServerConfig> {
+        // TLS 1.2 has no ML-KEM, so only a curve is sure to be usable.
+        let is_fast = offered.iter().any(|group| FAST_GROUPS[1..].contains(group));
+        let current = self.current.fresh().await;
+        if is_fast { current.fast.clone() } else { current.config.clone() }
     }
 
     /// Describes the certificate that the member currently presents to clients.
@@ -131,9 +151,13 @@ impl Files {
 
 /// Builds the configuration for incoming connections. `identity` holds the certificate that the member presents, and
 /// the private key. If `options` has a CA file, the other end must present a certificate too.
-pub(crate) fn server_config(identity: &Identity, options: &TlsOptions) -> Result<ServerConfig, TlsError> {
+pub(crate) fn server_config(
+    identity: &Identity,
+    options: &TlsOptions,
+    provider: CryptoProvider,
+) -> Result<ServerConfig, TlsError> {
     let refused = |error: rustls::Error| TlsError::new(error.to_string(), "choose other versions or cipher suites");
-    let builder = ServerConfig::builder_with_provider(Arc::new(provider(options)));
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let builder = builder.with_protocol_versions(&versions(options.versions)).map_err(refused)?;
     let builder = match client_certs::verifier(options)? {
         None => builder.with_no_client_auth(),

@@ -77,7 +77,7 @@ impl StatusArgs {
                     let tried = first.answers().find(|(same, _)| same.listed.id == member.listed.id);
                     member.report.iter_mut().for_each(|report| report.trial = tried.and_then(|it| it.1.trial.clone()));
                 }
-                earlier = Some(first).filter(|_| needs_pause);
+                earlier = needs_pause.then_some(first);
             }
             trial::watch_logs(connection, &mut survey).await;
             let (top, tenant) = (trial::top(connection, &survey).await, tenants::selected(connection, &survey));

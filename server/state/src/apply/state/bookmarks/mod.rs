@@ -190,7 +190,7 @@ impl Bookmarks {
         let (mut touched, mut all_unread) = (BTreeSet::new(), changes.unread.iter().peekable());
         for (place, event) in changes.events.iter_mut().enumerate() {
             let mut unread = all_unread.next_if(|unread| unread.event == place);
-            let mut found = SmallVec::<[i64; JOURNALS_OF_KEY_MAX]>::new();
+            let mut found = SmallVec::<i64, JOURNALS_OF_KEY_MAX>::new();
             self.matcher.find(&event.kv.key, |id| {
                 if self.journals[&id].range.contains(&event.kv.key) {
                     found.push(id);
