@@ -311,6 +311,8 @@ install_released() {
     install -D -m 644 "$here/.cargo/config.toml" "$work/.cargo/config.toml"
     sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
     sed -n '/^\[profile\./,$p' "$here/Cargo.toml" | grep -v '^daymark-' >>"$work/Cargo.toml"
+    # A newer compiler finds more.
+    sed -i '/^unused_must_use = /d' "$work/Cargo.toml"
     sed -i "s/^name = \"daymark\"$/name = \"$program\"/" "$work/server/Cargo.toml"
     # The prebuilt RocksDB does not export an inline function that it has only declared.
     [ ! -f "$work/storage/src/backend/memtable/bridge.cc" ] ||
