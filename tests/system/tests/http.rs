@@ -132,7 +132,8 @@ fn chunks(mut rest: &[u8]) -> (Vec<u8>, bool) {
 /// Takes out of a body what is each server's own: ids, terms, sizes, and the spaces with which Go's encoder makes sure
 /// that nobody counts on them.
 fn normal(body: &str) -> String {
-    let mut text = body.replace('\u{a0}', " ").replace(", \"", ",\"");
+    let mut text =
+        body.replace('\u{a0}', " ").replace(", \"", ",\"").replace("}, {", "},{").replace("  alarm:", " alarm:");
     for name in [
         "cluster_id",
         "member_id",
@@ -156,7 +157,7 @@ fn normal(body: &str) -> String {
     // What is wrong with a document each server says in its own words.
     const MESSAGE: &str = "{\"code\":3,\"message\":\"";
     if let Some(message) = text.strip_prefix(MESSAGE)
-        && ["proto:", "unexpected EOF", "invalid character", "invalid JSON"]
+        && ["proto:", "unexpected EOF", "invalid character", "invalid JSON", "invalid escape", "exceeded max"]
             .iter()
             .any(|words| message.starts_with(words))
     {

@@ -30,7 +30,8 @@ const OWN_NUMBERS: &[&str] = &[
 
 /// An answer's text without such numbers, and with a word for the member's id and its addresses.
 pub fn text(text: &str, names: &[(String, &'static str)]) -> String {
-    let mut text = text.to_owned();
+    // Whether Go's protobuf library writes a second space depends on the build of etcd.
+    let mut text = text.replace("  alarm:", " alarm:");
     for (name, word) in names {
         text = text.replace(name, word);
     }
