@@ -43,8 +43,8 @@ class Inputs:
         self.program_path = program
         self.program = program.read_bytes()
         self.loader = Path(re.findall(r"program interpreter: (\S+)\]", output("readelf", "--segments", program))[0])
-        # As ldd does, which knows only this machine's loader.
-        loaded = self.run(self.loader, "--list", program)
+        # As ldd does, which knows only this machine's loader. Debian's libraries are shipped, not those of another compiler.
+        loaded = self.run(self.loader, "--library-path", f"/lib/{self.processor}-linux-gnu", "--list", program)
         self.libraries = [Path(path) for path in re.findall(r"^\s+[^/\s]+ => (/\S+)", loaded, re.MULTILINE)]
 
     def run(self, *command: str | Path) -> str:
