@@ -3,6 +3,7 @@
 The first argument names the program. systemctl starts a service as the package's unit says: user, variables, working
 directory, umask and command, and it waits for READY=1. It applies none of the unit's sandbox and restarts nothing by
 itself. A call that a stand-in does not know fails, so that the manual cannot use it unchecked."""
+import ctypes
 import os
 import pwd
 import re
@@ -25,18 +26,20 @@ def assignments(path: Path) -> dict[str, str]:
     return {name: value for name, _, value in re.findall(r'^(\w+)=("?)(.*)\2$', path.read_text(), re.MULTILINE)}
 
 
+def descriptor_of(pid: int) -> int:
+    """Becomes readable when the process has ended. Negative if there is none. Some builds of Python lack `os.pidfd_open`."""
+    return ctypes.CDLL(None).pidfd_open(pid, 0)
+
+
 def running() -> int | None:
-    """A descriptor of the service's process, which becomes readable when the process has ended."""
-    try:
-        process = os.pidfd_open(int(PID.read_text()))
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return None if select.select([process], [], [], 0)[0] else process
+    """A descriptor of the service's process."""
+    process = descriptor_of(int(PID.read_text())) if PID.exists() else -1
+    return None if process < 0 or select.select([process], [], [], 0)[0] else process
 
 
 def stop() -> None:
     if (process := running()) is not None:
-        signal.pidfd_send_signal(process, signal.SIGTERM)
+        os.kill(int(PID.read_text()), signal.SIGTERM)
         select.select([process], [], [])
 
 
@@ -58,7 +61,7 @@ def start() -> None:
             user=user.pw_uid, group=user.pw_gid, extra_groups=[], start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=journal, stderr=journal)
         PID.write_text(str(service.pid))
-        ended = os.pidfd_open(service.pid)
+        ended = descriptor_of(service.pid)
         while notifications.fileno() in select.select([notifications.fileno(), ended], [], [])[0]:
             if b"READY=1" in notifications.recv(4096):
                 return

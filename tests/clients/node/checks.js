@@ -170,21 +170,23 @@ async function authManagement() {
 }
 
 const pem = (name) => fs.readFileSync(process.env[name]);
+// grpc-js sends the host as the server name, and Node refuses an IP address there.
+const secureHost = `https://${process.env.ENDPOINT.replace('127.0.0.1', 'localhost')}`;
 const certificates = () => ({ credentials: { rootCertificate: pem('CA'), privateKey: pem('KEY'), certChain: pem('CERT') } });
 
 async function tlsKv() {
-  const c = client({ hosts: `https://${process.env.ENDPOINT}`, ...certificates() });
+  const c = client({ hosts: secureHost, ...certificates() });
   await c.put('node/tls').value('1');
   assert.strictEqual(await c.get('node/tls').string(), '1');
 }
 
 async function tlsWithoutCertificate() {
-  const c = client({ hosts: `https://${process.env.ENDPOINT}`, credentials: { rootCertificate: pem('CA') } });
+  const c = client({ hosts: secureHost, credentials: { rootCertificate: pem('CA') } });
   await assert.rejects(c.get('node/tls').string());
 }
 
 async function tlsLogin() {
-  const c = client({ hosts: `https://${process.env.ENDPOINT}`, ...certificates(), ...as('root', "root's password") });
+  const c = client({ hosts: secureHost, ...certificates(), ...as('root', "root's password") });
   await c.put('anything').value('1');
 }
 
