@@ -17,7 +17,8 @@ def needed_libraries(inputs: Inputs) -> str:
         # dpkg-shlibdeps runs only in a source package.
         Path(work, "debian").mkdir()
         Path(work, "debian/control").write_text("Source: daymark\n\nPackage: daymark\nArchitecture: any\n")
-        command = ["dpkg-architecture", f"--host-arch={inputs.architecture}", "--command", "dpkg-shlibdeps", "-O"]
+        command = ["dpkg-architecture", f"--host-arch={inputs.architecture}", "-c", "dpkg-shlibdeps", "-O",
+                   f"-l/lib/{inputs.processor}-linux-gnu"]
         return output(*command, inputs.program_path, cwd=Path(work)).strip().removeprefix("shlibs:Depends=")
 
 
