@@ -20,8 +20,9 @@ impl Certificates {
     pub fn new() -> Self {
         let home = tempfile::Builder::new().prefix("daymark-tls-").tempdir().expect("a temporary directory");
         let this = Self { home };
+        // Python refuses an authority without a key usage.
         let own = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=authority \
-                   -keyout ca.key -out ca.crt";
+                   -addext keyUsage=keyCertSign -keyout ca.key -out ca.crt";
         this.openssl(own);
         let uses = "subjectAltName=DNS:localhost,IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n";
         fs::write(this.path("uses"), uses).expect("write");
