@@ -374,12 +374,14 @@ async fn many_calls_with_an_old_token_share_one_login() {
     let put_many = || futures_util::future::join_all((0..50).map(|_| kv.put("k", "v")));
     for round in 1..=3 {
         valid.store(round, Ordering::Relaxed);
-        assert!(put_many().await.iter().all(Result::is_ok), "round {round}");
+        let puts = put_many().await;
+        assert!(puts.iter().all(Result::is_ok), "round {round}: {puts:?}");
         assert_eq!(logins.load(Ordering::Relaxed), round + 1, "one login a round, and the refused one");
     }
     // No token helps any more: each call says so after one more attempt, and none goes on for ever.
     valid.store(u32::MAX, Ordering::Relaxed);
-    assert!(put_many().await.iter().all(|put| matches!(put, Err(ClientError::Refused { .. }))));
+    let puts = put_many().await;
+    assert!(puts.iter().all(|put| matches!(put, Err(ClientError::Refused { .. }))), "{puts:?}");
     assert!(logins.load(Ordering::Relaxed) <= 4 + 50);
 }
 

@@ -76,7 +76,9 @@ where
         let (socket, _) = listener.accept().await.expect("accepts");
         let handler = handler.clone();
         tokio::spawn(async move {
-            let Ok(mut connection) = server::handshake(socket).await else { return };
+            // `h2` never returns the budget of a small frame that arrives after its call was refused.
+            let handshake = server::Builder::new().data_frame_budget(1 << 30).handshake(socket);
+            let Ok(mut connection) = handshake.await else { return };
             while let Some(Ok((request, respond))) = connection.accept().await {
                 let path = request.uri().path().to_owned();
                 let header = |name| request.headers().get(name).map(|value| value.to_str().expect("ASCII").to_owned());
