@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../.."
 
 release=731e0ea070f3cb6f43242f9c764870a1a090da9c # 0.6.0
 crates=(daymark-api daymark-client daymark-testing)
-# It must support the rustdoc JSON format of the toolchain in rust-toolchain.toml, which is 57 for Rust 1.95.
+# It must support the rustdoc JSON format of the toolchain in rust-toolchain.toml.
 tool_version=0.52.0
 tool_dir=$tools_dir/cargo-semver-checks-$tool_version
 cache=$tools_dir/semver
