@@ -81,6 +81,11 @@ pub fn judge(method: &Method, uri: &Uri, answer: &mut Response<Bytes>) -> Result
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let has = |start: &str| uri.query().unwrap_or_default().split('&').any(|pair| pair.starts_with(start));
     let expected = match *method {
+        // What is to be deleted is gone. Any other request on the way to a deletion that finds nothing has failed.
+        Method::DELETE if answer.status() == StatusCode::NOT_FOUND => {
+            *answer.status_mut() = StatusCode::NO_CONTENT;
+            return Ok(());
+        }
         _ if !answer.status().is_success() => return Err(refusal(host, answer)),
         Method::GET if has("list-type=") => "ListBucketResult",
         Method::GET if has("comp=list") => "EnumerationResults",

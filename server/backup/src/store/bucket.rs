@@ -167,7 +167,7 @@ impl Bucket {
                 deleted => deleted,
             }
         });
-        deleted.or_else(|error| if has_status(&error, StatusCode::NOT_FOUND) { Ok(()) } else { Err(error.into()) })
+        Ok(deleted?)
     }
 
     fn path(&self, name: &str) -> Result<Path> {
@@ -204,7 +204,7 @@ impl Bucket {
                 Ok((part, range, file_bytes)) if part.len() as u64 == range.end - range.start => Ok((part, file_bytes)),
                 Ok(_) => Err(Failure::incomplete("the object store", "a part has another size than it names")),
                 // An empty file has no range.
-                Err(error) if is_first && has_status(&error, StatusCode::RANGE_NOT_SATISFIABLE) => {
+                Err(error) if is_first && error.status == Some(StatusCode::RANGE_NOT_SATISFIABLE) => {
                     Ok((Bytes::new(), 0))
                 }
                 Err(error) => Err(error),
@@ -217,10 +217,6 @@ impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.shown)
     }
-}
-
-fn has_status(failure: &Failure, status: StatusCode) -> bool {
-    failure.status == Some(status)
 }
 
 /// A part of a file that is on its way, and the size of that file.

@@ -25,6 +25,8 @@ pub fn google(bucket: &str, transport: Transport) -> Result<Store> {
     const VARIABLES: &str = "GOOGLE_APPLICATION_CREDENTIALS or GOOGLE_SERVICE_ACCOUNT_KEY";
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
+        // Batches belong to Google's JSON API, which an endpoint of its XML API need not have.
+        .with_disable_bulk_delete(true)
         .with_client_options(transport::options())
         .with_retry(RETRIES)
         .with_http_connector(transport);

@@ -142,6 +142,12 @@ impl StoreOptions {
                 continue;
             }
             if let Some(value) = variables.first(&[name])? {
+                let is_header = matches!(name, "AWS_ACCESS_KEY_ID" | "AWS_SESSION_TOKEN");
+                require!(
+                    !is_header || value.is_ascii(),
+                    InvalidArgument,
+                    "the variable {name} has a character that is not ASCII, such as a no-break space"
+                );
                 builder = builder.with_config(name.to_ascii_lowercase().parse().of_kind(ErrorKind::Internal)?, value);
             }
         }

@@ -273,7 +273,7 @@ fn bad_places_and_settings_send_no_request() {
     let store = Mock::start(None, cloud);
     let dir = tempfile::tempdir().expect("a directory");
     let missing = dir.path().join("missing");
-    let cases: [(&[&str], Variables, &str); 17] = [
+    let cases: [(&[&str], Variables, &str); 18] = [
         (&["s3://bucket/./a"], &[], "has the part \".\""),
         (&["s3://bucket/a/../b"], &[], "has the part \"..\""),
         (&["s3://../a"], &[], "has the part \"..\""),
@@ -288,6 +288,7 @@ fn bad_places_and_settings_send_no_request() {
         (&["s3://bucket"], &[("AWS_ACCESS_KEY_ID", "a")], "needs the variable AWS_SECRET_ACCESS_KEY"),
         (&["s3://bucket"], &[("AWS_ROLE_ARN", "a")], "needs the variable AWS_WEB_IDENTITY_TOKEN_FILE"),
         (&["s3://bucket"], &[("AWS_SESSION_TOKEN", "a\n")], "AWS_SESSION_TOKEN has a line break"),
+        (&["s3://bucket"], &[("AWS_ACCESS_KEY_ID", "a\u{a0}")], "AWS_ACCESS_KEY_ID has a character that is not"),
         (&["s3://bucket"], &[("AWS_EC2_METADATA_DISABLED", "true")], "needs the variables AWS_ACCESS_KEY_ID"),
         (
             &["gs://bucket"],
@@ -304,21 +305,84 @@ fn bad_places_and_settings_send_no_request() {
     });
 }
 
+/// The entry of a file in a listing.
+fn listed(name: &str, bytes: usize, is_azure: bool) -> String {
+    match is_azure {
+        true => format!(
+            "<Blob><Name>{name}</Name><Properties><Last-Modified>Thu, 01 Jan 2026 00:00:00 GMT</Last-Modified>\
+             <Content-Length>{bytes}</Content-Length><Content-Type>a/b</Content-Type></Properties></Blob>"
+        ),
+        false => format!(
+            "<Contents><Key>{name}</Key><Size>{bytes}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        ),
+    }
+}
+
+/// A store of small files that answers 404 to each deletion, and to each batch of them.
+fn store_without_deletions() -> Mock {
+    let files = Mutex::new(BTreeMap::new());
+    Mock::start(None, move |request| {
+        let found = |body: &[u8]| {
+            let headers = "connection: close\r\netag: 0\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT";
+            [format!("HTTP/1.1 200 -\r\n{headers}\r\ncontent-length: {}\r\n\r\n", body.len()).as_bytes(), body].concat()
+        };
+        let mut files = files.lock().expect("free");
+        let is_azure = request.line.contains("comp=list");
+        if is_azure || is_listing(&request) {
+            let folder = request.line.split(['?', '&']).find_map(|pair| pair.strip_prefix("prefix="));
+            let folder = folder.unwrap_or_default().replace("%2F", "/");
+            let entry = |(name, body): (&String, &Vec<u8>)| {
+                name.strip_prefix(&folder)
+                    .filter(|rest| !rest.contains('/'))
+                    .map(|_| listed(name, body.len(), is_azure))
+            };
+            let entries: String = files.iter().filter_map(entry).collect();
+            return match is_azure {
+                true => answer(200, &format!("<EnumerationResults><Blobs>{entries}</Blobs></EnumerationResults>")),
+                false => answer(200, &format!("<ListBucketResult>{entries}</ListBucketResult>")),
+            };
+        }
+        let line = request.line.replace("%2F", "/").replace("%2E", ".").replace("%2D", "-");
+        match line.split_once(" /bucket/") {
+            Some(("PUT", name)) => {
+                files.insert(name.to_owned(), request.body);
+                found(b"")
+            }
+            Some(("GET", name)) if files.contains_key(name) => found(&files[name]),
+            None if line.starts_with("GET") => cloud(request),
+            _ => answer(404, ""),
+        }
+    })
+}
+
+#[test]
+fn only_a_missing_file_counts_as_deleted() {
+    let server = Server::start(&Program::daymark(), &[]);
+    runtime().block_on(async {
+        for scheme in ["s3", "gs", "az"] {
+            let store = store_without_deletions();
+            let place = format!("--to={scheme}://bucket/a");
+            let once = ["run", "--once", &place, "--full-every=1ms", "--keep=0s", "--endpoints", &server.endpoint()];
+            run(&mut store.backup_with_key(&once)).await.expect(scheme);
+            client(&server).kv().put(scheme, "").await.expect("put");
+            // Azure's library deletes only in batches.
+            if scheme == "az" {
+                refused(&mut store.backup_with_key(&once), &["could not delete", "404"]).await;
+            } else {
+                run(&mut store.backup_with_key(&once)).await.expect(scheme);
+                assert!(store.seen().iter().any(|request| request.line.starts_with("DELETE")), "{scheme}");
+            }
+        }
+    });
+}
+
 #[test]
 fn foreign_names_in_a_listing_are_ignored() {
     const FULL: &str = "20260101T000000.000Z-0000000a-7.db";
     const CHANGES: &str = "20260101T000001.000Z-0000000a-7-9.changes";
     let listing = |request: Request| {
         let is_azure = request.line.contains("comp=list");
-        let object = |name: &str| match is_azure {
-            true => format!(
-                "<Blob><Name>{name}</Name><Properties><Last-Modified>Thu, 01 Jan 2026 00:00:00 GMT</Last-Modified>\
-                 <Content-Length>50</Content-Length><Content-Type>a/b</Content-Type></Properties></Blob>"
-            ),
-            false => format!(
-                "<Contents><Key>{name}</Key><Size>50</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
-            ),
-        };
+        let object = |name: &str| listed(name, 50, is_azure);
         let prefix = |name: &str| match is_azure {
             true => format!("<BlobPrefix><Name>{name}/</Name></BlobPrefix>"),
             false => format!("<CommonPrefixes><Prefix>{name}/</Prefix></CommonPrefixes>"),
