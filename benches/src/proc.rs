@@ -1,13 +1,15 @@
 //! Reads the CPU time, memory and disk traffic of a process from Linux's `/proc`. A benchmark reads the [`Usage`] of the
 //! servers (`--pid`) and of itself before and after a run, and takes a [`Sample`] of the servers each second.
 
-use std::{collections::HashMap, fs, time::Duration};
+use std::{collections::HashMap, fs, io, mem::MaybeUninit, process::Child, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 
 /// Clock ticks per second in /proc/PID/stat: 100 on every Linux, whatever the kernel's own tick.
 const TICKS_PER_SECOND: f64 = 100.0;
+/// The unit of the disk traffic that `wait4` reports, whatever the disk's own block size.
+const BLOCK_BYTES: u64 = 512;
 
 /// What a process has used since it began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -48,6 +50,28 @@ impl Usage {
     /// Reads the usage of this process.
     pub fn of_self() -> Result<Self> {
         Self::read("self").context("cannot read the usage of this process")
+    }
+
+    /// If `child` has exited, reaps it and returns its CPU time and disk writes. It must not be used after that. Only root
+    /// can read the disk traffic of a process that has exited from `/proc`.
+    pub(crate) fn of_exited(child: &mut Child) -> io::Result<Option<Self>> {
+        let mut usage = MaybeUninit::<libc::rusage>::uninit();
+        // SAFETY: `usage` has room for the result, and the status may be null.
+        match unsafe { libc::wait4(child.id().cast_signed(), std::ptr::null_mut(), libc::WNOHANG, usage.as_mut_ptr()) }
+        {
+            -1 => return Err(io::Error::last_os_error()),
+            0 => return Ok(None),
+            _ => {}
+        }
+        // SAFETY: `wait4` fills it when it returns a process.
+        let usage = unsafe { usage.assume_init() };
+        let seconds = |time: libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
+        Ok(Some(Self {
+            user_seconds: seconds(usage.ru_utime),
+            system_seconds: seconds(usage.ru_stime),
+            written_bytes: usage.ru_oublock as u64 * BLOCK_BYTES,
+            ..Self::default()
+        }))
     }
 
     fn read(pid: &str) -> Result<Self> {

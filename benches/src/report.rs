@@ -52,6 +52,8 @@ pub struct ProcessCost {
     pub voluntary_switches_per_op: f64,
     /// Bytes that the process wrote to disk.
     pub written_bytes: u64,
+    /// Those of them that it wrote while it stopped, if a comparison has stopped it after the run.
+    pub written_bytes_at_stop: u64,
     /// Bytes that it read from disk, and not from the page cache.
     pub read_bytes: u64,
     pub resident_bytes_before: u64,
@@ -133,12 +135,23 @@ impl ProcessCost {
             voluntary_switches,
             voluntary_switches_per_op: per_op(voluntary_switches as f64),
             written_bytes: after.written_bytes.saturating_sub(before.written_bytes),
+            written_bytes_at_stop: 0,
             read_bytes: after.read_bytes.saturating_sub(before.read_bytes),
             resident_bytes_before: before.resident_bytes,
             resident_bytes_after: after.resident_bytes,
             resident_bytes_peak: after.resident_bytes_peak,
             anonymous_bytes_peak: after.anonymous_bytes,
         }
+    }
+
+    /// Adds the CPU time and the disk writes between the beginning and the end of the process's graceful stop.
+    pub(crate) fn add_stop(&mut self, [before, after]: [Usage; 2], ops: u64) {
+        let stop = Self::between(self.pid, before, after, ops);
+        self.user_seconds += stop.user_seconds;
+        self.system_seconds += stop.system_seconds;
+        self.cpu_micros_per_op += stop.cpu_micros_per_op;
+        self.written_bytes += stop.written_bytes;
+        self.written_bytes_at_stop = stop.written_bytes;
     }
 }
 

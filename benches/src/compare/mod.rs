@@ -393,6 +393,8 @@ fn caveats(machine: &Machine, settings: &Settings, sides: &[Side; 2], contenders
     }
     if !settings.sees_disks {
         notes.push("Disk traffic is not compared, because this user may not read that of every process.".to_owned());
+    } else if matches!(&sides[0], Side::Existing { pids, .. } if !pids.is_empty()) {
+        notes.push("Disk writes leave out what a server flushes after the run, which favours Daymark.".to_owned());
     }
     notes.extend(Contender::note_on_sizes(contenders));
     if let [Side::Existing { target: baseline, .. }, Side::Existing { target: candidate, .. }] = sides {

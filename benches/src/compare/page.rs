@@ -124,6 +124,10 @@ fn loads_body(results: &Results) -> Result<String> {
     let stalls = stalls(results);
     let setup = setup(results);
     let interval = results.interval_name();
+    let at_stop = match results.settings.members.is_some() && results.settings.preset != Preset::Capacity {
+        true => " After a load that writes, CPU time and disk writes include a graceful stop, which flushes all data.",
+        false => "",
+    };
     let method = match results.settings.preset {
         Preset::Capacity => "The baseline runs first, and all rounds of a side use the same cluster.",
         _ => {
@@ -139,7 +143,7 @@ fn loads_body(results: &Results) -> Result<String> {
 {table}
 <p class=quiet>{legend} More operations and nodes are better; otherwise, less is better.</p>
 <h2>Loads</h2>
-<p>Resources are those of all members together.</p>
+<p>Resources are those of all members together.{at_stop}</p>
 {loads}
 {stalls}<h2>Setup</h2>
 {setup}

@@ -316,9 +316,10 @@ impl Results {
     /// How to read the table.
     pub fn legend(&self) -> String {
         let [baseline, candidate] = self.sides.each_ref().map(|side| &side.label);
+        let has_puts = self.loads.iter().any(|case| matches!(case.name, "put" | "lone-put"));
         let interval = match self.settings.preset {
             Preset::Capacity => "The sizes that are tried differ by steps of 25 %.".to_owned(),
-            Preset::Quick if self.settings.members.is_some() => format!(
+            Preset::Quick if self.settings.members.is_some() && has_puts => format!(
                 "An interval needs {PAIRS_MIN} rounds, and more rounds narrow it.\n\
                  In put and lone-put, the faster server stores more keys, which takes more memory."
             ),

@@ -246,17 +246,30 @@ impl Servers {
         Ok(kill_process_group(Pid::from_child(self.process(place)?), signal)?)
     }
 
-    /// Sends `signal` to a member, and waits until it has exited.
-    pub fn stop(&mut self, place: usize, signal: Signal) -> Result<()> {
+    /// Sends `signal` to a member, and waits until it has exited. Returns what it has used since its start.
+    pub fn stop(&mut self, place: usize, signal: Signal) -> Result<Usage> {
         self.signal(place, signal)?;
         let begun = Instant::now();
-        while self.process(place)?.try_wait()?.is_none() {
+        loop {
+            if let Some(usage) = Usage::of_exited(self.process(place)?)? {
+                self.members[place].process = None;
+                return Ok(usage);
+            }
             ensure!(!interrupt::is_requested(), "interrupted");
             ensure!(begun.elapsed() < STOP_TIMEOUT, "it has not stopped within {STOP_TIMEOUT:?}");
             thread::sleep(PROBE_PAUSE);
         }
-        self.members[place].process = None;
-        Ok(())
+    }
+
+    /// Stops the members gracefully, one after the other. Returns the usage of each before and after its stop.
+    pub fn stop_all(&mut self) -> Result<Vec<[Usage; 2]>> {
+        let places = self.running();
+        let stop = |place| {
+            self.check_running()?;
+            let before = Usage::of(self.process(place)?.id())?;
+            Ok([before, self.stop(place, Signal::TERM).context("cannot stop a member")?])
+        };
+        places.into_iter().map(stop).collect()
     }
 
     /// Starts a stopped member again, and waits until it serves.

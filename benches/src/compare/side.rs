@@ -97,8 +97,7 @@ impl Side {
 
     /// Runs one load, and cleans up.
     pub fn measure(&self, case: &Case, settings: &Settings) -> Result<Report> {
-        let bytes = if matches!(self, Self::Existing { .. }) { bytes_max(case)? } else { 0 };
-        self.with_cluster(bytes, |cluster| {
+        let run = |cluster: &Cluster| {
             if let Some(line) = &case.prepare {
                 cluster.prepare(line, Duration::from_secs_f64(settings.seconds))?;
             }
@@ -106,6 +105,21 @@ impl Side {
                 Preset::Steady => cluster.play(settings.nodes, settings.seconds, true),
                 _ => cluster.run(&case.command),
             }
+        };
+        let Self::Started { program, members, directory, snapshot_directory } = self else {
+            return self.with_cluster(bytes_max(case)?, run);
+        };
+        let is_writing = parse(&case.command)?.growth().is_some();
+        with_servers(program, *members, directory, |servers| {
+            let mut report = run(&Cluster::of(servers, snapshot_directory)?)?;
+            // Daymark keeps tens of megabytes in memory until a flush, which is a cost of the writes as well. After
+            // reads, a stop would only flush the keys that were prepared.
+            if is_writing {
+                for (cost, stop) in report.cost.servers.iter_mut().zip(servers.stop_all()?) {
+                    cost.add_stop(stop, report.succeeded);
+                }
+            }
+            Ok(report)
         })
     }
 
@@ -128,14 +142,14 @@ impl Side {
 
     /// Carries out one incident on a new cluster, so that none inherits the damage of another.
     pub fn undergo(&self, case: &Case, settings: &IncidentSettings) -> Result<Run> {
-        let Self::Started { program, members, directory, .. } = self else {
+        let Self::Started { program, members, directory, snapshot_directory } = self else {
             bail!("incidents do not run on existing clusters");
         };
         let incident = Incident::of(case);
         let program = Program { has_disks: incident.needs_disks(), ..program.clone() };
         with_servers(&program, *members, directory, |servers| {
             match &case.prepare {
-                Some(line) => Cluster::of(servers)?.prepare(line, INCIDENT_REST_MAX)?,
+                Some(line) => Cluster::of(servers, snapshot_directory)?.prepare(line, INCIDENT_REST_MAX)?,
                 None => wait_for_rest(&servers.pids(), START_REST_MAX),
             }
             incidents::perform(incident, settings, servers)
@@ -145,9 +159,7 @@ impl Side {
     fn with_cluster<T>(&self, bytes: u64, work: impl FnOnce(&Cluster) -> Result<T>) -> Result<T> {
         match self {
             Self::Started { program, members, directory, snapshot_directory } => {
-                with_servers(program, *members, directory, |servers| {
-                    work(&Cluster { snapshot_directory: Some(snapshot_directory.clone()), ..Cluster::of(servers)? })
-                })
+                with_servers(program, *members, directory, |servers| work(&Cluster::of(servers, snapshot_directory)?))
             }
             Self::Existing { target, pids, prefix } => {
                 let cluster = Cluster::survey(target.clone(), pids.clone(), prefix)?;
@@ -198,8 +210,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn of(servers: &Servers) -> Result<Self> {
-        Self::survey(Target { config: servers.config.clone(), ..Target::default() }, servers.pids(), "")
+    fn of(servers: &Servers, snapshot_directory: &Path) -> Result<Self> {
+        let cluster = Self::survey(Target { config: servers.config.clone(), ..Target::default() }, servers.pids(), "")?;
+        Ok(Self { snapshot_directory: Some(snapshot_directory.to_owned()), ..cluster })
     }
 
     fn survey(target: Target, pid: Vec<u32>, prefix: &str) -> Result<Self> {

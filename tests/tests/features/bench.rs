@@ -108,6 +108,23 @@ async fn an_interrupted_comparison_reports_and_leaves_nothing() {
     assert!(page.contains("<svg") && page.contains("Daymark B") && !page.contains("src="), "{page}");
 }
 
+#[test]
+fn a_comparison_counts_the_flush_of_what_a_load_has_written() {
+    // /tmp may be in memory, where nothing counts as written.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let line =
+        format!("--etcd={} --dir=. --loads=put,get --seconds=0.2 --rounds=1", Program::daymark().binary.display());
+    compare(directory.path(), &line).run().expect(0, &["disk writes"]);
+    let results = json(&directory.path().join(REPORTS[1]));
+    let [puts, gets] = [0, 1].map(|load| &results["pairs"][load]["reports"][1]);
+    let bytes = |run: &Value, name: &str| run["servers"][0][name].as_u64().expect(name);
+    // Each value has 256 random bytes, which go into the log during the run, and into a table at the stop.
+    let values = 256 * puts["succeeded"].as_u64().expect("a number");
+    assert!(bytes(puts, "written_bytes") >= 2 * values, "{puts}");
+    assert!((values..bytes(puts, "written_bytes")).contains(&bytes(puts, "written_bytes_at_stop")), "{puts}");
+    assert_eq!(bytes(gets, "written_bytes_at_stop"), 0, "{gets}");
+}
+
 #[tokio::test]
 async fn an_interrupted_search_reports_the_capacity_that_it_has_found() {
     let directory = tempfile::tempdir().expect("a directory");

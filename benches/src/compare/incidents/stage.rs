@@ -92,7 +92,9 @@ impl Stage<'_> {
                     self.hang_disk(member(victim), Duration::from_millis(STALL_MILLIS))
                 })
             }
-            Incident::Kill(Victim::Leader) => self.step("kill", leader, |servers| servers.stop(leader, Signal::KILL)),
+            Incident::Kill(Victim::Leader) => {
+                self.step("kill", leader, |servers| servers.stop(leader, Signal::KILL).map(drop))
+            }
             Incident::Kill(Victim::Own) => self.restart("kill and restart", own, Signal::KILL),
             Incident::LeaderFreeze => {
                 let load = self.load;
