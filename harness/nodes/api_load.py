@@ -11,6 +11,7 @@ from http.client import HTTPException, HTTPResponse, HTTPSConnection
 
 import yaml
 
+from harness.fixtures.tls_socket import TlsSocket
 from harness.nodes.kube_cluster import Cluster, Manifest, Node, eventually, say
 
 FAILURES = (OSError, HTTPException)
@@ -27,6 +28,7 @@ class Api:
         identity.write_bytes(b"".join(base64.b64decode(config["users"][0]["user"][f"client-{part}-data"]) for part in ["certificate", "key"]))
         self.tls = ssl.create_default_context(cadata=base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode())
         self.tls.load_cert_chain(identity)
+        self.tls.sslsocket_class = TlsSocket
 
     @contextlib.contextmanager
     def open(self, path: str, body: Manifest | None = None, timeout: float = 60) -> Iterator[HTTPResponse]:

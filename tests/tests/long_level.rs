@@ -134,3 +134,32 @@ fn a_second_run_waits_and_an_interrupt_is_no_failure() {
     );
     assert_eq!(checkout.due(), "one (never run)");
 }
+
+/// The suites' clients have several connections in one thread, and members hang up on some of them.
+#[test]
+fn a_broken_tls_connection_fails_no_other() {
+    let program = "
+import concurrent.futures, socket, ssl
+from harness.fixtures.tls_socket import TlsSocket
+server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+server.load_cert_chain('server/tests/keys/p384.crt.pem', 'server/tests/keys/p384.pem')
+client.check_hostname, client.verify_mode, client.sslsocket_class = False, ssl.CERT_NONE, TlsSocket
+def connect():
+    near, far = socket.socketpair()
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        accepted = threads.submit(server.wrap_socket, far, server_side=True)
+        return client.wrap_socket(near), accepted.result()
+(broken, gone), (healthy, silent) = connect(), connect()
+gone.close()
+healthy.setblocking(False)
+for call in (lambda: broken.send(b'a'), lambda: healthy.recv(1)):
+    try:
+        call()
+    except OSError as error:
+        print(type(error).__name__)";
+    let mut python = std::process::Command::new("python3");
+    let ended = python.args(["-B", "-c", program]).current_dir(daymark_tests::package().join("..")).output();
+    let ended = ended.expect("python3");
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    assert_eq!(printed, "BrokenPipeError\nSSLWantReadError\n", "{}", String::from_utf8_lossy(&ended.stderr));
+}
