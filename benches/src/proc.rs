@@ -1,7 +1,14 @@
 //! Reads the CPU time, memory and disk traffic of a process from Linux's `/proc`. A benchmark reads the [`Usage`] of the
 //! servers (`--pid`) and of itself before and after a run, and takes a [`Sample`] of the servers each second.
 
-use std::{collections::HashMap, fs, io, mem::MaybeUninit, process::Child, time::Duration};
+use std::{
+    collections::HashMap,
+    fs, io,
+    mem::MaybeUninit,
+    os::unix::process::ExitStatusExt,
+    process::{Child, ExitStatus},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
@@ -52,13 +59,13 @@ impl Usage {
         Self::read("self").context("cannot read the usage of this process")
     }
 
-    /// If `child` has exited, reaps it and returns its CPU time and disk writes. It must not be used after that. Only root
-    /// can read the disk traffic of a process that has exited from `/proc`.
-    pub(crate) fn of_exited(child: &mut Child) -> io::Result<Option<Self>> {
+    /// If `child` has exited, reaps it and returns its status, CPU time and disk writes. It must not be used after that.
+    /// Only root can read the disk traffic of a process that has exited from `/proc`.
+    pub(crate) fn of_exited(child: &mut Child) -> io::Result<Option<(ExitStatus, Self)>> {
+        let mut status = 0;
         let mut usage = MaybeUninit::<libc::rusage>::uninit();
-        // SAFETY: `usage` has room for the result, and the status may be null.
-        match unsafe { libc::wait4(child.id().cast_signed(), std::ptr::null_mut(), libc::WNOHANG, usage.as_mut_ptr()) }
-        {
+        // SAFETY: both pointers have room for their results.
+        match unsafe { libc::wait4(child.id().cast_signed(), &raw mut status, libc::WNOHANG, usage.as_mut_ptr()) } {
             -1 => return Err(io::Error::last_os_error()),
             0 => return Ok(None),
             _ => {}
@@ -66,12 +73,13 @@ impl Usage {
         // SAFETY: `wait4` fills it when it returns a process.
         let usage = unsafe { usage.assume_init() };
         let seconds = |time: libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
-        Ok(Some(Self {
+        let usage = Self {
             user_seconds: seconds(usage.ru_utime),
             system_seconds: seconds(usage.ru_stime),
             written_bytes: usage.ru_oublock as u64 * BLOCK_BYTES,
             ..Self::default()
-        }))
+        };
+        Ok(Some((ExitStatus::from_raw(status), usage)))
     }
 
     fn read(pid: &str) -> Result<Self> {

@@ -5,7 +5,11 @@ use std::{
     fs::{self, DirBuilder, File},
     io::ErrorKind,
     net::{Ipv4Addr, TcpListener},
-    os::unix::{ffi::OsStrExt, fs::DirBuilderExt, process::CommandExt},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::DirBuilderExt,
+        process::{CommandExt, ExitStatusExt},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     thread,
@@ -251,8 +255,11 @@ impl Servers {
         self.signal(place, signal)?;
         let begun = Instant::now();
         loop {
-            if let Some(usage) = Usage::of_exited(self.process(place)?)? {
+            if let Some((status, usage)) = Usage::of_exited(self.process(place)?)? {
                 self.members[place].process = None;
+                // After a graceful stop, etcd raises the signal again.
+                let is_as_asked = status.success() || status.signal() == Some(signal.as_raw());
+                ensure!(is_as_asked, Ended { status, log: self.log_tail(place) });
                 return Ok(usage);
             }
             ensure!(!interrupt::is_requested(), "interrupted");
@@ -261,15 +268,13 @@ impl Servers {
         }
     }
 
-    /// Stops the members gracefully, one after the other. Returns the usage of each before and after its stop.
+    /// Stops the members gracefully, one after the other. Returns the usage of each before the first stop, and after its own.
     pub fn stop_all(&mut self) -> Result<Vec<[Usage; 2]>> {
-        let places = self.running();
-        let stop = |place| {
-            self.check_running()?;
-            let before = Usage::of(self.process(place)?.id())?;
-            Ok([before, self.stop(place, Signal::TERM).context("cannot stop a member")?])
-        };
-        places.into_iter().map(stop).collect()
+        self.check_running()?;
+        // The others go on working while one stops.
+        let members = self.running().into_iter().zip(Usage::of_each(&self.pids())?);
+        let stop = |(place, before)| Ok([before, self.stop(place, Signal::TERM).context("cannot stop a member")?]);
+        members.map(stop).collect()
     }
 
     /// Starts a stopped member again, and waits until it serves.

@@ -1,6 +1,6 @@
 //! `daymark bench` as a process: beside the keys of an application, and when it is interrupted.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
 use daymark_tests::{
     cluster::Cluster,
@@ -123,6 +123,18 @@ fn a_comparison_counts_the_flush_of_what_a_load_has_written() {
     assert!(bytes(puts, "written_bytes") >= 2 * values, "{puts}");
     assert!((values..bytes(puts, "written_bytes")).contains(&bytes(puts, "written_bytes_at_stop")), "{puts}");
     assert_eq!(bytes(gets, "written_bytes_at_stop"), 0, "{gets}");
+}
+
+#[test]
+fn a_failed_stop_is_not_counted_as_a_flush() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let program = directory.path().join("member");
+    let script =
+        format!("#!/bin/sh\ntrap 'wait; exit 3' TERM\n'{}' \"$@\" &\nwait\n", Program::daymark().binary.display());
+    fs::write(&program, script).expect("written");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("executable");
+    let line = "--etcd=./member --dir=. --loads=lone-put --seconds=0.1 --rounds=1";
+    compare(directory.path(), line).run().expect(1, &["cannot stop a member", "exit status: 3"]);
 }
 
 #[tokio::test]

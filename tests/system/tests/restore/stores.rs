@@ -356,7 +356,7 @@ fn store_without_deletions() -> Mock {
 }
 
 #[test]
-fn only_a_missing_file_counts_as_deleted() {
+fn a_404_means_deleted_unless_it_answers_a_batch() {
     let server = Server::start(&Program::daymark(), &[]);
     runtime().block_on(async {
         for scheme in ["s3", "gs", "az"] {
