@@ -15,6 +15,9 @@ use self::{
     refusals::{Expect, Row, Who},
     side::Side,
 };
+use daymark_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as Op,
+};
 use daymark_tests::{
     etcd,
     neighbours::Neighbours,
@@ -88,6 +91,34 @@ fn generated_requests_get_the_same_answers_in_a_tenant() {
     });
 }
 
+#[test]
+fn a_key_that_a_transaction_recreates_survives_a_compaction_at_that_revision() {
+    let put = |value: &'static str| PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
+    let steps = [Op::RequestDeleteRange(delete), Op::RequestPut(put("new"))].map(|op| RequestOp { request: Some(op) });
+    let requests = [
+        Request::Put(put("old")),
+        Request::Txn(TxnRequest { success: steps.into(), ..Default::default() }),
+        Request::Compact(CompactionRequest { revision: 3, physical: true }),
+        // Within a write, etcd reads its database and not its buffer.
+        Request::Put(PutRequest { prev_kv: true, ..put("newer") }),
+    ];
+    let server = Server::start(&Program::daymark(), &[]);
+    let answers = runtime().block_on(async {
+        let (mut side, mut answers) = (Side::connect(&server.endpoint(), false).await, Vec::new());
+        for request in &requests {
+            answers.push(side.ask(request).await);
+        }
+        answers
+    });
+    assert!(answers[2].starts_with("CompactionResponse"), "{answers:#?}");
+    assert!(answers[3].contains(r#"create_revision: 3, mod_revision: 3, version: 1, value: b"new""#), "{answers:#?}");
+
+    // etcd does not survive these requests, so the comparison has to change them.
+    let Some(oracle) = etcd::oracle_or_skip("a_key_that_a_transaction_recreates (beside etcd)") else { return };
+    assert_eq!(run(&oracle, &Program::daymark(), &requests).map(|difference| difference.what), None);
+}
+
 /// Whether a tenant is denied the request.
 fn governs_the_cluster(request: &Request) -> bool {
     const DENIED: [&str; 5] = ["/MemberRemove", "/MemberUpdate", "/MemberPromote", "/MoveLeader", "/Downgrade"];
@@ -129,6 +160,7 @@ async fn compare(
     // cancel leaves of them, both must be given the time. A cancel also overtakes events that are on their way: etcd
     // puts watchers aside for a while when a stream has more than 128 answers to send.
     let mut behind = false;
+    let mut unsafe_revisions = known::UnsafeRevisions::default();
     for (at, request) in requests.iter().enumerate() {
         let settle = match request {
             Request::Compact(_) => behind,
@@ -143,10 +175,13 @@ async fn compare(
         }
         behind |= matches!(request, Request::WatchCreate(create) if create.start_revision != 0);
         // Relative revisions count from what the oracle has reached, which is the same on both until they differ.
-        let request = request.resolve(left.revision());
+        let mut request = request.resolve(left.revision());
+        unsafe_revisions.avoid(&mut request);
         let (a, b) = futures_util::future::join(left.ask(&request), right.ask(&request)).await;
+        unsafe_revisions.record(&request, left.revision());
         if a != b {
-            let log = if b.contains("transport error") { ours.log() } else { String::new() };
+            let unreachable = [(theirs, &a), (ours, &b)].into_iter().filter(|(_, it)| it.contains("transport error"));
+            let log: String = unreachable.map(|(server, _)| server.log()).collect();
             let what = format!("{}\n  etcd:    {}\n  daymark: {}\n{log}", short(&request), cut(&a, &b), cut(&b, &a));
             return Some(Difference { at, what });
         }

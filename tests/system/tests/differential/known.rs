@@ -1,7 +1,7 @@
 //! What may differ between etcd and Daymark, taken out of answers before they are compared: the one list, each entry
 //! with its reason. Whatever is not here must be equal.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use bytes::Bytes;
 use daymark_api::{
@@ -175,4 +175,48 @@ pub fn is_hollow(txn: &pb::TxnRequest) -> bool {
         other => other.is_none(),
     };
     txn.compare.is_empty() && txn.success.iter().chain(&txn.failure).all(is_nothing)
+}
+
+/// The revisions at which etcd 3.7.1 must not be compacted. Its check for duplicate keys overlooks a delete that ends at
+/// `\0`, so a transaction can delete a key and put it again. A compaction at exactly that revision keeps the tombstone
+/// and drops the put, and etcd exits at the next read of the key. Daymark keeps the key.
+#[derive(Default)]
+pub struct UnsafeRevisions(BTreeSet<i64>);
+
+impl UnsafeRevisions {
+    /// `revision` is that of the store after the request.
+    pub fn record(&mut self, request: &Request, revision: i64) {
+        use pb::request_op::Request::{RequestDeleteRange, RequestPut};
+        match request {
+            Request::As(_, request) => self.record(request, revision),
+            Request::Txn(txn)
+                if has_step(txn, |step| matches!(step, RequestDeleteRange(delete) if delete.range_end[..] == [0]))
+                    && has_step(txn, |step| matches!(step, RequestPut(_))) =>
+            {
+                self.0.insert(revision);
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves a compaction back to the nearest safe revision.
+    pub fn avoid(&self, request: &mut Request) {
+        match request {
+            Request::As(_, request) => self.avoid(request),
+            Request::Compact(compaction) => {
+                while self.0.contains(&compaction.revision) {
+                    compaction.revision -= 1;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Looks in both branches, and in nested transactions.
+fn has_step(txn: &pb::TxnRequest, is_wanted: fn(&pb::request_op::Request) -> bool) -> bool {
+    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).any(|step| match step {
+        pb::request_op::Request::RequestTxn(nested) => has_step(nested, is_wanted),
+        step => is_wanted(step),
+    })
 }
