@@ -8,6 +8,7 @@
 #   patroni        Patroni, PostgreSQL and etcd 3.5
 #   consumers      the Go consumer of bookmarks, and the packages for the Python one
 #   traces         the OTLP receiver of the OpenTelemetry Collector
+#   released       the last release of Daymark
 #   etcd           etcd, etcdctl and etcdutl 3.7.1
 #   measuring      these and etcd's load generator, for harness/bench/generators.py and the guard
 #   etcd-3.6       etcd and etcdutl 3.6.5, for the generated take-overs
@@ -19,7 +20,6 @@
 #   arm64          an emulator, for tests/tools/with-arm64.sh
 #   control-plane  Kubernetes' control plane
 #   nodes          Kubernetes, containerd, CoreDNS, Helm, MinIO, and etcd 3.6 and 3.7, for harness/nodes
-#   0.5.0          that release of Daymark; also 0.2.0, 0.3.0 and 0.4.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 . "$here/scripts/common.sh"
@@ -292,11 +292,12 @@ install_browser() {
     stamp "$source"/package*.json >"$dir/built-from"
 }
 
-# install_released COMMIT: a released program, from the history of this clone. tests/src/released.rs names the same
-# commits. It is compiled in the same target directory, where unchanged libraries are ready. Its program has another name, so
+# The last release, from the history of this clone. tests/src/released.rs names the same
+# commit. It is compiled in the same target directory, where unchanged libraries are ready. Its program has another name, so
 # that it does not replace today's. Cargo tells its packages from today's by their version.
 install_released() {
-    local released=$1 program="daymark-${1::7}" work package unoptimised=()
+    local released=bef8fa54ddf23d2792e603a2c9196171d745fe53 work package unoptimised=()
+    local program="daymark-${released::7}"
     local dir="$tools_dir/$program"
     [ -x "$dir/daymark" ] && return 0
     # A shallow clone gets that one commit.
@@ -311,12 +312,7 @@ install_released() {
     install -D -m 644 "$here/.cargo/config.toml" "$work/.cargo/config.toml"
     sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
     sed -n '/^\[profile\./,$p' "$here/Cargo.toml" | grep -v '^daymark-' >>"$work/Cargo.toml"
-    # A newer compiler finds more.
-    sed -i '/^unused_must_use = /d' "$work/Cargo.toml"
     sed -i "s/^name = \"daymark\"$/name = \"$program\"/" "$work/server/Cargo.toml"
-    # The prebuilt RocksDB does not export an inline function that it has only declared.
-    [ ! -f "$work/storage/src/backend/memtable/bridge.cc" ] ||
-        sed -i '/^#include "memory\/arena.h"/a #include "util/coding.h"' "$work/storage/src/backend/memtable/bridge.cc"
     prepare_build
     (
         cd "$work"
@@ -415,7 +411,7 @@ install_ci() {
     install_etcd_tests
     install_robustness
     install_kubernetes
-    install_released 731e0ea070f3cb6f43242f9c764870a1a090da9c
+    install_released
 }
 
 [ $# -gt 0 ] || set -- ci
@@ -432,6 +428,7 @@ for group; do
         (cd "$here/consumers/go" && "$go" mod tidy -diff) </dev/null >&2 || fail "go mod tidy fails or changes consumers/go"
         ;;
     traces) install_go; install_collector ;;
+    released) install_released ;;
     etcd) install_go; install_etcd_3_7 ;;
     etcd-3.6) install_go; install_etcd_3_6 ;;
     measuring) install_go; install_etcd_3_7; install_benchmark ;;
@@ -451,10 +448,6 @@ for group; do
     packaging) install_packaging_tools ;;
     control-plane) install_go; install_control_plane ;;
     nodes) install_node_programs; install_helm; install_backup_tools; install_go; install_etcd_3_6; install_etcd_3_7 ;;
-    0.2.0) install_released b8c4fd58cd65b63214b2d14b16b1ff0f22583000 ;;
-    0.3.0) install_released 1eadf87dbea70cc95923f95e72f8978e1189979a ;;
-    0.4.0) install_released 461b6bc138cf9588ea7dc619e5d685fdf99824c5 ;;
-    0.5.0) install_released ea677ae5922902d37a11b22f6c1ca7790a8b3f6f ;;
     *) fail "there is no group $group: the head of $0 lists them" ;;
     esac
 done
