@@ -69,39 +69,32 @@ impl Queues {
         let prefix = queue::prefix(&request.name);
         loop {
             let mut range = self.ask_range(context, queue::first(&prefix)).await?;
-            let header = range.header.take().unwrap_or_default();
-            let (header, kv) = match range.kvs.pop() {
-                Some(kv) => (header, kv),
-                None => match self.wait_for_candidate(&prefix, header.revision + 1).await? {
-                    Some(found) => found,
+            let current = range.header.unwrap_or_default().revision;
+            let (revision, kv) = match range.kvs.pop() {
+                Some(kv) => (current, kv),
+                None => match self.wait_for_candidate(&prefix, current + 1).await? {
+                    Some(kv) => (kv.mod_revision, kv),
                     None => continue,
                 },
             };
-            let next = header.revision + 1;
             let key = kv.key.clone();
-            tell(sink, header, kv).await;
-            self.follow_leader(key, next, sink).await?;
+            self.tell(sink, revision, kv).await;
+            self.follow_leader(key, revision + 1, sink).await?;
             if sink.is_closed() {
                 return Ok(());
             }
         }
     }
 
-    /// The first key that is put into a queue from `revision` on, with a header of that revision.
-    /// `None` if the history is compacted.
-    async fn wait_for_candidate(
-        &self,
-        prefix: &Bytes,
-        revision: i64,
-    ) -> Result<Option<(pb::ResponseHeader, mvccpb::KeyValue)>, Error> {
+    /// The first key that is put into a queue from `revision` on. `None` if the history is compacted.
+    async fn wait_for_candidate(&self, prefix: &Bytes, revision: i64) -> Result<Option<mvccpb::KeyValue>, Error> {
         let pb::RangeRequest { key, range_end, .. } = queue::all(prefix);
         let create = pb::WatchCreateRequest { key, range_end, start_revision: revision, ..Default::default() };
         let watch = InnerWatch::open(self.engine.clone(), create);
         while let Some(response) = watch.next().await? {
             let put = response.events.into_iter().find(|event| event.r#type == EventType::Put as i32);
             if let Some(kv) = put.and_then(|event| event.kv) {
-                let header = pb::ResponseHeader { revision: kv.mod_revision, ..response.header.unwrap_or_default() };
-                return Ok(Some((header, kv)));
+                return Ok(Some(kv));
             }
         }
         Ok(None)
@@ -117,10 +110,17 @@ impl Queues {
                 if event.r#type == EventType::Delete as i32 || sink.is_closed() {
                     return Ok(());
                 }
-                tell(sink, response.header.unwrap_or_default(), event.kv.unwrap_or_default()).await;
+                self.tell(sink, response.header.unwrap_or_default().revision, event.kv.unwrap_or_default()).await;
             }
         }
         Ok(())
+    }
+
+    /// Sends one `Observe` response, as soon as the sink has room for it.
+    async fn tell(&self, sink: &Sink, revision: i64, kv: mvccpb::KeyValue) {
+        sink.wait_for_credit().await;
+        let response = LeaderResponse { header: Some(self.reader.full_header(revision)), kv: Some(kv) };
+        sink.push([response.encode_to_vec().into()].into());
     }
 
     async fn proclaim_value(
@@ -137,11 +137,4 @@ impl Queues {
             (false, _) => Err(Error::ElectionNotLeader),
         }
     }
-}
-
-/// Sends one `Observe` response, as soon as the sink has room for it.
-async fn tell(sink: &Sink, header: pb::ResponseHeader, kv: mvccpb::KeyValue) {
-    sink.wait_for_credit().await;
-    let response = LeaderResponse { header: Some(header), kv: Some(kv) };
-    sink.push([response.encode_to_vec().into()].into());
 }

@@ -229,7 +229,8 @@ impl Leases {
         context: &Context,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        let (header, id) = (Some(self.reader.full_header(self.reader.keyspace().current_revision())), request.id);
+        let revision = self.reader.keyspace().current_revision();
+        let id = request.id;
         let renewal = async || self.renew(Some(context), id).await;
         let answer = match self.leads() {
             true => renewal().await,
@@ -249,6 +250,8 @@ impl Leases {
             }
             false => answer,
         };
+        // The renewal may have waited for another leader, which the header must name.
+        let header = Some(self.reader.full_header(revision));
         match answer? {
             PeerReply::LeaseRenewed { ttl_secs } => Ok(pb::LeaseKeepAliveResponse { header, id, ttl: ttl_secs }),
             other => Err(other.unexpected()),

@@ -287,7 +287,7 @@ pub trait Execute {
 /// The Lock and Election services. Each net thread (a thread that serves client connections) has its own instance. The
 /// queues themselves are in the replicated keyspace.
 pub struct Queues {
-    reader: Rc<Reader>,
+    pub(super) reader: Rc<Reader>,
     settings: Arc<Settings>,
     access: Rc<Access>,
     /// The watch engine of this thread. Candidates use it to wait until a key changes.

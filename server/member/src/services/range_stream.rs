@@ -35,12 +35,12 @@ impl Kv {
         request: pb::RangeRequest,
         sink: &Sink,
     ) -> Result<(), Error> {
-        let (mut list, header) = self.begin_stream(context, &request).await?;
+        let (mut list, revision) = self.begin_stream(context, &request).await?;
         loop {
             self.access.confirm(caller.as_ref())?;
             match list.pieces.split_first() {
                 Some(pairs) => sink.push_long(pairs.into_field(1)),
-                None => self.push(context, list.take_reply(Some(header)), sink),
+                None => self.push(context, list.take_reply(Some(self.reader.full_header(revision))), sink),
             }
             // This also limits how long the last response keeps its pin in the queue.
             sink.wait_for_reader().await;
@@ -69,15 +69,11 @@ impl Kv {
         }
     }
 
-    /// Reads the first response. The header has the revision that is current now.
-    async fn begin_stream(
-        &self,
-        context: &Context,
-        request: &pb::RangeRequest,
-    ) -> Result<(ListRead, pb::ResponseHeader), Error> {
+    /// Reads the first response. Also returns the revision that is current now, for the header of the last one.
+    async fn begin_stream(&self, context: &Context, request: &pb::RangeRequest) -> Result<(ListRead, i64), Error> {
         self.reader
             .at_current_revision(async |now| {
-                let header = self.reader.full_header(now.revision());
+                let revision = now.revision();
                 let view = self.reader.view_at(now, request.revision)?;
                 let by_key = pb::RangeRequest { sort_target: 0, ..request.clone() };
                 let mut list = ListRead::new(view.clone(), &by_key, usize::MAX);
@@ -86,7 +82,7 @@ impl Kv {
                 if request.sort_target != 0 && list.scan.is_done() && !list.scan.more {
                     list = self.reader.advance(context, ListRead::new(view, request, usize::MAX)).await?;
                 }
-                Ok((list, header))
+                Ok((list, revision))
             })
             .await
     }

@@ -66,8 +66,8 @@ impl Admin {
     /// Answers a request of this service.
     pub(super) async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
         let actor = self.actor(context, self.zero.admit(context, &request).await?);
-        let header = Some(self.zero.reader.full_header(0));
-        let respond = |response| Box::new(v1::TenantResponse { header, ..response });
+        let header = || Some(self.zero.reader.full_header(0));
+        let respond = |response| Box::new(v1::TenantResponse { header: header(), ..response });
         let change = async |change| self.propose(&actor, change).await.map(respond);
         Ok(match request {
             Request::TenantCreate(it) => Reply::TenantCreate(change(TenantChange::Create(*it)).await?),
@@ -83,16 +83,17 @@ impl Admin {
                 Reply::TenantBranch(respond(v1::TenantResponse { tenant, ..Default::default() }))
             }
             Request::TenantList(it) => {
-                Reply::TenantList(Box::new(v1::ListTenantsResponse { header, ..self.list(context, *it).await? }))
+                let list = self.list(context, *it).await?;
+                Reply::TenantList(Box::new(v1::ListTenantsResponse { header: header(), ..list }))
             }
             Request::TenantProxies(_) => {
                 let proxies = self.tenants.proxies.lock().list(Instant::now());
-                Reply::TenantProxies(Box::new(v1::ProxiesResponse { header, proxies }))
+                Reply::TenantProxies(Box::new(v1::ProxiesResponse { header: header(), proxies }))
             }
-            Request::TenantAuthStatus(_) => Reply::TenantAuthStatus(v1::TenantAuthStatusResponse {
-                header,
-                tenants: self.auth_statuses(context).await?,
-            }),
+            Request::TenantAuthStatus(_) => {
+                let tenants = self.auth_statuses(context).await?;
+                Reply::TenantAuthStatus(v1::TenantAuthStatusResponse { header: header(), tenants })
+            }
             _ => return Err(Error::NotInTenant),
         })
     }
