@@ -119,6 +119,12 @@ impl Leadership {
         self.view.load().term
     }
 
+    /// The term and [`ClusterView::leader`] of one view. As cheap as [`Self::term`].
+    pub(crate) fn term_and_leader(&self) -> (u64, Option<u64>) {
+        let view = self.view.load();
+        (view.term, view.leader)
+    }
+
     /// See [`ClusterView::is_blocked_by_disk`]. As cheap as [`Self::term`].
     pub(crate) fn is_blocked_by_disk(&self) -> bool {
         self.view.load().is_blocked_by_disk

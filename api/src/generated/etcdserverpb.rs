@@ -379,6 +379,9 @@ pub struct ResponseHeader {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub raft_term: u64,
+    /// The leader that the answering member knows, or 0 if it knows none. This is a hint, and no fencing token.
+    #[prost(uint64, tag = "5")]
+    pub leader_id: u64,
 }
 /// What a client says on a watch stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -92,7 +92,7 @@ impl Reader {
 
     /// The complete response header for `revision`.
     pub fn full_header(&self, revision: i64) -> pb::ResponseHeader {
-        self.responder.header(revision, self.raft.term())
+        self.responder.header(revision, self.raft.term_and_leader())
     }
 
     /// Whether this member knows a leader. A replica that is so far behind that linearizable reads time out has none,

@@ -157,7 +157,7 @@ mod tests {
             progress_interval: Duration::from_secs(600),
         };
         let pool = Rc::new(tokio::runtime::Handle::current());
-        Engine::new(keyspace, Mailbox::new(1000), Responder::new(1, 2, None), || 3, options, pool)
+        Engine::new(keyspace, Mailbox::new(1000), Responder::new(1, 2, None), || (3, None), options, pool)
     }
 
     fn requests() -> (Requests, impl Stream<Item = Result<pb::WatchRequest, Error>>) {

@@ -5,6 +5,10 @@ use daymark_api::etcdserverpb::ResponseHeader;
 
 use super::tenancy::Tenancy;
 
+/// A member's Raft term, and the leader that it knows. Read them when a response is sent, because they may change
+/// during any wait.
+pub type TermAndLeader = (u64, Option<u64>);
+
 /// The part of a response header that is fixed for one store on one member.
 ///
 /// The terms of different Raft groups are unrelated, so only the group that has created a cluster id reports its term
@@ -24,14 +28,15 @@ impl Responder {
         Self { cluster_id, member_id, term_mask: if has_brought_id { 0 } else { u64::MAX } }
     }
 
-    /// The header for `revision`, while this member is in the Raft term `term`.
+    /// The header for `revision`.
     #[inline]
-    pub fn header(&self, revision: i64, term: u64) -> ResponseHeader {
+    pub fn header(&self, revision: i64, (term, leader): TermAndLeader) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
             revision,
             raft_term: term & self.term_mask,
+            leader_id: leader.unwrap_or(0),
         }
     }
 }

@@ -16,7 +16,7 @@ use daymark_storage::mvcc::{Event, KeyValue};
 use prost::Message;
 use smallvec::SmallVec;
 
-use crate::published::headers::Responder;
+use crate::published::headers::{Responder, TermAndLeader};
 use crate::query::{encode_event, encoded_event_len, put_event};
 
 /// The field `fragment` of a response, set to true.
@@ -175,14 +175,13 @@ pub fn long_fragments(
 #[derive(Clone)]
 pub struct Headers {
     pub responder: Responder,
-    /// Returns the current Raft term.
-    pub term: Rc<dyn Fn() -> u64>,
+    pub term_and_leader: Rc<dyn Fn() -> TermAndLeader>,
 }
 
 impl Headers {
-    /// The header with this revision and the current term.
+    /// The header with this revision, and the current term and leader.
     pub fn at(&self, revision: i64) -> pb::ResponseHeader {
-        self.responder.header(revision, (self.term)())
+        self.responder.header(revision, (self.term_and_leader)())
     }
 
     /// Builds a progress response: a response without events, which tells the client that a watcher has received all
@@ -199,7 +198,8 @@ impl Headers {
 }
 
 /// Builds the prefixes of the responses at one revision. Most watch streams number their watchers from 0, so the
-/// prefixes for low watch ids are encoded once and shared by all streams.
+/// prefixes for low watch ids are encoded once and shared by all streams. They name the leader, so they must not be
+/// kept for a later delivery.
 pub struct Prefixes {
     header: Bytes,
     by_id: Vec<Option<Bytes>>,
@@ -288,9 +288,11 @@ mod tests {
             watch_id in prop_oneof![-2i64..12, any::<i64>()],
             revision: i64,
             term: u64,
+            leader: Option<u64>,
             fragment_bytes in 0usize..2000,
         ) {
-            let headers = Headers { responder: Responder::new(u64::MAX, 3, None), term: Rc::new(move || term) };
+            let term_and_leader = Rc::new(move || (term, leader));
+            let headers = Headers { responder: Responder::new(u64::MAX, 3, None), term_and_leader };
             let mut prefixes = headers.prefixes(revision);
             let mut payload = Payload::default();
             let backlog = Backlog::new(0);

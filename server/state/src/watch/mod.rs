@@ -49,7 +49,7 @@ use hashbrown::hash_map::Entry;
 use slotmap::{KeyData, SlotMap};
 use tokio::sync::Notify;
 
-use crate::published::headers::Responder;
+use crate::published::headers::{Responder, TermAndLeader};
 use crate::published::mailbox::{AppliedBatch, Mailbox, UNWANTED_REVISIONS_MAX};
 
 use catch_up::{BlockingPool, CatchUp};
@@ -251,18 +251,18 @@ impl Signals {
 }
 
 impl Engine {
-    /// Creates an engine without streams. `term` returns the current Raft term for response headers. `pool` runs the
+    /// Creates an engine without streams. `term_and_leader` is called for each response header. `pool` runs the
     /// reads of history, which may wait for a disk.
     pub fn new(
         keyspace: Arc<Keyspace>,
         mailbox: Arc<Mailbox>,
         responder: Responder,
-        term: impl Fn() -> u64 + 'static,
+        term_and_leader: impl Fn() -> TermAndLeader + 'static,
         options: Options,
         pool: Rc<dyn BlockingPool>,
     ) -> Rc<RefCell<Self>> {
         let engine = Self {
-            headers: Headers { responder, term: Rc::new(term) },
+            headers: Headers { responder, term_and_leader: Rc::new(term_and_leader) },
             cursor: keyspace.current_revision(),
             ring: Ring::new(options.ring_bytes_max),
             streams: SlotMap::default(),

@@ -147,7 +147,7 @@ mod tests {
     /// Taken from answers of etcd's gateway.
     #[test]
     fn answers_look_as_usual() {
-        let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 2, revision: 3, raft_term: 0 };
+        let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 2, revision: 3, ..Default::default() };
         let kv = mvccpb::KeyValue {
             key: "foo".into(),
             create_revision: 2,

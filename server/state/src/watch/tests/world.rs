@@ -91,8 +91,8 @@ impl World {
             backlog_bytes_max: bounds.backlog_bytes_max,
             progress_interval: Duration::from_secs(600),
         };
-        let engine =
-            Engine::new(keyspace.clone(), mailbox.clone(), Responder::new(77, 88, None), || 9, options, pool.clone());
+        let responder = Responder::new(77, 88, None);
+        let engine = Engine::new(keyspace.clone(), mailbox.clone(), responder, || (9, Some(66)), options, pool.clone());
         let (fatal_out, fatal) = mpsc::channel();
         engine.borrow_mut().on_fatal(Arc::new(move |failure| drop(fatal_out.send(failure.facts))));
         Self { backend, keyspace, mailbox, engine, pool, jobs: 0, fatal, writer, log_index: 0 }
@@ -307,7 +307,7 @@ pub fn on_range(key: &str, range_end: &str) -> pb::WatchCreateRequest {
 /// A response as a line: its kind, the watch id, `@` and the revision of the header, then its content.
 pub fn line(response: &pb::WatchResponse) -> String {
     let header = response.header.as_ref().expect("every response has a header");
-    assert_eq!((header.cluster_id, header.member_id, header.raft_term), (77, 88, 9));
+    assert_eq!((header.cluster_id, header.member_id, header.raft_term, header.leader_id), (77, 88, 9, 66));
     let place = format!("{} @{}", response.watch_id, header.revision);
     match (response.created, response.canceled) {
         (true, false) => format!("created {place}"),
