@@ -25,13 +25,13 @@ from harness.long.suites import ci_filter
 BUGS_PER_SLICE = 2
 # The crates whose tests need no other program, in the order in which they run, and the folders whose code they test.
 QUICK = {
-    "daymark-storage": ("storage/",),
-    "daymark-raft": ("storage/", "raft/"),
-    "daymark-state": ("storage/", "server/core/", "server/state/"),
+    "daymark-storage": ("base/", "storage/"),
+    "daymark-raft": ("base/", "storage/", "raft/"),
+    "daymark-state": ("base/", "storage/", "server/core/", "server/state/"),
     "daymark-net": ("tls/", "server/core/", "server/net/"),
     "daymark-diagnostics": ("tls/", "server/core/", "server/diagnostics/"),
-    "daymark-member": ("storage/", "raft/", "tls/", "server/"),
-    "daymark-simulation": ("storage/", "raft/", "server/"),
+    "daymark-member": ("base/", "storage/", "raft/", "tls/", "server/"),
+    "daymark-simulation": ("base/", "storage/", "raft/", "server/"),
 }
 # These tests read the source, so a patch can fail them whatever its effect is.
 READ_THE_SOURCE = "package(daymark-tests) & test(/^(known_bugs|tidy)::/)"

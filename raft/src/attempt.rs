@@ -2,18 +2,7 @@
 //! batches keeps an [`Attempt`] for each such batch, and asks for its [`Verdict`] whenever the commit index advances.
 //! `docs/decisions/0034-propose-a-lost-write-again.md` has the whole argument.
 
-use std::time::Duration;
-
 use daymark_storage::LogId;
-
-use crate::batch::ProposeError;
-use crate::runtime::Instant;
-
-/// A refusal may arrive until the election timeout divided by this number after its batch was sent.
-const REFUSAL_SHARE: u32 = 2;
-/// A batch that has reached the leader before its connection ended is usually committed within the election timeout
-/// divided by this number.
-const COMMIT_SHARE: u32 = 8;
 
 /// The id that a member gives to a connection when it accepts it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,9 +13,8 @@ pub(crate) struct ConnectionId(pub(crate) u64);
 pub(crate) enum Route {
     /// This member leads.
     Local,
-    /// `number` is this member's name for the connection, and `id` the leader's. A leader before 0.7.0 gives no id, and
-    /// appends a batch in whichever term it leads when the batch arrives.
-    Connection { number: u64, id: Option<ConnectionId> },
+    /// `number` is this member's name for the connection, and `id` the leader's.
+    Connection { number: u64, id: ConnectionId },
 }
 
 /// Why a batch that has not been committed waits no longer.
@@ -34,8 +22,8 @@ pub(crate) enum Route {
 pub(crate) enum Verdict {
     /// It will never be committed, so its commands may be proposed again.
     Lost,
-    /// It may have been committed, or may still be.
-    Unknown(ProposeError),
+    /// Its leader has been replaced, and may have committed it.
+    Unknown,
 }
 
 /// One sending of a batch. A leader appends the batch only in `term`, and terms never decrease along the log. So each
@@ -50,9 +38,8 @@ pub(crate) enum Verdict {
 pub(crate) struct Attempt {
     pub(crate) term: u64,
     route: Route,
-    sent_at: Instant,
-    /// When its connection has ended.
-    closed_at: Option<Instant>,
+    /// Whether its connection has ended.
+    is_closed: bool,
     bound: Bound,
 }
 
@@ -63,17 +50,13 @@ enum Bound {
     Term,
     /// In its term, and at most at this index.
     Index(u64),
-    /// Anywhere: it went to a leader before 0.7.0, or a snapshot has replaced entries that this member has not seen.
+    /// Anywhere: a snapshot has replaced entries that this member has not seen.
     Unprovable,
 }
 
 impl Attempt {
-    pub(crate) fn new(term: u64, route: Route, now: Instant) -> Self {
-        let bound = match route {
-            Route::Connection { id: None, .. } => Bound::Unprovable,
-            Route::Connection { id: Some(_), .. } | Route::Local => Bound::Term,
-        };
-        Self { term, route, sent_at: now, closed_at: None, bound }
+    pub(crate) fn new(term: u64, route: Route) -> Self {
+        Self { term, route, is_closed: false, bound: Bound::Term }
     }
 
     /// Records that committed entries were not searched for this batch.
@@ -82,16 +65,14 @@ impl Attempt {
     }
 
     /// Records that the connection with this number has ended, which may be another one.
-    pub(crate) fn note_closed(&mut self, closed: u64, now: Instant) {
-        if matches!(self.route, Route::Connection { number, .. } if number == closed) {
-            self.closed_at = Some(now);
-        }
+    pub(crate) fn note_closed(&mut self, closed: u64) {
+        self.is_closed |= matches!(self.route, Route::Connection { number, .. } if number == closed);
     }
 
     /// The term and the connection, if the connection has ended and a fence would settle the batch.
     pub(crate) fn unfenced(&self) -> Option<(u64, ConnectionId)> {
-        let Route::Connection { id: Some(id), .. } = self.route else { return None };
-        (self.closed_at.is_some() && self.bound == Bound::Term).then_some((self.term, id))
+        let Route::Connection { id, .. } = self.route else { return None };
+        (self.is_closed && self.bound == Bound::Term).then_some((self.term, id))
     }
 
     /// Records that the leader of `term` appends nothing from `connection` after `last_index`.
@@ -101,23 +82,13 @@ impl Attempt {
         }
     }
 
-    /// The verdict on a batch that is not among the entries up to `committed`; `None` while it has to wait. `election` is
-    /// the election timeout.
-    pub(crate) fn verdict(&self, committed: LogId, election: Duration) -> Option<Verdict> {
+    /// The verdict on a batch that is not among the entries up to `committed`; `None` while it has to wait.
+    pub(crate) fn verdict(&self, committed: LogId) -> Option<Verdict> {
         let is_term_over = committed.term > self.term;
         match self.bound {
             Bound::Term => is_term_over.then_some(Verdict::Lost),
             Bound::Index(last) => (is_term_over || committed.index >= last).then_some(Verdict::Lost),
-            Bound::Unprovable if is_term_over => {
-                // A leader that hands over refuses the batches that reach it late, and its successor can be faster.
-                let is_open = self.route != Route::Local && self.closed_at.is_none();
-                let may_be_refused = is_open && self.sent_at.elapsed() < election / REFUSAL_SHARE;
-                (!may_be_refused).then_some(Verdict::Unknown(ProposeError::LeaderLost))
-            }
-            Bound::Unprovable => {
-                let is_late = self.closed_at?.elapsed() >= election / COMMIT_SHARE;
-                is_late.then_some(Verdict::Unknown(ProposeError::ConnectionLost))
-            }
+            Bound::Unprovable => is_term_over.then_some(Verdict::Unknown),
         }
     }
 }

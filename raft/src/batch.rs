@@ -12,49 +12,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use daymark_base::raft_error::ProposeError;
+
 /// Maximum size of a command batch. The server bounds requests far below this, so a larger batch is a bug there. Such a
 /// batch is refused, because an entry that does not fit into a segment of the log would stop the member.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
 
 /// Size of the [`BatchId`] in front of the commands. It is part of the log format and must not change.
 pub const BATCH_HEADER_BYTES: usize = 16;
-
-/// Why a batch was not applied, or why a read barrier (the wait before a linearizable read) got no read index.
-///
-/// Only [`NoLeader`](Self::NoLeader), [`TooManyRequests`](Self::TooManyRequests) and [`DiskFull`](Self::DiskFull) prove
-/// that a batch was not proposed. After any other error its commands may still take effect, so the batch must not be
-/// proposed again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
-    /// There is no leader, or the member that was asked does not lead.
-    #[error("no leader")]
-    NoLeader,
-    /// The leader changed while it confirmed a read index. Only reads may fail with this error, because clients retry a
-    /// request that fails with it.
-    #[error("leader changed")]
-    LeaderChanged,
-    /// The batch was sent to a leader that has been replaced, and this member cannot prove whether it was committed.
-    #[error("the leader was lost before the outcome was known")]
-    LeaderLost,
-    /// The outcome was not known in time.
-    #[error("request timed out")]
-    TimedOut,
-    /// The connection to the leader was lost after the batch had been sent, and this member cannot prove whether it
-    /// arrived.
-    #[error("the connection to the leader was lost")]
-    ConnectionLost,
-    /// The leader is overloaded: too many entries wait to be written to its log, or too many reads are in progress. If
-    /// the leader refuses a batch for this reason, this crate sends the batch again and does not fail its waiter. A
-    /// waiter gets this error only if its batch exceeds `BATCH_BYTES_MAX`.
-    #[error("too many requests")]
-    TooManyRequests,
-    /// The leader's disk has no space for the batch.
-    #[error("the leader's disk is full")]
-    DiskFull,
-    /// This member is stopping.
-    #[error("server stopped")]
-    Stopped,
-}
 
 /// Stands for the callers that wait for the results of a batch. The server implements this trait.
 ///

@@ -3,7 +3,7 @@
 //! for their timeouts. The module `status` calls [`DiskBlock::check`] several times per election timeout.
 //!
 //! A member keeps up until the memory for unwritten entries is used up. It falls behind earlier if apply needs the disk,
-//! to read a key or to flush the memtables, or if its leader is older than 0.7.0.
+//! to read a key or to flush the memtables.
 //!
 //! The state may have a disk of its own. When that hangs, the only sign is that apply stands still, as it also does for a
 //! large entry or a slow flush. So a member refuses only after the time at which requests fail anyway. A leader hands

@@ -17,6 +17,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use tokio::task::JoinSet;
 
+use daymark_base::host::Host;
 use daymark_storage::StorageError;
 use daymark_storage::snapshot::SnapshotStore;
 use daymark_storage::wal::{Identity, Wal};
@@ -27,7 +28,6 @@ use crate::config::{self, REMOVED_GRACE};
 use crate::election::reachability;
 use crate::force_new_cluster;
 use crate::handle::{Handle, Queues};
-use crate::host::Host;
 use crate::inbox::Inbox;
 use crate::log_retention::{Laggards, Positions};
 use crate::log_store::{LogStore, durably};

@@ -15,17 +15,18 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use tokio::sync::{mpsc, watch};
 
+use daymark_base::host::Host;
+use daymark_base::raft_error::{ChangeError, TransferError};
 use daymark_storage::LogId;
 use daymark_storage::wal::Wal;
 
 use crate::batch::{CommandBatch, Proposal, ProposeError};
 use crate::config::leader_lease;
 use crate::election::reachability::{self, Reachability, TooFar};
-use crate::host::Host;
 use crate::lag::Lag;
-use crate::leader_transfer::{self, TransferError};
+use crate::leader_transfer;
 use crate::membership::{self, MemberInfo};
-use crate::membership_change::{self, ChangeError, MEMBERS_INTERVAL, MemberChange};
+use crate::membership_change::{self, MEMBERS_INTERVAL, MemberChange};
 use crate::read_barrier::ReadQueue;
 use crate::runtime::{self, BoxFuture, Spawner};
 use crate::shared::Shared;
@@ -147,6 +148,11 @@ impl Handle {
     /// The current term. Takes no lock and does not allocate.
     pub fn term(&self) -> u64 {
         self.inner.shared.leadership.term()
+    }
+
+    /// The term and the leader of [`Self::status`], for response headers. Takes no lock and does not allocate.
+    pub fn term_and_leader(&self) -> (u64, Option<u64>) {
+        self.inner.shared.leadership.term_and_leader()
     }
 
     /// Changes the membership. Works only on the leader. `based_on` is the log id of the membership that the caller has
@@ -326,7 +332,7 @@ impl Handle {
     /// Prepares for [`Self::stop`]: this member starts no more elections, and transfers leadership if it leads.
     ///
     /// Returns how long the caller should wait before the stop. Other members forward writes to this one until they hear
-    /// of its successor. Members before 0.7.0 send a write again only if it is refused.
+    /// of its successor, and a write that is refused goes there at once.
     pub async fn retire(&self) -> Duration {
         self.inner.queues.tasks.run(leader_transfer::retire(self.inner.peers.clone())).await.unwrap_or_default()
     }

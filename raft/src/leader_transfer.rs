@@ -15,6 +15,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use daymark_base::raft_error::TransferError;
 use daymark_storage::LogId;
 
 use crate::config;
@@ -32,26 +33,6 @@ const HOLD_SHARE: u32 = 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest time that [`retire`] returns, whatever the election timeout is.
 const LINGER_MAX: Duration = Duration::from_secs(1);
-
-/// Why leadership was not transferred.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
-    /// This member does not lead. Also returned if a different member than the target was elected.
-    #[error("not leader")]
-    NotLeader,
-    /// The target is a learner or unknown.
-    #[error("member {member_id:x} has no vote")]
-    NotVoter { member_id: u64 },
-    /// This member is the only voter, or is stopping and has no connections to a quorum.
-    #[error("there is no other voter")]
-    NoTarget,
-    /// The target did not take over in time. This member or another one may lead now.
-    #[error("leadership was not taken over in time")]
-    TimedOut,
-    /// This member is stopping.
-    #[error("server stopped")]
-    Stopped,
-}
 
 /// See [`Handle::transfer_leader`](crate::Handle::transfer_leader).
 pub(crate) async fn transfer(raft: DaymarkRaft, shared: Arc<Shared>, to: Option<u64>) -> Result<u64, TransferError> {

@@ -29,8 +29,6 @@
 mod runtime;
 mod watch_channel;
 
-mod host;
-
 mod batch;
 mod config;
 
@@ -71,15 +69,15 @@ mod driver;
 
 pub use batch::{BATCH_HEADER_BYTES, BatchId, CommandBatch, Observer, ProposeError, Stage, Waiter};
 pub use bootstrap::{Bootstrap, StartError};
+pub use daymark_base::host::Host;
+pub use daymark_base::raft_error::{ChangeError, TransferError};
 pub use driver::{End, Opened, RaftOptions, simulate, start};
 pub use election::reachability::{Reachability, TooFar};
 pub use handle::Handle;
-pub use host::{Host, yield_turn};
 pub use inbox::Inbox;
 pub use lag::Lag;
-pub use leader_transfer::TransferError;
 pub use membership::{MemberInfo, MembershipInfo, encode_members, membership_of};
-pub use membership_change::{ChangeError, MemberChange};
+pub use membership_change::MemberChange;
 pub use runtime::BoxFuture;
 pub use shared::AppliedProgress;
 pub use stamps::Clock;

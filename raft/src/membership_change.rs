@@ -15,6 +15,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError
 use openraft::raft::{ClientWriteResponse, Precondition};
 use openraft::{ChangeMembers, Instant as _};
 
+use daymark_base::raft_error::ChangeError;
 use daymark_storage::LogId;
 
 use crate::config;
@@ -51,32 +52,6 @@ pub enum MemberChange {
     Demote { id: u64 },
     /// Removes a member. The server remembers the id, which is never used again.
     Remove { id: u64 },
-}
-
-/// Why a change was not made, or may not have been made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
-    /// This member does not lead. Nothing was proposed.
-    #[error("this member does not lead")]
-    NotLeader,
-    /// The membership has changed since the caller read it. Nothing was proposed.
-    #[error("the membership has changed")]
-    Stale,
-    /// Another change is in progress, or the leader has not committed an entry in its term yet. Nothing was proposed.
-    #[error("another change is under way")]
-    Busy,
-    /// The change is impossible: the member is unknown, exists already, or is the last voter. Nothing was proposed.
-    #[error("the change does not fit the membership")]
-    Unfit,
-    /// The leader changed meanwhile; the change may still take effect.
-    #[error("the leader was lost before the outcome was known")]
-    LeaderLost,
-    /// The outcome was not known in time; the change may still take effect.
-    #[error("timed out")]
-    TimedOut,
-    /// This member is stopping.
-    #[error("server stopped")]
-    Stopped,
 }
 
 /// Makes `change`, provided that the newest membership is still the one in the log entry `based_on`, and logs the

@@ -56,8 +56,6 @@ const FULL_DISK_REPEATS: u32 = 7;
 pub(crate) struct Pending {
     member_id: u64,
     timeout: Duration,
-    /// The election timeout.
-    election: Duration,
     table: Mutex<BatchTable>,
     /// Whether any batch has had an observer. Until then, appends do not look into the table.
     is_observed: AtomicBool,
@@ -84,8 +82,6 @@ struct BatchTable {
     bytes: usize,
     /// The last committed entry. No batch in the table is in the log up to there, unless it is unprovable.
     committed: LogId,
-    /// The term of a leader that seems to be leaving, and until when nothing is forwarded to it.
-    leaving: Option<(u64, Instant)>,
     is_stopped: bool,
 }
 
@@ -94,8 +90,6 @@ struct PendingBatch {
     waiter: Box<dyn Waiter>,
     /// `None` while it is held, or pauses after a refusal.
     attempt: Option<Attempt>,
-    /// Whether it was forwarded to a leader that had already committed in its term.
-    is_with_settled_leader: bool,
     /// The term of the leader that refused it last, and how often that leader has refused it before.
     refused: (u64, u32),
     deadline: Instant,
@@ -103,21 +97,19 @@ struct PendingBatch {
 
 impl Pending {
     /// Creates an empty table. `first` is the sequence number of the first batch. This number must be random; see
-    /// [`BatchId`]. A batch fails if it is not committed within `timeout`. `election` is the election timeout.
-    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration, election: Duration) -> Self {
+    /// [`BatchId`]. A batch fails if it is not committed within `timeout`.
+    pub(crate) fn new(member_id: u64, first: u64, timeout: Duration) -> Self {
         let table = BatchTable {
             first,
             slots: VecDeque::new(),
             held: VecDeque::new(),
             bytes: 0,
             committed: LogId::default(),
-            leaving: None,
             is_stopped: false,
         };
         Self {
             member_id,
             timeout,
-            election,
             table: Mutex::new(table),
             is_observed: AtomicBool::new(false),
             admitted: Notify::new(),
@@ -152,15 +144,13 @@ impl Pending {
             self.is_observed.store(true, Ordering::Relaxed);
         }
         let is_sent = term != 0 && table.held.is_empty();
-        let now = runtime::now();
         table.bytes += batch.payload_bytes();
         let pending = PendingBatch {
             batch: batch.clone(),
             waiter,
-            attempt: is_sent.then(|| Attempt::new(term, Route::Local, now)),
-            is_with_settled_leader: false,
+            attempt: is_sent.then(|| Attempt::new(term, Route::Local)),
             refused: (0, 0),
-            deadline: now + self.timeout,
+            deadline: runtime::now() + self.timeout,
         };
         table.slots.push_back(Some(pending));
         self.admitted.notify_one();
@@ -200,11 +190,9 @@ impl Pending {
             let sequence = {
                 let mut table = self.table.lock();
                 let sequence = table.held.pop_front()?;
-                let is_settled = term <= table.committed.term;
                 let Some(pending) = table.get(sequence) else { continue };
                 if !pending.waiter.is_given_up() {
-                    pending.attempt = Some(Attempt::new(term, route, runtime::now()));
-                    pending.is_with_settled_leader = is_settled && is_forwarded;
+                    pending.attempt = Some(Attempt::new(term, route));
                     if let Some(observer) = pending.waiter.observer().filter(|_| is_forwarded) {
                         observer(Stage::Forwarded);
                     }
@@ -214,18 +202,6 @@ impl Pending {
             };
             self.fail(sequence, ProposeError::TimedOut);
         }
-    }
-
-    /// How much longer nothing is to be forwarded to the leader of `term`, if at all.
-    ///
-    /// A leader that has committed in its term and then says that it does not lead has lost its quorum, or is handing
-    /// over. In the second case its process may end at any moment. If it is older than 0.7.0, the outcome of each batch
-    /// that is on the way to it would be unknown. So after one such refusal all batches wait for the next leader, for a
-    /// limited time.
-    pub(crate) fn pause_for(&self, term: u64) -> Option<Duration> {
-        let (_, until) = self.table.lock().leaving.filter(|(leaving, _)| *leaving == term)?;
-        let now = runtime::now();
-        (now < until).then(|| until - now)
     }
 
     /// Undoes [`take_held`](Self::take_held), because the connection ended before the batch was sent.
@@ -280,8 +256,7 @@ impl Pending {
 
     /// Records that the connection with this `number` has ended.
     pub(crate) fn note_closed(&self, number: u64) {
-        let now = runtime::now();
-        self.table.lock().attempts().for_each(|attempt| attempt.note_closed(number, now));
+        self.table.lock().attempts().for_each(|attempt| attempt.note_closed(number));
         self.disconnected.notify_one();
     }
 
@@ -311,12 +286,12 @@ impl Pending {
             let mut table = self.table.lock();
             change(&mut table);
             let committed = table.committed;
-            table.remove_where(|pending| pending.attempt.as_ref()?.verdict(committed, self.election))
+            table.remove_where(|pending| pending.attempt.as_ref()?.verdict(committed))
         };
         for (PendingBatch { batch, waiter, .. }, verdict) in decided {
             match verdict {
                 Verdict::Lost => waiter.hand_back(batch.commands()),
-                Verdict::Unknown(why) => waiter.fail(why),
+                Verdict::Unknown => waiter.fail(ProposeError::LeaderLost),
             }
         }
     }
@@ -331,9 +306,8 @@ impl Pending {
         fail_all(all.into_iter().map(|(pending, ())| pending), ProposeError::Stopped);
     }
 
-    /// Fails the batches whose deadline has passed, or whose outcome is not to be expected any more.
+    /// Fails the batches whose deadline has passed.
     pub(crate) fn expire(&self) {
-        self.decide_after(|_| {});
         let now = runtime::now();
         let expired = {
             let mut table = self.table.lock();
@@ -354,9 +328,6 @@ impl RefusalHandler for Pending {
     /// Holds the batch for another attempt after a pause, if the member that was asked does not lead or is overloaded,
     /// and for a while if its disk is full. After any other refusal the waiter fails.
     fn refused(self: Arc<Self>, sequence: u64, why: ProposeError) {
-        if why == ProposeError::NoLeader {
-            self.table.lock().note_not_leading(sequence);
-        }
         let may_pass = match why {
             ProposeError::NoLeader | ProposeError::TooManyRequests => true,
             ProposeError::DiskFull => {
@@ -421,14 +392,6 @@ impl BatchTable {
         }
     }
 
-    /// See [`Pending::pause_for`].
-    fn note_not_leading(&mut self, sequence: u64) {
-        let pending = self.get(sequence).filter(|pending| pending.is_with_settled_leader);
-        if let Some(term) = pending.and_then(|pending| Some(pending.attempt.as_ref()?.term)) {
-            self.leaving = self.leaving.max(Some((term, runtime::now() + REFUSAL_PAUSE_MAX)));
-        }
-    }
-
     /// Records a refusal by the present leader; returns how long the batch is held back.
     fn pause_after_refusal(&mut self, sequence: u64) -> Option<Duration> {
         let pending = self.get(sequence)?;
@@ -447,17 +410,11 @@ mod tests {
     use crate::batch::testing::{Failures, GIVEN_UP, TestWaiter, proposal};
 
     fn pending() -> Arc<Pending> {
-        Arc::new(Pending::new(9, u64::MAX - 1, Duration::from_secs(3600), Duration::from_secs(1)))
+        Arc::new(Pending::new(9, u64::MAX - 1, Duration::from_secs(3600)))
     }
 
-    /// A connection to a leader of this version.
     fn on(number: u64) -> Route {
-        Route::Connection { number, id: Some(ConnectionId(100 + number)) }
-    }
-
-    /// A connection to a leader before 0.7.0.
-    fn on_old(number: u64) -> Route {
-        Route::Connection { number, id: None }
+        Route::Connection { number, id: ConnectionId(100 + number) }
     }
 
     fn at(term: u64, index: u64) -> LogId {
@@ -468,14 +425,6 @@ mod tests {
     fn forward(pending: &Pending, number: u32, route: Route, failures: &Failures) -> SealedBatch {
         assert!(pending.admit(proposal(number, failures), 0).is_none());
         pending.take_held(3, route).unwrap()
-    }
-
-    #[allow(clippy::disallowed_methods, reason = "these tests have no runtime")]
-    fn expire_until(pending: &Pending, failures: &Failures, count: usize) {
-        while failures.lock().len() < count {
-            std::thread::sleep(REFUSAL_PAUSE);
-            pending.expire();
-        }
     }
 
     #[test]
@@ -560,26 +509,6 @@ mod tests {
         assert_eq!(pending.table.lock().bytes, 0);
     }
 
-    /// Three batches are forwarded just before a hand-over. One is refused after the next leader has committed, one gets
-    /// no answer, and the connection of one has ended.
-    #[test]
-    fn an_old_leader_may_refuse_after_the_next_ones_first_entry() {
-        let failures = Failures::default();
-        let pending = pending();
-        let sent = [(0, 7), (1, 7), (2, 6)].map(|(number, on)| forward(&pending, number, on_old(on), &failures));
-        pending.note_closed(6);
-        pending.note_committed(at(4, 10));
-        assert_eq!(failures.lock()[0], (2, Failed(ProposeError::LeaderLost)));
-        runtime::build().unwrap().block_on(async {
-            pending.clone().refused(sent[0].id().sequence, ProposeError::NoLeader);
-            pending.wait_for_held().await;
-        });
-        assert_eq!(pending.take_held(4, on(8)).as_ref(), Some(&sent[0]));
-        expire_until(&pending, &failures, 2);
-        assert!(pending.commit(sent[0].id()).is_some());
-        assert_eq!(failures.lock()[1..], [(1, Failed(ProposeError::LeaderLost))]);
-    }
-
     #[test]
     fn a_batch_that_a_snapshot_may_contain_is_not_handed_back() {
         let failures = Failures::default();
@@ -589,27 +518,6 @@ mod tests {
         pending.admit(proposal(1, &failures), 3).unwrap();
         pending.note_committed(at(4, 60));
         assert_eq!(*failures.lock(), [(0, Failed(ProposeError::LeaderLost)), (1, HandedBack)]);
-    }
-
-    /// A new leader refuses until it has heard from its quorum, which takes only a moment.
-    #[test]
-    fn nothing_is_forwarded_to_a_leader_that_is_leaving() {
-        let failures = Failures::default();
-        let pending = pending();
-        let leaving_after = |why| {
-            assert!(pending.admit(proposal(0, &failures), 0).is_none());
-            pending.clone().refused(pending.take_held(3, on(7)).unwrap().id().sequence, why);
-            pending.table.lock().leaving.map(|(term, _)| term)
-        };
-        runtime::build().unwrap().block_on(async {
-            assert_eq!(leaving_after(ProposeError::NoLeader), None);
-            pending.note_committed(at(3, 9));
-            assert_eq!(leaving_after(ProposeError::TooManyRequests), None);
-            assert_eq!(leaving_after(ProposeError::NoLeader), Some(3));
-            assert_eq!(pending.pause_for(4), None, "its successor gets the batches at once");
-            runtime::sleep(REFUSAL_PAUSE_MAX).await;
-            assert_eq!(pending.pause_for(3), None, "it may have found its quorum again");
-        });
     }
 
     #[test]
@@ -626,17 +534,6 @@ mod tests {
         pending.commit(ids[2]).unwrap();
         pending.note_committed(at(3, 20));
         assert_eq!(*failures.lock(), [(0, HandedBack)]);
-        assert!(pending.commit(ids[1]).is_some());
-    }
-
-    #[test]
-    fn a_lost_connection_to_an_old_leader_fails_its_batches() {
-        let failures = Failures::default();
-        let pending = pending();
-        let ids = [(0, 7), (1, 8)].map(|(number, on)| forward(&pending, number, on_old(on), &failures).id());
-        pending.note_closed(7);
-        expire_until(&pending, &failures, 1);
-        assert_eq!(*failures.lock(), [(0, Failed(ProposeError::ConnectionLost))]);
         assert!(pending.commit(ids[1]).is_some());
     }
 
@@ -660,7 +557,7 @@ mod tests {
     #[test]
     fn batches_that_have_timed_out_are_not_held() {
         let failures = Failures::default();
-        let pending = Pending::new(9, 0, Duration::ZERO, Duration::ZERO);
+        let pending = Pending::new(9, 0, Duration::ZERO);
         for number in 0..3 {
             assert!(pending.admit(proposal(number, &failures), 0).is_none());
             pending.expire();
@@ -682,7 +579,7 @@ mod tests {
     fn only_batches_past_their_deadline_time_out() {
         let failures = Failures::default();
         for (timeout, expired) in [(Duration::ZERO, 1), (Duration::from_secs(5), 0)] {
-            let pending = Pending::new(9, 0, timeout, timeout);
+            let pending = Pending::new(9, 0, timeout);
             pending.admit(proposal(0, &failures), 1).unwrap();
             pending.expire();
             assert_eq!(std::mem::take(&mut *failures.lock()), [(0, Failed(ProposeError::TimedOut))][..expired]);

@@ -54,7 +54,7 @@ pub(crate) async fn propose(raft: DaymarkRaft, shared: Arc<Shared>, mut proposal
         let view = shared.leadership.view();
         let term = if view.is_leader { view.term } else { 0 };
         if let Some(batch) = shared.pending.admit(proposal, term)
-            && let Err(fatal) = append(&raft, &shared, batch, Some(term), shared.pending.clone()).await
+            && let Err(fatal) = append(&raft, &shared, batch, term, shared.pending.clone()).await
         {
             return fatal;
         }
@@ -66,12 +66,11 @@ pub(crate) async fn propose(raft: DaymarkRaft, shared: Arc<Shared>, mut proposal
 /// member does not lead, `origin` is notified later. An error means that openraft has ended.
 ///
 /// The batch enters the log only in `term`, because its member proposes the commands again once that term is over.
-/// Members before 0.7.0 name no term, and never do that.
 pub(crate) async fn append(
     raft: &DaymarkRaft,
     shared: &Shared,
     batch: SealedBatch,
-    term: Option<u64>,
+    term: u64,
     origin: Arc<dyn RefusalHandler>,
 ) -> Result<(), String> {
     if shared.leadership.holds_proposals() {
@@ -84,12 +83,7 @@ pub(crate) async fn append(
         Box::pin(raft.client_write_ff(stamp, Some(responder))).await.map_err(|fatal| fatal.to_string())?;
     }
     let responder = BatchResponder::new(origin, batch.id().sequence, refusal_of);
-    let write = raft.write(batch).responder(responder);
-    let write = match term {
-        Some(term) => write.with_leader(term),
-        None => write,
-    };
-    write.await.map_err(|fatal| fatal.to_string())
+    raft.write(batch).responder(responder).with_leader(term).await.map_err(|fatal| fatal.to_string())
 }
 
 /// Returns an error if the batch certainly did not enter the log. A batch that was appended and then removed from this
@@ -109,14 +103,10 @@ pub(crate) async fn send_held(raft: DaymarkRaft, shared: Arc<Shared>, peers: Arc
         let (leader, term) = shared.leadership.wait_for_leader().await;
         if leader == shared.member_id {
             while let Some(batch) = shared.pending.take_held(term, Route::Local) {
-                if let Err(fatal) = append(&raft, &shared, batch, Some(term), shared.pending.clone()).await {
+                if let Err(fatal) = append(&raft, &shared, batch, term, shared.pending.clone()).await {
                     return fatal;
                 }
             }
-            continue;
-        }
-        if let Some(pause) = shared.pending.pause_for(term) {
-            shared.leadership.wait_for_change(pause).await;
             continue;
         }
         let forwarding = async {
@@ -134,15 +124,11 @@ async fn forward(shared: &Shared, connection: &Connection, term: u64) {
     let route = Route::Connection { number: connection.number, id: connection.id };
     loop {
         connection.outbox.wait_for_space(FORWARD_BYTES_MAX).await;
-        if !connection.is_open() || shared.pending.pause_for(term).is_some() {
+        if !connection.is_open() {
             return;
         }
         let Some(batch) = shared.pending.take_held(term, route) else { return };
-        let is_sent = match connection.id {
-            Some(_) => connection.outbox.push(tag::PROPOSE_IN_TERM, &[term.encode(), batch.payload()]),
-            None => connection.outbox.push(tag::PROPOSE, &[batch.payload()]),
-        };
-        if !is_sent {
+        if !connection.outbox.push(tag::PROPOSE, &[term.encode(), batch.payload()]) {
             // The connection has just ended.
             return shared.pending.return_held(batch.id().sequence);
         }
@@ -171,7 +157,7 @@ pub(crate) async fn fence_lost_connections(shared: Arc<Shared>, peers: Arc<Peers
 
 /// Returns the index at which the log of `leader` ended when it had fenced the connection `lost`.
 async fn ask_for_fence(peers: &Peers, leader: u64, term: u64, lost: ConnectionId) -> Option<u64> {
-    let connection = peers.peer(leader).forward.connection().await.ok().filter(|connection| connection.id.is_some())?;
+    let connection = peers.peer(leader).forward.connection().await.ok()?;
     let answer = connection.request(tag::FENCE, Fence { term, connection: lost }.encode()).await.ok()?;
     Some(Option::<RaftLogId>::decode(answer).ok()??.index)
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use daymark_base::host::Host;
 use daymark_storage::wal::Wal;
 use daymark_storage::{LogId, StorageError};
 
@@ -18,7 +19,6 @@ use crate::config;
 use crate::durability::Durability;
 use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
-use crate::host::Host;
 use crate::lag::LagMeter;
 use crate::leadership::Leadership;
 use crate::log_retention::LogRetention;
@@ -125,7 +125,7 @@ pub struct Shared {
 impl Shared {
     /// Creates the initial state, without `log`, `snapshots` and `calls`. `election` is the election timeout.
     pub fn new(member_id: u64, election: Duration, applied: AppliedProgress) -> Self {
-        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election), election);
+        let pending = Pending::new(member_id, runtime::random_u64(), config::propose_timeout(election));
         Self {
             member_id,
             election,

@@ -10,9 +10,7 @@
 pub mod codec;
 pub mod cores;
 pub mod disk;
-pub mod error;
 pub mod log_id;
-pub mod priority;
 pub mod sim_disk;
 pub mod wal;
 
@@ -24,6 +22,7 @@ pub mod scrub;
 
 pub mod snapshot;
 
+pub use daymark_base::{priority, storage_error as error};
 pub use error::{Result, StorageError};
 pub use log_id::LogId;
 

@@ -5,6 +5,7 @@ mod features;
 mod known_bugs;
 mod levels;
 mod long_level;
+mod openraft;
 mod released;
 mod shell;
 mod tidy;

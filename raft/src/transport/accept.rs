@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::context::Context;
 use super::fences::Fenceable;
 use super::frame::{FRAME_BYTES_MAX, FrameError, FrameReader};
-use super::hello::{Accepted, Answer, HELLO_BYTES_MAX, Halves, Hello, Kind, PROTOCOL, Refusal};
+use super::hello::{Accepted, Answer, HELLO_BYTES_MAX, Halves, Hello, Kind, PROTOCOL, Refusal, TooOld};
 use super::inbound;
 use super::interface::PeerStream;
 use super::peers::Peers;
@@ -156,7 +156,7 @@ async fn handshake<'a>(
         cluster_id: context.identity.cluster_id,
         member_id: context.identity.member_id,
         version: context.options.version.clone(),
-        connection_id: Some(connection_id),
+        connection_id,
     };
     writer.write_all(&answer.encode()).await?;
     writer.flush().await?;
@@ -166,7 +166,8 @@ async fn handshake<'a>(
             if context.is_new_refusal(hello.sender, refusal) {
                 let is_replaced = refusal == Refusal::OtherTarget && context.is_for_successor(&hello);
                 let (peer, cluster) = (context.shared.label(hello.sender), format!("{:x}", hello.cluster_id));
-                let (version, remedy) = (hello.version, refusal.remedy());
+                let remedy = TooOld::of(&hello.version).map_or_else(|| refusal.remedy().into(), |old| old.to_string());
+                let version = hello.version;
                 tracing::warn!(peer, cluster, version, ?refusal, remedy, "refused a connection of a member");
                 if is_replaced {
                     let expected = format!("{:x}", hello.target);
@@ -181,7 +182,7 @@ async fn handshake<'a>(
 }
 
 fn check(context: &Context, hello: &Hello) -> Result<Kind, Refusal> {
-    if hello.protocol != PROTOCOL {
+    if hello.protocol != PROTOCOL || TooOld::of(&hello.version).is_some() {
         return Err(Refusal::Protocol);
     }
     let kind = hello.kind.map_err(|_| Refusal::Kind)?;

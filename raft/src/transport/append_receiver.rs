@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::appends::{Append, AppendResult};
 use super::frame::Outbox;
-use super::message::{SESSION_SKIPS_REPEATS, Wire, tag};
+use super::message::{Wire, tag};
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 use crate::types::RaftLogId;
@@ -66,7 +66,7 @@ impl AppendReceiver {
             let matching = result.as_ref().ok().copied();
             let is_repeat = matching.is_some() && std::mem::replace(&mut session.last_matching, matching) == matching;
             session.has_ended = result.is_err();
-            if !is_repeat || id & SESSION_SKIPS_REPEATS == 0 {
+            if !is_repeat {
                 session.waiting.push_back((number, result.clone()));
             }
         }

@@ -3,13 +3,12 @@
 //!
 //! The `window` holds appends back. It follows the link, and counts bytes until they have arrived. Answers wait for the
 //! member's disk, and hold nothing back: a member whose disk hangs needs the entries to serve its clients, and stops
-//! reading when its memory for them is used up. Members before 0.7.0 do not, so the leader bounds their unanswered appends.
+//! reading when its memory for them is used up.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
@@ -31,14 +30,6 @@ pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 pub(super) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(super) type RpcError = RPCError<TypeConfig>;
 
-/// The number of unanswered appends to a member before 0.7.0 that is nearby. Its openraft takes no more than that.
-const APPENDS_NEARBY: u64 = 64;
-/// A distant member may have one more for each such part of its round trip: a batch and a commit notice every
-/// millisecond.
-const APPEND_INTERVAL: Duration = Duration::from_micros(500);
-/// The most unanswered appends to any such member.
-const APPENDS_MAX: u64 = 1024;
-
 /// A member that has not answered openraft's last append within its round trip and this time gets the `commit_feed`.
 const FEED_DELAY: Duration = Duration::from_millis(20);
 
@@ -49,7 +40,7 @@ pub(super) fn lost(why: impl std::error::Error + 'static) -> RpcError {
 /// A stream of appends and their answers, in order.
 ///
 /// An append that ends at the same entry as the one before is a *commit notice*. Its answer would tell nothing new, so
-/// none is awaited. It gets one only if it fails, or from a member of version 0.2.0.
+/// none is awaited. It gets one only if it fails.
 pub(super) struct AppendStream<S> {
     peer: Arc<Peer>,
     peers: Arc<Peers>,
@@ -62,15 +53,12 @@ pub(super) struct AppendStream<S> {
     /// What is left of a request that was too large for the window.
     rest: Option<Append>,
     unanswered: VecDeque<Unanswered>,
-    unanswered_bytes: u64,
-    unanswered_bytes_max: u64,
     /// Offsets in the connection: where this stream began, how far the member has received it, and where the last
     /// append ends. An earlier stream may still be on its way, so `received` may be below `began`.
     began: u64,
     received: u64,
     pushed: u64,
     window_bytes: u64,
-    appends_max: u64,
     sent: u64,
     /// The least number that the next answer may have.
     next_answer: u64,
@@ -105,7 +93,6 @@ impl<S: Stream<Item = Append> + Unpin> Input<S> {
 /// An append whose answer is awaited.
 struct Unanswered {
     number: u64,
-    bytes: u64,
     /// The offset of its end in the connection.
     end: u64,
 }
@@ -114,9 +101,7 @@ impl<S> AppendStream<S> {
     pub(super) fn new(peer: Arc<Peer>, peers: Arc<Peers>, connection: Arc<Connection>, input: S) -> Self {
         let (session, answers) = connection.begin_appends();
         let (began, window_bytes) = (connection.outbox.pushed_bytes(), peer.window.lock().bytes());
-        let unanswered_bytes_max = peer.window.lock().bytes_max;
         Self {
-            appends_max: appends_max(peer.stats.round_trip()),
             peer,
             peers,
             vote: None,
@@ -126,8 +111,6 @@ impl<S> AppendStream<S> {
             input: Input::Openraft(input),
             rest: None,
             unanswered: VecDeque::new(),
-            unanswered_bytes: 0,
-            unanswered_bytes_max,
             began,
             received: 0,
             pushed: began,
@@ -189,22 +172,13 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
             return;
         }
         let delay = self.peer.stats.round_trip().unwrap_or_default() + FEED_DELAY;
-        let feed = self.vote.zip(self.last_sent).filter(|_| !self.is_to_old_member());
+        let feed = self.vote.zip(self.last_sent);
         let feed = feed.map(|(vote, last)| commit_feed::committed_after(self.peers.clone(), vote, last, delay).boxed());
         self.input = Input::Ended { asked: self.sent, feed };
     }
 
-    fn is_to_old_member(&self) -> bool {
-        self.connection.id.is_none()
-    }
-
     fn may_send(&self) -> bool {
-        self.unanswered.front().is_none_or(|oldest| {
-            // On an old member, commit notices wait behind an unanswered append, so they count.
-            let is_full =
-                self.sent - oldest.number >= self.appends_max || self.unanswered_bytes >= self.unanswered_bytes_max;
-            self.bytes_under_way() < self.window_bytes && !(is_full && self.is_to_old_member())
-        })
+        self.unanswered.is_empty() || self.bytes_under_way() < self.window_bytes
     }
 
     fn bytes_under_way(&self) -> u64 {
@@ -228,9 +202,7 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         self.connection.outbox.push(tag::APPEND, &parts);
         self.pushed = self.connection.outbox.pushed_bytes();
         if self.last_sent.replace(end) != Some(end) {
-            let bytes = parts.iter().map(Bytes::len).sum::<usize>() as u64;
-            self.unanswered.push_back(Unanswered { number: self.sent, bytes, end: self.pushed });
-            self.unanswered_bytes += bytes;
+            self.unanswered.push_back(Unanswered { number: self.sent, end: self.pushed });
         }
         self.sent += 1;
         self.ask_for_receipt();
@@ -243,13 +215,13 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         }
     }
 
-    /// Records that the member has received the connection up to `offset`, and adjusts the limits.
+    /// Records that the member has received the connection up to `offset`, and adjusts the window.
     fn note_received(&mut self, offset: u64) {
         let before = self.bytes_under_way();
         self.received = self.received.max(offset);
         let (traffic, mut window) = (self.peer.stats.lock(), self.peer.window.lock());
         window.note_arrived(before - self.bytes_under_way(), before, &traffic.recent_round_trips);
-        (self.window_bytes, self.appends_max) = (window.bytes(), appends_max(traffic.round_trip()));
+        self.window_bytes = window.bytes();
     }
 
     fn answered(&mut self, number: u64, result: AppendResult) -> Result<AppendResult, RpcError> {
@@ -261,7 +233,6 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         }
         self.next_answer = number + 1;
         if let Some(answered) = self.unanswered.pop_front_if(|oldest| oldest.number == number) {
-            self.unanswered_bytes -= answered.bytes;
             self.note_received(answered.end);
         }
         let term = self.vote.map_or(0, |vote| vote.leader_id.term);
@@ -272,11 +243,6 @@ impl<S: Stream<Item = Append> + OptionalSend + Unpin + 'static> AppendStream<S> 
         }
         Ok(result)
     }
-}
-
-fn appends_max(round_trip: Option<Duration>) -> u64 {
-    let more = round_trip.unwrap_or_default().as_micros() as u64 / APPEND_INTERVAL.as_micros() as u64;
-    (APPENDS_NEARBY + more).min(APPENDS_MAX)
 }
 
 /// Leaves about `bytes_max` of entries in `request`, but at least one entry. Returns the request for the others.

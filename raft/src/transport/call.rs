@@ -14,6 +14,7 @@ use super::hello::{self, Accepted, Answer, HELLO_BYTES_MAX, Hello, Kind, PROTOCO
 use super::interface::{CallError, CallReply, PeerStream};
 use super::message::{Wire, call_outcome, tag};
 use super::peers::Peers;
+use crate::attempt::ConnectionId;
 use crate::runtime;
 
 /// How many calls may be in progress on one connection. Further ones fail with [`CallError::Busy`].
@@ -85,7 +86,7 @@ pub async fn answer_ask(stream: PeerStream, respond: impl FnOnce(Bytes) -> Optio
         cluster_id: 0,
         member_id: 0,
         version: String::new(),
-        connection_id: None,
+        connection_id: ConnectionId(0),
     };
     writer.write_all(&accepted.encode()).await?;
     writer.flush().await?;
@@ -134,7 +135,7 @@ mod tests {
             cluster_id: 1,
             member_id: 2,
             version: String::new(),
-            connection_id: None,
+            connection_id: ConnectionId(0),
         };
         far.write_all(&accepted.encode()).await.expect("written");
         far.shutdown().await.expect("closed");

@@ -58,8 +58,8 @@ pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
     pub(crate) number: u64,
-    /// The other member's name for this connection; `None` if that member is older than 0.7.0.
-    pub(crate) id: Option<ConnectionId>,
+    /// The other member's name for this connection.
+    pub(crate) id: ConnectionId,
     context: Arc<Context>,
     target: u64,
     kind: Kind,
@@ -95,7 +95,7 @@ impl Connection {
         context: Arc<Context>,
         target: u64,
         kind: Kind,
-        id: Option<ConnectionId>,
+        id: ConnectionId,
         stats: Arc<PeerStats>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -250,9 +250,7 @@ impl Connection {
         if let Some(at) = pinged.filter(|_| self.kind == Kind::Control) {
             let took = at.elapsed();
             self.stats.note_round_trip(took);
-            if let Some(theirs) = pong.clock {
-                self.stats.note_clock(theirs, runtime::wall_clock() - took / 2);
-            }
+            self.stats.note_clock(pong.clock, runtime::wall_clock() - took / 2);
             self.context.reverse.set_asking(self.target, pong.wants_reverse);
         }
     }
@@ -260,7 +258,7 @@ impl Connection {
     fn take(&self, frame: Frame) -> Result<(), FrameError> {
         let mut payload = frame.payload;
         match frame.tag {
-            tag::PONG => self.note_pong(Pong::decode(&payload)),
+            tag::PONG => self.note_pong(Pong::take(&mut payload)?),
             tag::APPENDED => {
                 let (session, number) = (u64::take(&mut payload)?, u64::take(&mut payload)?);
                 let result = Wire::decode(payload)?;

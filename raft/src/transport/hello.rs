@@ -21,6 +21,9 @@ pub(crate) const MAGIC: [u8; 8] = *b"DAYMARKP";
 /// in the answer.
 pub(crate) const PROTOCOL: u16 = 1;
 
+/// The major and minor number of the oldest release whose members work together with this one: the last release.
+const OLDEST_PEER: (u32, u32) = (0, 7);
+
 /// Maximum size of a hello or an answer. It is small, because before the handshake the other end may be anybody.
 pub(crate) const HELLO_BYTES_MAX: usize = 1024;
 
@@ -84,9 +87,9 @@ pub(crate) struct Hello {
     pub(crate) sender: u64,
     /// The id of the member that the sender wants to reach.
     pub(crate) target: u64,
-    /// The sender's version of Daymark, for log lines.
+    /// The sender's version of Daymark. It is empty for [`Kind::Ask`].
     pub(crate) version: String,
-    /// See [`Calls::take_over_id`](crate::Calls::take_over_id). Members before 0.7.0 send none.
+    /// See [`Calls::take_over_id`](crate::Calls::take_over_id).
     pub(crate) take_over_id: Option<u64>,
 }
 
@@ -99,7 +102,7 @@ pub(crate) enum Refusal {
     OtherTarget = 2,
     /// The sender was removed from the cluster.
     Removed = 3,
-    /// The protocol versions differ.
+    /// The protocol versions differ, or the sender is [`TooOld`].
     Protocol = 4,
     /// The receiver does not know the [`Kind`] of connection.
     Kind = 5,
@@ -169,11 +172,28 @@ pub(crate) struct Answer {
     pub(crate) protocol: u16,
     pub(crate) cluster_id: u64,
     pub(crate) member_id: u64,
-    /// The version of Daymark, for log lines.
+    /// The version of Daymark. It is empty from a process whose Raft node does not run.
     pub(crate) version: String,
-    /// Members before 0.7.0 send none. A member that sends one accepts batches for a term and fences, and bounds the
-    /// memory of unanswered appends itself.
-    pub(crate) connection_id: Option<ConnectionId>,
+    /// Such a process may send none, which reads as 0.
+    pub(crate) connection_id: ConnectionId,
+}
+
+/// The version of a member that is older than [`OLDEST_PEER`]. Neither side of a connection accepts such a member.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it runs Daymark {0}, which is too old to share a cluster with this version; upgrade all members to {major}.{minor} \
+     first, or stop all of them and start them with this version",
+    major = OLDEST_PEER.0,
+    minor = OLDEST_PEER.1
+)]
+pub(crate) struct TooOld(String);
+
+impl TooOld {
+    /// `None` unless `version` names such a release.
+    pub(crate) fn of(version: &str) -> Option<Self> {
+        let mut numbers = version.split('.').map(|number| number.parse().ok());
+        ((numbers.next()??, numbers.next()??) < OLDEST_PEER).then(|| Self(version.into()))
+    }
 }
 
 impl Hello {
@@ -217,9 +237,7 @@ impl Answer {
         out.put_u64_le(self.cluster_id);
         out.put_u64_le(self.member_id);
         put_version(&mut out, &self.version);
-        if let Some(ConnectionId(id)) = self.connection_id {
-            out.put_u64_le(id);
-        }
+        out.put_u64_le(self.connection_id.0);
         frame::encode(TAG_ANSWER, &out)
     }
 
@@ -231,7 +249,7 @@ impl Answer {
         };
         let (protocol, cluster_id, member_id) = (rest.get_u16_le(), rest.get_u64_le(), rest.get_u64_le());
         let version = take_version(&mut rest)?;
-        let connection_id = rest.try_get_u64_le().ok().map(ConnectionId);
+        let connection_id = ConnectionId(rest.try_get_u64_le().unwrap_or_default());
         Ok(Self { refusal, protocol, cluster_id, member_id, version, connection_id })
     }
 }
@@ -279,6 +297,8 @@ pub(crate) enum OpenError {
     Tls,
     #[error("{0}")]
     Frame(#[from] FrameError),
+    #[error("{0}")]
+    TooOld(TooOld),
     #[error("it ended the connection before it answered")]
     Ended,
     #[error("{refusal} (it is member {member_id:x} of cluster {cluster_id:x}, version {version}); {}", refusal.remedy())]
@@ -301,7 +321,7 @@ pub(crate) struct Accepted {
     pub(crate) reader: FrameReader,
     pub(crate) writer: WriteHalf<PeerStream>,
     /// See [`Answer::connection_id`].
-    pub(crate) id: Option<ConnectionId>,
+    pub(crate) id: ConnectionId,
 }
 
 /// Sends `hello` on a new stream and waits for the answer.
@@ -317,6 +337,9 @@ pub(crate) async fn handshake(stream: PeerStream, hello: &Hello) -> Result<Accep
     let Answer { refusal, protocol, cluster_id, member_id, version, connection_id } = Answer::decode(&frame)?;
     if let Some(refusal) = refusal {
         return Err(OpenError::Refused { refusal, member_id, cluster_id, version });
+    }
+    if let Some(too_old) = TooOld::of(&version) {
+        return Err(OpenError::TooOld(too_old));
     }
     if protocol > PROTOCOL {
         return Err(FrameError::Malformed("it answers with a protocol version that was not asked for").into());
@@ -364,6 +387,17 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn the_welcome_of_an_old_member_is_not_accepted() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        let version = "0.6.0".into();
+        let connection_id = ConnectionId(0);
+        let welcome = Answer { refusal: None, protocol: 1, cluster_id: 1, member_id: 3, version, connection_id };
+        far.write_all(&welcome.encode()).await.unwrap();
+        let error = crate::ask(Box::new(near), Bytes::new(), Duration::from_secs(1)).await.unwrap_err().to_string();
+        assert!(error.contains("it runs Daymark 0.6.0") && error.contains("upgrade all members to 0.7"), "{error}");
+    }
+
     fn frame(bytes: &Bytes) -> Frame {
         Frame { tag: bytes[8], payload: bytes.slice(9..) }
     }
@@ -391,13 +425,11 @@ mod tests {
         assert_eq!(taken_over.encode()[9..], [&expected[..], &6_u64.to_le_bytes()].concat());
         assert_eq!(Hello::decode(&frame(&taken_over.encode())).unwrap(), taken_over);
         for refusal in [None, Some(Refusal::Removed), Some(Refusal::Busy)] {
-            let old =
-                Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into(), connection_id: None };
-            let new = Answer { connection_id: Some(ConnectionId(5)), ..old.clone() };
-            assert_eq!(new.encode()[9..], [&old.encode()[9..], &5_u64.to_le_bytes()].concat());
-            for answer in [old, new] {
-                assert_eq!(Answer::decode(&frame(&answer.encode())).unwrap(), answer);
-            }
+            let connection_id = ConnectionId(5);
+            let answer =
+                Answer { refusal, protocol: 1, cluster_id: 7, member_id: 9, version: "é".into(), connection_id };
+            assert!(answer.encode().ends_with(&5_u64.to_le_bytes()));
+            assert_eq!(Answer::decode(&frame(&answer.encode())).unwrap(), answer);
         }
     }
 
@@ -415,13 +447,21 @@ mod tests {
         let bytes = hello.encode();
         let decoded = Hello::decode(&frame(&bytes)).unwrap();
         assert_eq!((decoded.kind, decoded.version.len()), (Err(77), 255));
-        // Members before 0.4.0 send no end of a line.
-        assert!(Hello::decode(&frame(&bytes.slice(..bytes.len() - 1))).is_ok());
         for length in 9..bytes.len() - 1 {
             assert!(Hello::decode(&frame(&bytes.slice(..length))).is_err(), "cut to {length}");
         }
         assert!(Hello::decode(&Frame { tag: 1, payload: Bytes::from_static(b"GET / HTTP/1.1") }).is_err());
         assert!(Answer::decode(&frame(&bytes)).is_err(), "a hello is no answer");
+    }
+
+    #[test]
+    fn only_releases_before_the_last_one_are_too_old() {
+        for version in ["0.1.0", "0.6.0", "0.6.12"] {
+            assert!(TooOld::of(version).is_some(), "{version}");
+        }
+        for version in ["0.7.0", "0.8.0", "0.10.0", "1.0.0", ""] {
+            assert!(TooOld::of(version).is_none(), "{version}");
+        }
     }
 
     #[test]

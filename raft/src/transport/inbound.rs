@@ -164,7 +164,7 @@ impl Inbound {
 
     fn pong(&self, received_bytes: u64) {
         let wants_reverse = self.peers.context.reverse.is_wanted(self.from);
-        let pong = Pong { clock: Some(runtime::wall_clock()), received_bytes, wants_reverse };
+        let pong = Pong { clock: runtime::wall_clock(), received_bytes, wants_reverse };
         self.outbox.push(tag::PONG, &[pong.encode()]);
     }
 
@@ -266,8 +266,7 @@ impl Inbound {
     async fn forwarded(self: &Arc<Self>, frame: Frame) -> Result<(), FrameError> {
         let mut body = frame.payload;
         match frame.tag {
-            tag::PROPOSE => self.propose(None, body).await,
-            tag::PROPOSE_IN_TERM => self.propose(Some(u64::take(&mut body)?), body).await,
+            tag::PROPOSE => self.propose(u64::take(&mut body)?, body).await,
             tag::FENCE => {
                 let number = u64::take(&mut body)?;
                 self.fence(number, Fence::decode(body)?).await;
@@ -301,7 +300,7 @@ impl Inbound {
         self.answer(tag::FENCED, number, last.await.ok().flatten().encode());
     }
 
-    async fn propose(&self, term: Option<u64>, payload: Bytes) -> Result<(), FrameError> {
+    async fn propose(&self, term: u64, payload: Bytes) -> Result<(), FrameError> {
         if payload.len() > BATCH_BYTES_MAX {
             return Err(FrameError::Malformed("a command batch that is too large"));
         }

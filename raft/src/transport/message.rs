@@ -37,9 +37,7 @@ pub(crate) mod tag {
     pub(crate) const TRANSFER: u8 = 35;
     /// The answer to `VOTE`, `PRE_VOTE`, `HEARTBEAT` or `TRANSFER`.
     pub(crate) const CONTROL_ANSWER: u8 = 36;
-    /// As `PROPOSE_IN_TERM`, for any term. Used if one of the two members is older than 0.7.0.
-    pub(crate) const PROPOSE: u8 = 64;
-    /// The answer to `PROPOSE` or `PROPOSE_IN_TERM` if the batch was not proposed.
+    /// The answer to `PROPOSE` if the batch was not proposed.
     pub(crate) const REFUSED: u8 = 65;
     /// A follower's request for a read index.
     pub(crate) const READ: u8 = 66;
@@ -47,7 +45,7 @@ pub(crate) mod tag {
     pub(crate) const READ_AT: u8 = 67;
     /// A term, and a command batch that a follower forwards to the leader of that term. The leader answers only if it
     /// refuses the batch.
-    pub(crate) const PROPOSE_IN_TERM: u8 = 68;
+    pub(crate) const PROPOSE: u8 = 68;
     /// A follower's request to take no more batches from a connection that it has lost; see [`Fence`](super::Fence).
     pub(crate) const FENCE: u8 = 69;
     /// The answer to `FENCE`: the leader's last log id, or none if it does not lead in that term.
@@ -105,35 +103,27 @@ pub(crate) trait Wire: Sized {
     }
 }
 
-/// A sign of life from the member that has accepted a connection. Older versions send fewer of the fields.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A sign of life from the member that has accepted a connection. A later version may add fields at its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pong {
     /// Its wall clock, in whole milliseconds.
-    pub(crate) clock: Option<SystemTime>,
-    /// The bytes that it has read from this connection since the handshake; 0 if it does not say.
+    pub(crate) clock: SystemTime,
+    /// The bytes that it has read from this connection since the handshake.
     pub(crate) received_bytes: u64,
     /// It cannot connect to the other member, and asks for reverse connections.
     pub(crate) wants_reverse: bool,
 }
 
-impl Pong {
-    pub(crate) fn encode(&self) -> Bytes {
-        let since_1970 = self.clock.and_then(|clock| clock.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-        let mut out = BytesMut::with_capacity(17);
-        out.put_u64_le(since_1970.as_millis() as u64);
-        out.put_u64_le(self.received_bytes);
-        self.wants_reverse.put(&mut out);
-        out.freeze()
+impl Wire for Pong {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u64_le(self.clock.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64);
+        self.received_bytes.put(out);
+        self.wants_reverse.put(out);
     }
 
-    /// Ignores bytes after the last field, because a later version may add some.
-    pub(crate) fn decode(mut rest: &[u8]) -> Self {
-        let millis = rest.try_get_u64_le().ok();
-        let clock = millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
-        match (rest.try_get_u64_le(), rest.try_get_u8()) {
-            (Ok(received_bytes), Ok(flags)) => Self { clock, received_bytes, wants_reverse: flags & 1 != 0 },
-            _ => Self { clock, ..Self::default() },
-        }
+    fn take(rest: &mut Bytes) -> Result<Self, FrameError> {
+        let clock = UNIX_EPOCH + Duration::from_millis(u64::take(rest)?);
+        Ok(Self { clock, received_bytes: u64::take(rest)?, wants_reverse: u8::take(rest)? & 1 != 0 })
     }
 }
 
@@ -372,9 +362,8 @@ impl Wire for Result<u64, ProposeError> {
     }
 }
 
-/// The bit of a session number with which a leader allows the follower to leave out answers that repeat the one before.
-/// These are the answers to commit notices, appends that only carry a new commit index. Version 0.2.0 never sets the
-/// bit, and as a follower ignores it.
+/// Set in every session number. Without it, a follower of 0.7.0 also answers commit notices, the appends that only carry a
+/// new commit index.
 pub(crate) const SESSION_SKIPS_REPEATS: u64 = 1 << 63;
 
 /// Encodes an append request. Returns the frame's payload in several parts, so that the entries need not be copied
@@ -460,7 +449,7 @@ fn why_number(why: ProposeError) -> u8 {
         ProposeError::NoLeader => 1,
         ProposeError::LeaderChanged => 2,
         // Only the sender of a request can know that it was lost.
-        ProposeError::TimedOut | ProposeError::ConnectionLost | ProposeError::LeaderLost => 3,
+        ProposeError::TimedOut | ProposeError::LeaderLost => 3,
         ProposeError::TooManyRequests => 4,
         ProposeError::Stopped => 5,
         ProposeError::DiskFull => 6,
@@ -528,15 +517,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pong_round_trips_and_older_ones_are_read() {
-        let clock = Some(UNIX_EPOCH + Duration::from_millis(1_700_000_000_123));
+    fn a_pong_round_trips_and_may_grow() {
+        let clock = UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
         let pong = Pong { clock, received_bytes: 7, wants_reverse: true };
         let bytes = pong.encode();
         assert_eq!(bytes, [&1_700_000_000_123_u64.to_le_bytes()[..], &7_u64.to_le_bytes(), &[1]].concat());
-        assert_eq!(Pong::decode(&[&bytes[..], b"later"].concat()), pong);
-        assert_eq!(Pong::decode(&bytes[..8]), Pong { clock, ..Pong::default() });
-        assert_eq!(Pong::decode(&[]), Pong::default());
-        let _ = Pong::decode(&[0xff; 8]);
+        assert_eq!(Pong::take(&mut [&bytes[..], b"later"].concat().into()).unwrap(), pong);
+        assert!(Pong::take(&mut bytes.slice(..16)).is_err());
+        assert!(Pong::take(&mut Bytes::from_static(&[0xff; 17])).is_ok(), "no clock overflows");
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub fn recode(message_type: u8, payload: Bytes) -> Option<Bytes> {
         8 => wire::<TransferLeaderRequest<TypeConfig>>(payload),
         9 => wire::<Result<u64, ProposeError>>(payload),
         10 => message::decode_refused(payload).ok().map(|(sequence, why)| message::encode_refused(sequence, why)),
-        11 => Some(Pong::decode(&payload)).filter(|pong| pong.clock.is_some()).map(|pong| pong.encode()),
+        11 => Pong::take(&mut payload.clone()).ok().map(|pong| pong.encode()),
         _ => None,
     }
 }

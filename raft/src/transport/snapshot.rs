@@ -128,7 +128,7 @@ enum Failure {
     /// An error of this member's storage.
     #[error("{0}")]
     Storage(#[from] StorageError),
-    /// The files have arrived as the sender has read them, but have damage. Senders before 0.4.0 do not check.
+    /// The files have arrived as the sender has read them, but have damage that its own check has missed.
     #[error(
         "the sender's database is damaged: move the leadership away from it, and replace it; its copy here says: {0}"
     )]

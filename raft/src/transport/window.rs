@@ -21,7 +21,7 @@ const DELAY_SHARE: u32 = 8;
 /// The bytes that may have been sent to a member and not have arrived. One log entry may exceed it.
 pub(crate) struct Window {
     bytes: u64,
-    pub(super) bytes_max: u64,
+    bytes_max: u64,
     delay_max: Duration,
     /// The round trip of the link with empty queues.
     round_trip: Duration,

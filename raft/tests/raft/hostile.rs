@@ -21,8 +21,15 @@ fn frame(tag: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 fn hello(protocol: u16, kind: u8, cluster: u64, sender: u64, target: u64) -> Vec<u8> {
+    hello_of("0.7.0", protocol, kind, cluster, sender, target)
+}
+
+fn hello_of(version: &str, protocol: u16, kind: u8, cluster: u64, sender: u64, target: u64) -> Vec<u8> {
     let ids: Vec<u8> = [cluster, sender, target].iter().flat_map(|id| id.to_le_bytes()).collect();
-    frame(1, &[b"DAYMARKP", &protocol.to_le_bytes()[..], &[kind], &ids, &[1, b'x']].concat())
+    frame(
+        1,
+        &[b"DAYMARKP", &protocol.to_le_bytes()[..], &[kind], &ids, &[version.len() as u8], version.as_bytes()].concat(),
+    )
 }
 
 /// How long a connection is watched that must stay open.
@@ -67,6 +74,7 @@ fn a_refused_connection_gets_the_reason() {
         (hello(1, 2, cluster, 7, MEMBER + 1), 2),
         (hello(1, 2, cluster, MEMBER, MEMBER), 2),
         (hello(2, 2, cluster, 7, MEMBER), 4),
+        (hello_of("0.6.0", 1, 2, cluster, 7, MEMBER), 4),
         (hello(1, 99, cluster, 7, MEMBER), 5),
     ];
     with_member(async |member| {
@@ -76,6 +84,24 @@ fn a_refused_connection_gets_the_reason() {
         }
         let welcome = send(member, &hello(1, 2, cluster, 7, MEMBER), LOOK).await;
         assert_eq!(welcome, None, "one that fits stays open");
+    });
+}
+
+/// A leader confirms its reads with such heartbeats, which name no entry.
+#[test]
+fn an_outdated_heartbeat_is_answered_with_the_later_vote() {
+    let vote = |term: u64, member: u64| [&term.to_le_bytes()[..], &member.to_le_bytes(), &[1]].concat();
+    let number = 5u64.to_le_bytes();
+    let heartbeat = frame(34, &[&number[..], &vote(0, 7), &[0, 0]].concat());
+    with_member(async |member| {
+        let expected = frame(36, &[&number[..], &[3], &vote(member.handle.term(), MEMBER)].concat());
+        let (mut near, far) = tokio::io::duplex(1024);
+        member.handle.accept_peer(Box::new(far));
+        near.write_all(&[hello(1, 2, IDENTITY.cluster_id, 7, MEMBER), heartbeat].concat()).await.unwrap();
+        let mut answers = Vec::new();
+        while !answers.ends_with(&expected) {
+            assert_ne!(near.read_buf(&mut answers).await.unwrap(), 0, "{answers:?}");
+        }
     });
 }
 
@@ -94,9 +120,9 @@ fn strangers_and_lies_end_the_connection() {
         greeted(2, frame(34, b"short")),
         greeted(2, frame(200, b"12345678")),
         greeted(1, frame(34, b"12345678")),
-        greeted(4, frame(64, b"too short")),
+        greeted(4, frame(68, b"too short")),
         // A command batch with the id of another member.
-        greeted(4, frame(64, &[&9u64.to_le_bytes()[..], &[0; 20]].concat())),
+        greeted(4, frame(68, &[&1u64.to_le_bytes()[..], &9u64.to_le_bytes()[..], &[0; 20]].concat())),
         greeted(1, frame(16, &[0; 200])),
         greeted(3, vec![]),
     ];
@@ -114,7 +140,7 @@ fn random_content_harms_nothing() {
     let seed = seed();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let tags = [8, 9, 16, 17, 32, 33, 34, 35, 36, 64, 65, 66, 67, 80, 81];
+    let tags = [8, 9, 16, 17, 32, 33, 34, 35, 36, 65, 66, 67, 68, 69, 70, 80, 81];
     let mut streams = Vec::new();
     for round in 0..400 {
         let kind = KINDS[round % KINDS.len()];

@@ -1,9 +1,7 @@
-//! What a client is told when Raft or storage fails. The conversions have to stand in the crate of [`Error`]. They are a
-//! feature, so that the network layer builds without Raft and storage.
+//! What a client is told when Raft or storage fails. The conversions have to stand in the crate of [`Error`].
 
-use daymark_raft::{ChangeError, ProposeError, TransferError};
-use daymark_storage::StorageError;
-use daymark_storage::mvcc::ReadError;
+use daymark_base::raft_error::{ChangeError, ProposeError, TransferError};
+use daymark_base::storage_error::{ReadError, StorageError};
 
 use crate::error::Error;
 use crate::failure::{Cause, Failure};
@@ -64,7 +62,6 @@ impl From<ProposeError> for Error {
             ProposeError::LeaderChanged => Self::LeaderChanged,
             ProposeError::LeaderLost => Self::TimedOutByLeaderLoss,
             ProposeError::TimedOut => Self::TimedOut,
-            ProposeError::ConnectionLost => Self::TimedOutByConnection,
             ProposeError::TooManyRequests => Self::TooManyRequests,
             ProposeError::DiskFull => Self::NoSpace,
             ProposeError::Stopped => Self::Stopped,
@@ -78,7 +75,7 @@ mod tests {
 
     #[test]
     fn writes_with_an_unknown_result_time_out() {
-        let writes = [ProposeError::LeaderLost, ProposeError::ConnectionLost, ProposeError::TimedOut].map(Error::from);
+        let writes = [ProposeError::LeaderLost, ProposeError::TimedOut].map(Error::from);
         let changes = [ChangeError::LeaderLost, ChangeError::TimedOut].map(Error::from);
         for error in writes.iter().chain(&changes) {
             assert!(error.text().starts_with("etcdserver: request timed out"), "{error}");

@@ -10,8 +10,8 @@ use futures_util::future::LocalBoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle, spawn_local};
 
-pub use daymark_raft::{Host, yield_turn};
-pub use daymark_storage::priority;
+pub use daymark_base::host::{Host, yield_turn};
+pub use daymark_base::priority;
 
 /// Returns a future that stands for the time that a job takes.
 pub type JobTime = fn() -> LocalBoxFuture<'static, ()>;

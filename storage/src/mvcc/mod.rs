@@ -47,6 +47,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use parking_lot::Mutex;
 
 use crate::backend::{self, Backend, BackendSize, Family, Span, VisitRow, WriteBatch};
+pub use crate::error::ReadError;
 use crate::error::{Result, StorageError};
 use crate::log_id::LogId;
 
@@ -73,36 +74,8 @@ use key_counts::KeyCounts;
 use layout::Position;
 use usage::{Meter, PublishedUsage};
 
-/// Why a read failed.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum ReadError {
-    /// The revision is below the compact revision.
-    #[error("the revision has been compacted")]
-    Compacted,
-    /// The revision is above the current one.
-    #[error("the revision is a future one")]
-    Future,
-    /// The read has exceeded its limit on work, or the caller has cancelled it. See [`ReadTxn::within`] and
-    /// [`ReadTxn::while_wanted`].
-    #[error("the read takes too long")]
-    TooLong,
-    /// Storage failed.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-}
-
 /// The result of a read of the keyspace.
 pub type ReadResult<T> = std::result::Result<T, ReadError>;
-
-impl From<ReadError> for StorageError {
-    /// For reads that can only fail if storage does, because their revision is in use.
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Storage(error) => error,
-            other => Self::Invariant { what: format!("a revision that is in use cannot be read: {other}") },
-        }
-    }
-}
 
 /// The read side of the keyspace. Any thread may use it, and sees what the [`Writer`] has published.
 ///

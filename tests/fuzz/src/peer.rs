@@ -103,7 +103,7 @@ fn raft_payloads(membership: &[u8]) -> Vec<(u8, Vec<u8>)> {
         (8, [vote, &numbers(&[3]), id].concat()),
         (9, tagged(0, &numbers(&[7]))),
         (10, [numbers(&[7]), vec![1]].concat()),
-        (11, numbers(&[1_800_000_000_000])),
+        (11, [numbers(&[1_800_000_000_000, 7]), vec![1]].concat()),
     ]
 }
 

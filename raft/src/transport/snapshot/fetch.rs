@@ -113,17 +113,13 @@ impl Offered {
     }
 
     async fn receive_files(&mut self, replacement: &mut Replacement) -> Result<(), Failure> {
-        let (mut due, mut have) = (Some(replacement.resume(&self.manifest)?), BytesMut::new());
-        put_position(&mut have, due.unwrap_or_default());
+        let mut have = BytesMut::new();
+        put_position(&mut have, replacement.resume(&self.manifest)?);
         write_frame(&mut self.stream, HAVE, &have).await?;
         loop {
             match read_frame(&mut self.stream).await? {
                 (DATA, mut payload) => {
                     let at = take_position(&mut payload).ok_or(Failure::Protocol("data without a place"))?;
-                    // A member of 0.3.0 always sends everything.
-                    if due.take().is_some_and(|due| due != at) {
-                        replacement.begin(self.manifest.clone())?;
-                    }
                     replacement.write(at, &payload)?;
                 }
                 (END, _) => return Ok(()),

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use daymark_raft::internals::encode_frame;
 use daymark_raft::{BoxFuture, Dialer, Handle, PeerStream};
 use daymark_storage::sim_disk::SimDisk;
 use rand::rngs::StdRng;
@@ -31,9 +30,6 @@ const HELLO_AT: usize = 8;
 const HELLO: &[u8] = b"\x01DAYMARKP";
 const APPENDS: u8 = 1;
 const FORWARDS: u8 = 4;
-/// The answer to a hello begins like this at `HELLO_AT`. Since 0.7.0 it ends with the id of the connection.
-const ANSWER: &[u8] = b"\x02DAYMARKP";
-const CONNECTION_ID_BYTES: usize = 8;
 
 /// The network. Clones are the same one.
 #[derive(Clone)]
@@ -60,8 +56,6 @@ struct Inner {
     narrow: BTreeMap<(u64, u64), Narrow>,
     /// Members at which nothing arrives on the connections for appends.
     clogged: BTreeSet<u64>,
-    /// Members whose answer to a hello is that of 0.6.0. Others then send them only what that version knows.
-    old: BTreeSet<u64>,
     loses_packets: bool,
     /// Attempts to connect.
     dialed: u64,
@@ -150,7 +144,6 @@ impl Net {
             lookups: BTreeMap::new(),
             narrow: BTreeMap::new(),
             clogged: BTreeSet::new(),
-            old: BTreeSet::new(),
             loses_packets: true,
             dialed: 0,
             detour: BTreeMap::new(),
@@ -268,14 +261,6 @@ impl Net {
     /// `from` loses the connection on which it forwards to `to`, which does not notice.
     pub fn reset_forwards(&self, from: u64, to: u64) {
         self.change(|inner| inner.forwards(from, to).for_each(|connection| connection.is_half_broken = true));
-    }
-
-    /// From now on the others take this member for one of 0.6.0. Its connections are lost.
-    pub fn pass_off_as_old(&self, id: u64) {
-        self.change(|inner| {
-            inner.old.insert(id);
-            inner.break_all(|ends| ends[1] == id);
-        });
     }
 
     /// From now on no message is late by chance.
@@ -400,16 +385,6 @@ impl Inner {
         if !self.has_power(from) {
             return Poll::Ready(Ok(bytes.len()));
         }
-        if self.old.contains(&from)
-            && let Some(answer) = bytes.get(HELLO_AT..).filter(|rest| rest.starts_with(ANSWER))
-        {
-            let shorter = encode_frame(answer[0], &answer[1..answer.len() - CONNECTION_ID_BYTES]);
-            return self.send(number, side, &shorter, context).map_ok(|_| bytes.len());
-        }
-        self.send(number, side, bytes, context)
-    }
-
-    fn send(&mut self, number: u64, side: usize, bytes: &[u8], context: &Context<'_>) -> Poll<io::Result<usize>> {
         let ends = self.connections[&number].ends;
         let (from, to) = (ends[side], ends[1 - side]);
         let latency = self.latency(from, to);

@@ -31,7 +31,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(15);
 const SLOWNESS_MAX_MILLIS: u64 = 2_000;
 
 /// Kinds of trouble: the arms of [`Trouble::begin_one`].
-const KINDS: u32 = 30;
+const KINDS: u32 = 29;
 
 /// Has things go wrong, some at once.
 pub struct Trouble {
@@ -218,11 +218,6 @@ impl Trouble {
                         others.into_iter().for_each(|other| net.reset_forwards(id, other));
                     });
                 }
-            }
-            29 => {
-                tally::count("faults", "members that pass for 0.6.0");
-                journal::tell(format_args!("{} passes for a member of 0.6.0", node.id));
-                cluster.net.pass_off_as_old(node.id);
             }
             _ => node.flush(),
         }

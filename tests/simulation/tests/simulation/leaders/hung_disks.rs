@@ -151,3 +151,20 @@ fn a_member_whose_state_hangs_does_not_stay_the_leader() {
         }
     });
 }
+
+/// Its own vote reaches the quorum without a message, so no answer can be held back for it.
+#[test]
+fn a_candidate_whose_disk_hangs_does_not_lead() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [candidate, _], term } = trio.settle().await;
+        trio.node(candidate).hang_disk(20 * ELECTION);
+        let raft = trio.raft(leader);
+        let does_not_lead = || ALL.into_iter().all(|id| trio.leader_known_to(id) != Some(candidate));
+        let (transferred, ()) = tokio::join!(
+            biased;
+            raft.transfer_leader(Some(candidate)),
+            throughout(10 * ELECTION, "the candidate does not lead", does_not_lead),
+        );
+        assert!(transferred.is_err() && raft.term() > term, "{transferred:?}");
+    });
+}

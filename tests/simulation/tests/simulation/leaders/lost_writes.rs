@@ -94,16 +94,6 @@ fn a_delayed_write_does_not_enter_a_later_term() {
     });
 }
 
-/// Such a leader takes the delayed write in its next term.
-#[test]
-fn a_write_to_a_leader_of_0_6_0_is_not_proposed_again() {
-    on_every_seed(async |trio| {
-        ALL.into_iter().for_each(|id| trio.net.pass_off_as_old(id));
-        let roles = trio.settle().await;
-        assert_eq!(deliver_to_reelected_leader(trio, roles).await, Err(ProposeError::LeaderLost));
-    });
-}
-
 #[test]
 fn a_delayed_write_does_not_pass_the_fence() {
     on_every_seed(async |trio| {

@@ -52,7 +52,8 @@ pub struct Host {
 }
 
 impl Host {
-    pub(crate) fn new(runtime: Runtime, heartbeat: Duration) -> Arc<Self> {
+    /// `heartbeat` is the interval of a leader's heartbeats.
+    pub fn new(runtime: Runtime, heartbeat: Duration) -> Arc<Self> {
         Arc::new(Self {
             runtime: RecursiveRwLock::new(Some(runtime)),
             moves: AtomicU64::new(1),
@@ -66,7 +67,7 @@ impl Host {
 
     /// The work of the thread "raft": spawns `node`, and runs the runtime whenever no guest does. Once `node` has ended
     /// and the guest has left, drops all tasks.
-    pub(crate) fn serve(self: &Arc<Self>, node: impl Future<Output = ()> + Send + 'static) {
+    pub fn serve(self: &Arc<Self>, node: impl Future<Output = ()> + Send + 'static) {
         self.standby.get_or_init(thread::current);
         if let Some(runtime) = &*self.runtime.read() {
             let host = self.clone();
@@ -195,11 +196,12 @@ pub async fn yield_turn() {
 mod tests {
     use std::sync::mpsc;
 
+    use tokio::runtime::Builder;
     use tokio::sync::{mpsc as channel, oneshot};
     use tokio::task::LocalSet;
+    use tokio::time::sleep;
 
     use super::*;
-    use crate::runtime;
 
     const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -207,11 +209,12 @@ mod tests {
     type Questions = channel::UnboundedSender<Box<dyn FnOnce(thread::ThreadId) + Send>>;
 
     fn start(heartbeat: Duration) -> (Arc<Host>, Questions, thread::JoinHandle<()>) {
-        let host = Host::new(runtime::build().unwrap(), heartbeat);
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let host = Host::new(runtime, heartbeat);
         let ((questions, mut asked), own): ((Questions, _), _) = (channel::unbounded_channel(), host.clone());
         let node = async move {
             while let Some(answer) = asked.recv().await {
-                runtime::sleep(Duration::from_millis(1)).await;
+                sleep(Duration::from_millis(1)).await;
                 answer(thread::current().id());
             }
         };
@@ -239,7 +242,7 @@ mod tests {
             // The longer pause lets the standby rest.
             for pause_ms in [0, 100, 0] {
                 while ask(&questions).await != guest {}
-                runtime::sleep(Duration::from_millis(pause_ms)).await;
+                sleep(Duration::from_millis(pause_ms)).await;
                 assert_eq!(ask_blocking(&questions), raft);
             }
         }));

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-/// The result type of this crate.
+/// The result type of storage.
 pub type Result<T> = std::result::Result<T, StorageError>;
 
 /// How a read reports lost data: a bad sector, or a wrong checksum in ZFS or btrfs; damaged metadata in ext4 or XFS.
-pub(crate) const UNREADABLE: [Errno; 3] = [Errno::IO, Errno::BADMSG, Errno::UCLEAN];
+pub const UNREADABLE: [Errno; 3] = [Errno::IO, Errno::BADMSG, Errno::UCLEAN];
 
 /// A failure of storage. Each message states the cause and, where there is one, the remedy. No variant has a
 /// `source()`, because a logger that prints the chain of sources would repeat the cause.
@@ -92,7 +92,7 @@ impl StorageError {
     }
 
     /// For the error of a read from a database's file: makes it [`StorageError::Lost`] if the data is unreadable.
-    pub(crate) fn of_read(self) -> Self {
+    pub fn of_read(self) -> Self {
         match &self {
             Self::Io { path, .. } if self.errno().is_some_and(|errno| UNREADABLE.contains(&errno)) => {
                 Self::Lost { path: path.clone(), what: self.to_string() }
@@ -104,6 +104,34 @@ impl StorageError {
     /// Shorthand for [`StorageError::Corrupt`].
     pub fn corrupt(path: &Path, offset: u64, what: impl Into<String>) -> Self {
         Self::Corrupt { path: path.into(), offset, what: what.into() }
+    }
+}
+
+/// Why a read of the keyspace failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ReadError {
+    /// The revision is below the compact revision.
+    #[error("the revision has been compacted")]
+    Compacted,
+    /// The revision is above the current one.
+    #[error("the revision is a future one")]
+    Future,
+    /// The read has exceeded its limit on work, or the caller has cancelled it. See `ReadTxn::within` and
+    /// `ReadTxn::while_wanted`.
+    #[error("the read takes too long")]
+    TooLong,
+    /// Storage failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+impl From<ReadError> for StorageError {
+    /// For reads that can only fail if storage does, because their revision is in use.
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Storage(error) => error,
+            other => Self::Invariant { what: format!("a revision that is in use cannot be read: {other}") },
+        }
     }
 }
 

@@ -20,7 +20,6 @@ pub fn lower_by(nice: i32) {
 }
 
 /// As [`lower_by`], for the threads with this `name` that a library has started.
-#[allow(clippy::disallowed_methods, reason = "these files are the kernel's list of threads")]
 pub fn lower_named(name: &str, nice: i32) {
     for thread in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         if std::fs::read_to_string(thread.path().join("comm")).is_ok_and(|own| own.trim_end() == name)
