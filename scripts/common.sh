@@ -13,7 +13,7 @@ export PATH="$HOME/.cargo/bin:$PATH"
 tools_dir=$(realpath -m "${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}")
 # Tests run in the directories of their crates, where a relative path would name another place.
 export DAYMARK_TOOLS_DIR=$tools_dir
-for path_variable in DAYMARK_ETCD_DIR DAYMARK_FUZZ_DIR DAYMARK_PICTURES; do
+for path_variable in DAYMARK_FUZZ_DIR DAYMARK_PICTURES; do
     [ -z "${!path_variable:-}" ] || export "$path_variable=$(realpath -m "${!path_variable}")"
 done
 # Bash goes on after Ctrl-C if the running program turns it into an ordinary failure, as pip does.
@@ -127,13 +127,6 @@ has_libclang() {
         compgen -G "$root$directory/libclang[.-]*so*"
     done) || true
     grep -qv '/libclang-cpp' <<<"${found:-/libclang-cpp}"
-}
-
-# is_version ETCD VERSION. All of its answer is read: a pipe that ends early ends etcd with an error, now and then.
-is_version() {
-    local answer
-    answer=$("$1" --version) || fail "$1 does not run"
-    [ "${answer%%$'\n'*}" = "etcd Version: $2" ] || fail "$1 is not $2"
 }
 
 # install_toolchain: Rust as pinned in rust-toolchain.toml, a C++ compiler, libclang, and Python for the scripts.

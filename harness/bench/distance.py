@@ -77,7 +77,7 @@ def measure(options: argparse.Namespace, results: Results, side: str, millis: in
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
-    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7.1/etcd", help="`tests/tools/install.sh etcd` installs it")
+    parser.add_argument("--etcd", metavar="FILE", default=f"{TOOLS}/etcd-3.7/etcd", help="`tests/tools/install.sh etcd` installs it")
     parser.add_argument("--millis", metavar="N", type=int, nargs="+", default=[100, 500], help="round trips")
     parser.add_argument("--seconds", metavar="N", type=int, default=8, help="length of each load")
     parser.add_argument("--dir", metavar="DIR", help="where the data directories are made")

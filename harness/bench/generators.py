@@ -8,7 +8,7 @@ import tempfile
 from harness import TOOLS
 from harness.fixtures.members import Cluster, Results, Server, bench, clean_up_at_sigterm, comparison_parser, run
 
-BENCHMARK = f"{TOOLS}/benchmark-3.7.1/benchmark"
+BENCHMARK = f"{TOOLS}/benchmark/benchmark"
 # Those of the load `put` of `daymark bench compare`.
 CLIENTS = ("--conns", "100", "--clients", "1000")
 

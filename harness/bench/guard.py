@@ -190,7 +190,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"Without LOAD, all of these run:{loads}",
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--daymark", metavar="FILE", default=default_daymark(), help="the server and load generator")
-    parser.add_argument("--benchmark", metavar="FILE", default=f"{TOOLS}/benchmark-3.7.1/benchmark",
+    parser.add_argument("--benchmark", metavar="FILE", default=f"{TOOLS}/benchmark/benchmark",
                         help="etcd's load generator")
     parser.add_argument("--record", action="store_true", help="write the new counts into harness/bench/guard.json")
     parser.add_argument("loads", nargs="*", metavar="LOAD")

@@ -19,7 +19,7 @@ from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymar
 
 VALUE_BYTES = 2000
 CHANGED_SHARE = 0.45
-ETCDCTL = os.path.join(TOOLS, "etcd-3.7.1", "etcdctl")
+ETCDCTL = os.path.join(TOOLS, "etcd-3.7", "etcdctl")
 AGE_KEYGEN = os.path.join(TOOLS, "age-1.3.1", "bin", "age-keygen")
 PLACES = ("plain", "encrypted")
 

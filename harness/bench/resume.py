@@ -66,7 +66,7 @@ def main() -> int:
     results = Results()
     with tempfile.TemporaryDirectory(prefix="daymark-resume-") as root, contextlib.ExitStack() as cleanup:
         ours = Server("daymark", options.daymark, root)
-        etcd = Server("etcd", f"{TOOLS}/etcd-3.7.1/etcd", root, flags=ETCD_TUNING)
+        etcd = Server("etcd", f"{TOOLS}/etcd-3.7/etcd", root, flags=ETCD_TUNING)
         for server in (ours, etcd):
             cleanup.callback(server.kill)
             server.start()

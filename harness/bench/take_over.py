@@ -14,7 +14,7 @@ from harness import TOOLS
 from harness.fixtures.gateway import EVERYTHING, call
 from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymark, run
 
-ETCD = os.path.join(TOOLS, "etcd-3.7.1")
+ETCD = os.path.join(TOOLS, "etcd-3.7")
 
 
 def evict(root: str) -> None:

@@ -238,7 +238,7 @@ def migration(guide: Guide, reader: Reader) -> None:
     cluster = ",".join(f"{member.name}=http://{member.address}:2380" for member in old)
     for member in old:
         Terminal(member, f"""sh -c 'echo $$ >etcd.pid; exec "$@"' - \
-            {TOOLS}/etcd-3.7.1/etcd --name {member.name} --initial-cluster {cluster} 2>etcd.log \
+            {TOOLS}/etcd-3.7/etcd --name {member.name} --initial-cluster {cluster} 2>etcd.log \
             --listen-peer-urls http://0.0.0.0:2380 --initial-advertise-peer-urls http://{member.address}:2380 \
             --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://{member.address}:2379""")
     put(a, "config/early", "before")
@@ -306,10 +306,10 @@ def benchmarking(guide: Guide, reader: Reader) -> None:
     a = alone(reader)
     put(a, "application", "key")
     short = "compare --rounds 1 --seconds 0.2 --loads lone-put"
-    assert "compared with etcd" in a.run(guide.take("--etcd", {"compare": short, "/usr/bin/etcd": f"{TOOLS}/etcd-3.7.1/etcd"}))
+    assert "compared with etcd" in a.run(guide.take("--etcd", {"compare": short, "/usr/bin/etcd": f"{TOOLS}/etcd-3.7/etcd"}))
     clusters = {"compare": short, "etcd.example.org": a.address, "daymark.example.org": a.address}
     assert "Daymark B" in a.run(guide.take("--to", clusters))
-    incident = {"incidents": "incidents --loads own-kill", "/usr/bin/etcd": f"{TOOLS}/etcd-3.7.1/etcd"}
+    incident = {"incidents": "incidents --loads own-kill", "/usr/bin/etcd": f"{TOOLS}/etcd-3.7/etcd"}
     assert "none was applied twice" in a.run(guide.take("--preset incidents", incident))
     small = {"--rate 5000 --duration 60": "--rate 20 --duration 1", "0.05": "60"}
     assert "/daymark-bench/" in a.run(guide.take("bench put", small))
@@ -332,7 +332,7 @@ def tenants(guide: Guide, reader: Reader) -> None:
     assert "hello" not in old.run(guide.take("tenant create play"))
     assert value(old, "greeting --tenant play") == "hello"
 
-    host.run(f"export PATH={TOOLS}/kube-apiserver-1.34.3:$PATH")
+    host.run(f"export PATH={TOOLS}/kube-apiserver:$PATH")
     shell = Terminal(host)
     for words in ["openssl", "auth enable", "tenant create blue", "kube-apiserver"]:
         shell.run(guide.take(words))

@@ -29,7 +29,7 @@ SUITES = "tests/long/suites.toml"
 SYSTEM_TESTS = "daymark-system-tests"
 ROUND_MINUTES_MAX = 120
 # The only variables of ours that a suite takes from its caller. Others could make it smaller, or test another program.
-INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_ETCD_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_PICTURES", "DAYMARK_ROCKSDB"}
+INHERITED = {"DAYMARK_TOOLS_DIR", "DAYMARK_FUZZ_DIR", "DAYMARK_PICTURES", "DAYMARK_ROCKSDB"}
 
 
 @dataclass(frozen=True)

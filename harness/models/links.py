@@ -337,7 +337,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
     parser.add_argument("--server", type=os.path.abspath, help="a Daymark or an etcd for the members; default: --program")
-    parser.add_argument("--etcdctl", default=f"{TOOLS}/etcd-3.7.1/etcdctl")
+    parser.add_argument("--etcdctl", default=f"{TOOLS}/etcd-3.7/etcdctl")
     parser.add_argument("--links", type=int, default=100, help="default: %(default)s")
     parser.add_argument("--jobs", type=int, default=50, help="links at a time; default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first link; the others count up. Default: %(default)s")

@@ -122,7 +122,7 @@ def start_together(members: Sequence[Server]) -> None:
 
 
 def check(program: str, root: str, cleanup: contextlib.ExitStack) -> None:
-    members = [Server("etcd", f"{TOOLS}/etcd-3.5.1/etcd", root, name) for name in "abc"]
+    members = [Server("etcd", f"{TOOLS}/etcd-3.5/etcd", root, name) for name in "abc"]
     old, new = (Server("daymark", program, root, name, flags=["--daymark-tenant-domain=."]) for name in ("old", "new"))
     for member in (*members, old, new):
         cleanup.callback(member.kill)

@@ -313,7 +313,7 @@ class FormerMembers(Healthy):
     """etcd's database lists as many members again as its Raft has. A restore under 3.4 and two upgrades leave such a list. Here the
     database of one restore is put beside the log of another."""
     name = "former members"
-    versions = ("3.6.5",)
+    versions = ("3.6",)
     chances: ClassVar[dict[str, float]] = {"learner": 0, "lasting learner": 0}
 
     def inflict(self) -> None:

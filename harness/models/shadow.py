@@ -22,7 +22,7 @@ from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymar
 from harness.fixtures.tls import EC, Certificates, TlsMember
 from harness.fixtures.waiting import DEADLINE_SECONDS, eventually
 
-ETCD = f"{TOOLS}/etcd-3.7.1"
+ETCD = f"{TOOLS}/etcd-3.7"
 # Events get leases as short as the one with which an API server announces itself.
 LEASE_SECONDS = 15
 # A stop of the command outlasts the leases, but not the history.

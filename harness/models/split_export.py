@@ -14,8 +14,8 @@ from harness.fixtures.tls import Certificates, TlsMember
 from harness.fixtures.waiting import eventually
 from harness.models.tenant_site import FleetSite
 
-ETCD = f"{TOOLS}/etcd-3.7.1"
-KUBECTL = f"{TOOLS}/kubectl-1.34.3/bin/kubectl"
+ETCD = f"{TOOLS}/etcd-3.7"
+KUBECTL = f"{TOOLS}/kubectl/kubectl"
 # Events have leases.
 OBJECTS: dict[str, dict[str, Any]] = {
     "pods": {"spec": {"containers": [{"name": "main", "image": "example.org/main"}]}},

@@ -26,10 +26,10 @@ from harness.fixtures.members import Server, clean_up_at_sigterm, default_daymar
 from harness.fixtures.tls import EC, self_signed
 from harness.models.take_over_clients import DEADLINE_SECS, Client, Dump, dump, eventually, random_call, repeated
 
-VERSIONS = ("3.4", "3.5.1", "3.6.5", "3.7.1")
+VERSIONS = ("3.4", "3.5", "3.6", "3.7")
 # The program with which each version restores a snapshot. Debian's etcdctl belongs to 3.4.
-RESTORERS = {"3.4": "/usr/bin/etcdctl", "3.5.1": f"{TOOLS}/etcd-3.5.1/etcdctl", "3.6.5": f"{TOOLS}/etcd-3.6.5/etcdutl",
-             "3.7.1": f"{TOOLS}/etcd-3.7.1/etcdutl"}
+RESTORERS = {"3.4": "/usr/bin/etcdctl", "3.5": f"{TOOLS}/etcd-3.5/etcdctl", "3.6": f"{TOOLS}/etcd-3.6/etcdutl",
+             "3.7": f"{TOOLS}/etcd-3.7/etcdutl"}
 QUICK_ELECTIONS = ("--heartbeat-interval=40", "--election-timeout=400")
 FAILURES_MAX = 10
 # A key, and the revision at which it was put.
@@ -246,7 +246,7 @@ class Cluster(abc.ABC):
 
     def save_snapshot(self, name: str = "snapshot") -> str:
         file = f"{self.root}/{name}.db"
-        run([f"{TOOLS}/etcd-3.7.1/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
+        run([f"{TOOLS}/etcd-3.7/etcdctl", "snapshot", "save", file, "--endpoints", self.members[0].address(), "--dial-timeout=5m",
              *["--user=root:root"] * ("users" in self.variants)])
         return file
 

@@ -65,13 +65,13 @@ class Round(Cluster):
     def save_snapshot(self, name: str = "snapshot") -> str:
         file = super().save_snapshot(name)
         # The hashkv of etcd 3.6 panics at a key with a lease.
-        hashers = ([self.daymark, "etcdutl"], [f"{TOOLS}/etcd-3.7.1/etcdutl"])
+        hashers = ([self.daymark, "etcdutl"], [f"{TOOLS}/etcd-3.7/etcdutl"])
         hashes = {run([*tool, "hashkv", file, "-w", "json"]) for tool in hashers}
         assert len(hashes) == 1, hashes
         return file
 
     def restore(self, members: Sequence[Member]) -> None:
-        restorer = RESTORERS["3.6.5" if self.version == "3.6.5" else "3.7.1"]
+        restorer = RESTORERS["3.6" if self.version == "3.6" else "3.7"]
         self.kill_all()
         bump = self.random.choice([[], ["--bump-revision=1000", "--mark-compacted"]])
         for member in members:

@@ -109,7 +109,7 @@ def measure(kind: str, way: str, options: argparse.Namespace, cancelled: threadi
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
-    parser.add_argument("--etcd", type=os.path.abspath, default=f"{TOOLS}/etcd-3.7.1/etcd")
+    parser.add_argument("--etcd", type=os.path.abspath, default=f"{TOOLS}/etcd-3.7/etcd")
     parser.add_argument("--rounds", type=int, default=20, help="transfers of each kind. Default: %(default)s")
     parser.add_argument("--sync-ms", type=int, default=300, help="the delay of each sync. Default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="decides targets and pauses. Default: %(default)s")

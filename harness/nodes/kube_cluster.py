@@ -100,7 +100,7 @@ class Node:
         self.address = f"10.77.0.{number}"
         self.directory = work / self.name
         path = [self.files / "release", KUBERNETES, RUNTIME / "bin", RUNTIME / "sbin", TOOLS / "helm-4.2.0/bin",
-                STOCK_ETCD, TOOLS / "etcd-3.7.1", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
+                STOCK_ETCD, TOOLS / "etcd-3.7", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
         self.variables = {"PATH": ":".join(map(str, path)), "HOME": "/run", "KUBECONFIG": str(work / "admin.conf")}
 
     def boot(self) -> None:

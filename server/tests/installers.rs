@@ -73,7 +73,7 @@ fn etcds_proxies_are_refused_with_an_alternative() {
 #[test]
 fn etcdutl_names_daymark_after_etcds_lines() {
     let printed = daymark(&["etcdutl", "version"]).run().stdout;
-    assert!(printed.starts_with("etcdutl version: 3.7.1\nAPI version: 3.7\nDaymark Version: "), "{printed}");
+    assert!(printed.starts_with("etcdutl version: 3.7.5\nAPI version: 3.7\nDaymark Version: "), "{printed}");
 }
 
 #[test]

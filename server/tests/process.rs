@@ -77,7 +77,7 @@ fn version_and_help_go_to_standard_output() {
     let version = daymark(directory.path(), &["--version"]).output().expect("runs");
     let text = String::from_utf8(version.stdout).expect("text");
     assert!(version.status.success());
-    assert!(text.starts_with("etcd Version: 3.7.1\nGit SHA: "), "{text}");
+    assert!(text.starts_with("etcd Version: 3.7.5\nGit SHA: "), "{text}");
     assert!(text.ends_with(concat!("\nDaymark Version: ", env!("CARGO_PKG_VERSION"), "\n")), "{text}");
     let help = daymark(directory.path(), &["-h"]).output().expect("runs");
     let text = String::from_utf8(help.stdout).expect("text");

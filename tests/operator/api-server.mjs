@@ -27,7 +27,7 @@ export async function startApiServer(member) {
       },
     ],
   };
-  const [installed, log] = [join(TOOLS, 'kube-apiserver-1.34.3/kube-apiserver'), join(scratch, 'api-server.log')];
+  const [installed, log] = [join(TOOLS, 'kube-apiserver/kube-apiserver'), join(scratch, 'api-server.log')];
   run(
     [
       existsSync(installed) ? installed : 'kube-apiserver',
@@ -72,7 +72,7 @@ export async function startApiServer(member) {
       contexts: [{ name: 'it', context: { cluster: 'it', user: 'it' } }],
       'current-context': 'it',
     };
-    const program = join(TOOLS, 'kube-apiserver-1.34.3/bin/kube-controller-manager');
+    const program = join(TOOLS, 'kube-apiserver/kube-controller-manager');
     const flags = ['--controllers=namespace,garbagecollector', '--secure-port=0'];
     const kubeconfig = `--kubeconfig=${file('kubeconfig', JSON.stringify(configuration))}`;
     return run([existsSync(program) ? program : 'kube-controller-manager', kubeconfig, ...flags], log);

@@ -1,5 +1,5 @@
 //! Where the etcds are that answers are compared with, and the etcdctls that are run against them and Daymark.
-//! `tests/tools/install.sh` puts etcd 3.5.1 and 3.7.1 into cache directories; etcdctl 3.4 is Debian's package.
+//! `tests/tools/install.sh` puts etcd 3.5 and 3.7 into cache directories; etcdctl 3.4 is Debian's package.
 
 use std::{
     env,
@@ -12,11 +12,9 @@ use crate::{
     skip,
 };
 
-const REMEDY_OLD: &str =
-    "run ./test.sh --system, which installs it, or set DAYMARK_ETCD_DIR to a directory with etcd and etcdctl 3.5.1";
-const REMEDY_NEW: &str = "run ./test.sh --system, which builds it";
+const REMEDY: &str = "run ./test.sh --system, which builds it";
 
-/// The etcd 3.7.1 that Daymark must not be told from, or nothing after saying that `test` is skipped.
+/// The etcd 3.7 that Daymark must not be told from, or nothing after saying that `test` is skipped.
 pub fn oracle_or_skip(test: &str) -> Option<Program> {
     let binary = tool("etcd");
     if binary.is_file() {
@@ -26,16 +24,16 @@ pub fn oracle_or_skip(test: &str) -> Option<Program> {
     None
 }
 
-/// etcd 3.7.1, else 3.5.1, which knows less. `test` is reported as skipped when it gets the older one, or none.
+/// etcd 3.7, else 3.5, which knows less. `test` is reported as skipped when it gets the older one, or none.
 pub fn any_oracle_or_skip(test: &str) -> Option<Program> {
-    oracle_or_skip(&format!("{test} (against etcd 3.7.1)")).or_else(|| old_oracle_or_skip(test))
+    oracle_or_skip(&format!("{test} (against etcd 3.7)")).or_else(|| old_oracle_or_skip(test))
 }
 
-/// The etcd 3.5.1, or nothing after saying that `test` is skipped.
+/// The etcd 3.5, or nothing after saying that `test` is skipped.
 pub fn old_oracle_or_skip(test: &str) -> Option<Program> {
-    let binary = old_directory().join("etcd");
+    let binary = tools_directory().join("etcd-3.5/etcd");
     if !binary.is_file() {
-        skip::missing_tool(test, &binary.display().to_string(), REMEDY_OLD);
+        report_missing(test, &binary);
         return None;
     }
     Some(Program { binary, dialect: Dialect::Etcd35, mount: None })
@@ -49,7 +47,7 @@ pub struct Setting {
     pub ctls: Vec<Etcdctl>,
 }
 
-/// Each etcd that is installed with the etcdctls of its time: 3.5.1 with 3.5.1 and Debian's 3.4, 3.7.1 with 3.7.1. The
+/// Each etcd that is installed with the etcdctls of its time: 3.5 with 3.5 and Debian's 3.4, 3.7 with 3.7. The
 /// missing ones are reported as skipped.
 pub fn settings(test: &str) -> Vec<Setting> {
     let ctls = etcdctls(test);
@@ -57,15 +55,15 @@ pub fn settings(test: &str) -> Vec<Setting> {
         let ctls: Vec<_> = ctls.iter().filter(|ctl| versions.contains(&ctl.version)).cloned().collect();
         oracle.map(|oracle| Setting { oracle, ctls })
     };
-    let new = oracle_or_skip(&format!("{test} (against etcd 3.7.1)"));
-    [of(old_oracle_or_skip(test), &["3.4", "3.5.1"]), of(new, &["3.7.1"])].into_iter().flatten().collect()
+    let new = oracle_or_skip(&format!("{test} (against etcd 3.7)"));
+    [of(old_oracle_or_skip(test), &["3.4", "3.5"]), of(new, &["3.7"])].into_iter().flatten().collect()
 }
 
-/// Every etcdctl that is installed: 3.7.1, 3.5.1 and Debian's 3.4. The missing ones are reported as skipped.
+/// Every etcdctl that is installed: 3.7, 3.5 and Debian's 3.4. The missing ones are reported as skipped.
 pub fn etcdctls(test: &str) -> Vec<Etcdctl> {
     let mut found = Vec::new();
     let older = [
-        ("3.5.1", old_directory().join("etcdctl"), REMEDY_OLD),
+        ("3.5", tools_directory().join("etcd-3.5/etcdctl"), REMEDY),
         ("3.4", "/usr/bin/etcdctl".into(), "apt-get install etcd-client"),
     ];
     for (version, binary, remedy) in older {
@@ -77,16 +75,16 @@ pub fn etcdctls(test: &str) -> Vec<Etcdctl> {
     }
     let binary = tool("etcdctl");
     if binary.is_file() {
-        found.push(Etcdctl { binary, version: "3.7.1" });
+        found.push(Etcdctl { binary, version: "3.7" });
     } else {
         report_missing(test, &binary);
     }
     found
 }
 
-/// A program of etcd 3.7.1: `etcd`, `etcdctl` or `etcdutl`. It may not be there.
+/// A program of etcd 3.7: `etcd`, `etcdctl` or `etcdutl`. It may not be there.
 pub fn tool(name: &str) -> PathBuf {
-    tools_directory().join("etcd-3.7.1").join(name)
+    tools_directory().join("etcd-3.7").join(name)
 }
 
 /// Where `tests/tools/install.sh` puts what the tests need: `DAYMARK_TOOLS_DIR`, by default `~/.cache/daymark-tools`.
@@ -98,10 +96,6 @@ pub fn tools_directory() -> PathBuf {
     Path::new(&home).join(".cache/daymark-tools")
 }
 
-fn old_directory() -> PathBuf {
-    env::var_os("DAYMARK_ETCD_DIR").map_or_else(|| tools_directory().join("etcd-3.5.1"), PathBuf::from)
-}
-
 fn report_missing(test: &str, binary: &Path) {
-    skip::missing_tool(test, &binary.display().to_string(), REMEDY_NEW);
+    skip::missing_tool(test, &binary.display().to_string(), REMEDY);
 }

@@ -11,7 +11,7 @@
 //! say W progress                    types a line to it
 //! stop W                            waits until it is quiet, ends it, compares what it printed
 //! sleep 2500                        waits, in milliseconds
-//! @3.5.1 endpoint status            a command for this etcdctl only
+//! @3.5 endpoint status            a command for this etcdctl only
 //! ```
 
 use std::{

@@ -78,22 +78,6 @@ fn libclang_is_where_it_is_said_to_be() {
     assert!(succeeds("LIBCLANG_PATH=/opt/llvm/lib has_libclang \"$1\"", &[root.path()]));
 }
 
-/// The answer was read up to its first line only, which ended a program that still wrote, and that was taken for the
-/// wrong version.
-#[test]
-fn a_version_is_told_by_the_first_line_however_many_follow() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let etcd = dir.path().join("etcd");
-    // More than a pipe holds.
-    let body = "#!/bin/bash\necho 'etcd Version: 3.7.1'\nfor i in {1..20000}; do echo 'Go Version: go1.26'; done\n";
-    // A file that this process writes could stay open in another test's child, and then could not be executed.
-    assert!(succeeds("printf %s \"$2\" >\"$1\"; chmod +x \"$1\"", &[&etcd, Path::new(body)]));
-    assert!(succeeds("is_version \"$1\" 3.7.1", &[&etcd]));
-    assert!(!succeeds("is_version \"$1\" 3.7.2", &[&etcd]));
-    assert!(!succeeds("is_version \"$1\" 3.7", &[&etcd]));
-    assert!(!succeeds("is_version \"$1\" 3.7.1", &[&dir.path().join("absent")]));
-}
-
 #[test]
 fn only_go_1_27_or_later_will_do() {
     for (version, will_do) in
@@ -197,9 +181,9 @@ fn ctrl_c_during_a_download_starts_no_compiler() {
 
 #[test]
 fn tests_get_absolute_directories() {
-    let script = r#"cd /usr; export DAYMARK_TOOLS_DIR=tools DAYMARK_ETCD_DIR=../old; . "$scripts_dir/common.sh"
-        printenv DAYMARK_TOOLS_DIR DAYMARK_ETCD_DIR"#;
-    assert_eq!(String::from_utf8_lossy(&run(script, &[]).stdout), "/usr/tools\n/old\n");
+    let script = r#"cd /usr; export DAYMARK_TOOLS_DIR=tools DAYMARK_FUZZ_DIR=../fuzz; . "$scripts_dir/common.sh"
+        printenv DAYMARK_TOOLS_DIR DAYMARK_FUZZ_DIR"#;
+    assert_eq!(String::from_utf8_lossy(&run(script, &[]).stdout), "/usr/tools\n/fuzz\n");
 }
 
 #[test]

@@ -3,4 +3,4 @@
 set -euo pipefail
 tools=${DAYMARK_TOOLS_DIR:-$HOME/.cache/daymark-tools}
 daymark=${DAYMARK_BIN:-${CARGO_TARGET_DIR:-$HOME/.cache/daymark-target}/release/daymark}
-exec "$tools/mixes/mixes" -daymark "$daymark" -etcd "$tools/etcd-3.7.1/etcd" "$@"
+exec "$tools/mixes/mixes" -daymark "$daymark" -etcd "$tools/etcd-3.7/etcd" "$@"

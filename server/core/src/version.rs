@@ -3,7 +3,7 @@
 //! version.
 
 /// The etcd release whose API Daymark serves. It is shown by the `Status` call, `/version`, metrics and `--version`.
-pub const ETCD_VERSION: &str = "3.7.1";
+pub const ETCD_VERSION: &str = "3.7.5";
 /// The cluster version and storage version that belong to [`ETCD_VERSION`]. The patch number is always 0.
 pub const CLUSTER_VERSION: &str = "3.7.0";
 /// The name of this server.
@@ -50,7 +50,7 @@ mod tests {
     fn versions_have_etcds_form() {
         let text = text();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines[0], "etcd Version: 3.7.1");
+        assert_eq!(lines[0], "etcd Version: 3.7.5");
         assert!(lines[1].starts_with("Git SHA: ") && lines[2].starts_with("Go Version: "), "{text}");
         assert!(lines[3].starts_with("Go OS/Arch: linux/"), "{text}");
         assert_eq!(lines[4], format!("Daymark Version: {VERSION}"));

@@ -663,7 +663,7 @@ fn connections_are_dealt_out_evenly() {
 #[test]
 fn http_routes_are_served_on_the_same_port() {
     with_server(async |server| {
-        let version = "{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}";
+        let version = "{\"etcdserver\":\"3.7.5\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}";
         for (request, status, body) in [
             ("GET /version", "200", version),
             ("POST /version", "405", "Method Not Allowed\n"),

@@ -108,7 +108,7 @@ election() {
 
 maintenance() {
     ctl endpoint health >/dev/null 2>&1
-    case $(ctl endpoint status -w json) in *'"version":"3.7.1"'*) ;; *) return 1 ;; esac
+    case $(ctl endpoint status -w json) in *'"version":"3.7.5"'*) ;; *) return 1 ;; esac
     case $(ctl endpoint hashkv) in "$ENDPOINT"*) ;; *) return 1 ;; esac
     case $(ctl defrag) in Finished*) ;; *) return 1 ;; esac
     want "" "$(ctl alarm list)"

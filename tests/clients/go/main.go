@@ -386,7 +386,7 @@ func maintenance(ctx context.Context) error {
 			return err
 		}
 		_, err = c.Defragment(ctx, endpoint)
-		return first(err, want("version", state.Version, "3.7.1"), want("leader", state.Leader, state.Header.MemberId),
+		return first(err, want("version", state.Version, "3.7.5"), want("leader", state.Leader, state.Header.MemberId),
 			want("hash revision", hash.HashRevision, hash.Header.Revision), want("alarms", len(alarms.Alarms), 0),
 			want("snapshot size modulo 512", size%512, 32))
 	})

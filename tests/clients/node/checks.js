@@ -130,7 +130,7 @@ async function election() {
 
 async function maintenance() {
   const c = client();
-  assert.strictEqual((await c.maintenance.status()).version, '3.7.1');
+  assert.strictEqual((await c.maintenance.status()).version, '3.7.5');
   assert.strictEqual((await c.cluster.memberList({})).members.length, 1);
   assert.deepStrictEqual((await c.maintenance.alarm({ action: 'Get' })).alarms, []);
 }

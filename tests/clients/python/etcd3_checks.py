@@ -120,7 +120,7 @@ def lock() -> None:
 
 def maintenance() -> None:
     c = client()
-    want("version", c.status().version, "3.7.1")
+    want("version", c.status().version, "3.7.5")
     want("hash", c.hash() > 0, True)
     want("members", len(list(c.members)), 1)
     want("alarms", list(c.list_alarms()), [])

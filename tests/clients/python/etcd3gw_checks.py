@@ -143,7 +143,7 @@ def lock_service() -> None:
 def members_and_status() -> None:
     c = client()
     want("members", len(c.members()), 1)
-    want("version", c.status()["version"], "3.7.1")
+    want("version", c.status()["version"], "3.7.5")
 
 
 def errors() -> None:

@@ -1,4 +1,4 @@
-//! Clients that others wrote, in four languages, find what they expect: each runs its checks against etcd 3.7.1 first,
+//! Clients that others wrote, in four languages, find what they expect: each runs its checks against etcd 3.7 first,
 //! which proves the checks, and then against Daymark. The checks themselves are in `tests/clients`.
 
 use std::{
@@ -103,7 +103,7 @@ fn client_passes(client: &Client) {
         return skip::missing_tool(client.test, &missing.display().to_string(), client.remedy);
     }
     let ours = Program::daymark();
-    let oracle = etcd::oracle_or_skip(&format!("{} (against etcd 3.7.1)", client.test));
+    let oracle = etcd::oracle_or_skip(&format!("{} (against etcd 3.7)", client.test));
     let programs = oracle.into_iter().chain([ours]);
     let failures: Vec<String> = thread::scope(|scope| {
         let runs: Vec<_> = programs.map(|program| scope.spawn(move || stages(client, &program))).collect();
@@ -224,13 +224,13 @@ fn etcdctl_3_4() {
 }
 
 #[test]
-fn etcdctl_3_5_1() {
-    etcdctl("etcdctl_3_5_1", "3.5.1");
+fn etcdctl_3_5() {
+    etcdctl("etcdctl_3_5", "3.5");
 }
 
 #[test]
-fn etcdctl_3_7_1() {
-    etcdctl("etcdctl_3_7_1", "3.7.1");
+fn etcdctl_3_7() {
+    etcdctl("etcdctl_3_7", "3.7");
 }
 
 #[test]

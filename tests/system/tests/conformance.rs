@@ -1,5 +1,5 @@
-//! etcdctl cannot tell Daymark from etcd: the same commands, sent by Debian's etcdctl and by 3.5.1 to an etcd 3.5.1 and
-//! to Daymark, and by etcdctl 3.7.1 to an etcd 3.7.1 and to Daymark, get the same complete answers. What may differ is
+//! etcdctl cannot tell Daymark from etcd: the same commands, sent by Debian's etcdctl and by 3.5 to an etcd 3.5 and
+//! to Daymark, and by etcdctl 3.7 to an etcd 3.7 and to Daymark, get the same complete answers. What may differ is
 //! named in `normalise.rs`.
 
 use daymark_tests::{
@@ -81,11 +81,11 @@ scripts! {
     watch_compacted: WATCH_FORMATS;
 }
 
-/// Rights are those of etcd 3.7: 3.5.1 looks at fewer of them, and shows the root role as empty.
+/// Rights are those of etcd 3.7: 3.5 looks at fewer of them, and shows the root role as empty.
 #[test]
 fn auth() {
     let mut settings = etcd::settings("auth");
-    settings.retain(|setting| setting.ctls.iter().all(|ctl| ctl.version == "3.7.1"));
+    settings.retain(|setting| setting.ctls.iter().all(|ctl| ctl.version == "3.7"));
     conforms_in(settings, "auth", include_str!("scripts/auth.txt"), &WATCH_FORMATS);
 }
 

@@ -143,7 +143,7 @@ fn records_in_dns_found_the_same_cluster_as_with_etcd() {
     let Some(names) = NameServer::start_or_skip(test) else { return };
     let ports = [(); 3].map(|()| (ports::free(), ports::free()));
     let ids = three_find_each_other_by_dns(&Program::daymark(), &names, &ports);
-    let Some(oracle) = etcd::oracle_or_skip(&format!("{test} (against etcd 3.7.1)")) else { return };
+    let Some(oracle) = etcd::oracle_or_skip(&format!("{test} (against etcd 3.7)")) else { return };
     assert_eq!(three_find_each_other_by_dns(&oracle, &names, &ports), ids);
 }
 
@@ -151,7 +151,7 @@ fn records_in_dns_found_the_same_cluster_as_with_etcd() {
 fn nobody_founds_a_cluster_by_records_that_do_not_name_it() {
     let test = "nobody_founds_a_cluster_by_records_that_do_not_name_it";
     let Some(names) = NameServer::start_or_skip(test) else { return };
-    let oracle = etcd::oracle_or_skip(&format!("{test} (against etcd 3.7.1)"));
+    let oracle = etcd::oracle_or_skip(&format!("{test} (against etcd 3.7)"));
     let own = ports::free();
     for program in [Some(Program::daymark()), oracle].into_iter().flatten() {
         let mut cluster = strangers_in_dns(&program, &names, &[(ports::free(), own)]);

@@ -1,4 +1,4 @@
-//! Plain HTTP beside etcd 3.7.1: the same requests, good, bad and hostile, to both; status, the headers that mean
+//! Plain HTTP beside etcd 3.7: the same requests, good, bad and hostile, to both; status, the headers that mean
 //! something and the whole body must be the same. Only ids, terms and what is each server's own are taken out.
 
 use std::{

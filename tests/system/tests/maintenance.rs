@@ -58,7 +58,7 @@ fn tool(binary: &Path, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// An etcd 3.7.1 that goes on from a snapshot, and the revision that it should be at.
+/// An etcd 3.7 that goes on from a snapshot, and the revision that it should be at.
 fn restored(oracle: &Program, snapshot: &Path, data_dir: &Path) -> (Server, i64) {
     let etcdutl = etcd::tool("etcdutl");
     let file = snapshot.to_str().expect("UTF-8");
@@ -115,7 +115,7 @@ fn etcd_goes_on_from_a_snapshot_with_the_same_keys_history_and_leases() {
             let length = file.metadata().expect("a file").len();
             assert_eq!(length % 512, 32, "{length}");
         }
-        let (theirs, revision) = restored(&oracle, &dir.path().join("3.7.1"), &dir.path().join("restored"));
+        let (theirs, revision) = restored(&oracle, &dir.path().join("3.7"), &dir.path().join("restored"));
         let (a, b) = (channel(&ours).await, channel(&theirs).await);
         let (mut our_kv, mut their_kv) = (Kv::new(a.clone()), Kv::new(b.clone()));
         for at in [0, compact - 1].into_iter().chain(compact..=revision + 1) {
@@ -148,7 +148,7 @@ fn etcd_goes_on_from_a_snapshot_with_the_same_keys_history_and_leases() {
 fn a_snapshot_taken_under_load_holds_exactly_what_was_acknowledged_up_to_its_revision() {
     let test = "a_snapshot_taken_under_load_holds_exactly_what_was_acknowledged_up_to_its_revision";
     let Some(oracle) = etcd::oracle_or_skip(test) else { return };
-    let Some(ctl) = etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == "3.7.1") else { return };
+    let Some(ctl) = etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == "3.7") else { return };
     let ours = Arc::new(Server::start(&Program::daymark(), &[]));
     let stop = Arc::new(AtomicBool::new(false));
     let (server, stopping) = (ours.clone(), stop.clone());

@@ -104,7 +104,7 @@ fn bench_compare_runs_its_presets_beside_etcd() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut compare = daymark(&["bench", "compare", flags, "--rounds=1", "--seconds=0.5", "--nodes=10", "--dir=."]);
         let outcome = compare.arg("--etcd").arg(&etcd.binary).current_dir(&dir).run();
-        outcome.expect(0, &["compared with etcd 3.7.1"]);
+        outcome.expect(0, &["compared with etcd 3.7.5"]);
         let json = fs::read(dir.path().join("daymark-compare.json")).expect("a report");
         let results: Value = serde_json::from_slice(&json).expect("JSON");
         assert_eq!(results["rows"].as_array().map(Vec::len), Some(rows), "{}", results["rows"]);

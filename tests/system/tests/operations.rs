@@ -1,4 +1,4 @@
-//! What operators meet, beside a real etcd 3.7.1: flags, environment, configuration file, start-up errors, metrics,
+//! What operators meet, beside a real etcd 3.7: flags, environment, configuration file, start-up errors, metrics,
 //! limits and automatic compaction. What may differ is listed here with its reason, and told to users in
 //! docs/reference/compatibility.md.
 
@@ -30,7 +30,7 @@ use tempfile::TempDir;
 /// Until a refusal that does not come is broken off.
 const REFUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Daymark and etcd 3.7.1, or nothing after saying that `test` is skipped.
+/// Daymark and etcd 3.7, or nothing after saying that `test` is skipped.
 fn both(test: &str) -> Option<[Program; 2]> {
     Some([Program::daymark(), etcd::oracle_or_skip(test)?])
 }

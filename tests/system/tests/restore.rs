@@ -1,4 +1,4 @@
-//! Data directories made out of snapshot files: of an etcd 3.7.1, which is how a cluster moves to Daymark, and of
+//! Data directories made out of snapshot files: of an etcd 3.7, which is how a cluster moves to Daymark, and of
 //! Daymark's own. What was asked before is asked again and compared; files that are damaged or not what they should be
 //! are refused.
 

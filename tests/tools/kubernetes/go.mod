@@ -4,4 +4,4 @@ module daymark/tests/tools/kubernetes
 
 go 1.27
 
-require k8s.io/apiserver v0.37.4
+require k8s.io/apiserver v0.38.0

@@ -32,6 +32,9 @@ const (
 	firstPort, ports = 20_000, 10_000
 )
 
+// T is the name that Kubernetes' helpers use for the test that they belong to.
+type T = testing.TB
+
 var nextPort atomic.Uint32
 
 func init() { nextPort.Store(rand.Uint32N(ports)) }
@@ -50,8 +53,8 @@ func freeURL(t testing.TB) url.URL {
 	return url.URL{}
 }
 
-// NewTestConfig has what the tests change of a server before they start it.
-func NewTestConfig(t testing.TB) *embed.Config {
+// newConfig has what the tests change of a server before they start it.
+func newConfig(t testing.TB) *embed.Config {
 	config := embed.NewConfig()
 	client, peer := freeURL(t), freeURL(t)
 	config.ListenClientUrls, config.AdvertiseClientUrls = []url.URL{client}, []url.URL{client}
@@ -80,10 +83,11 @@ func flags(config *embed.Config) []string {
 }
 
 // RunEtcd starts a server that ends with the test, and gives a client that records what is asked, which some tests count.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if config == nil {
-		config = NewTestConfig(t)
+	config := newConfig(t)
+	for _, change := range changes {
+		change(config)
 	}
 	start(t, config)
 

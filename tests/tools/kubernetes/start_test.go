@@ -29,7 +29,7 @@ func TestAPIServer(t *testing.T) {
 	require.NoError(t, examplev1.AddToScheme(scheme))
 	codec := apitesting.TestCodec(serializer.NewCodecFactory(scheme), examplev1.SchemeGroupVersion)
 	config := storagebackend.NewDefaultConfig("/registry", codec)
-	config.Transport.ServerList = testserver.RunEtcd(t, nil).Endpoints()
+	config.Transport.ServerList = testserver.RunEtcd(t).Endpoints()
 	config.CompactionInterval = time.Second
 	eventually := func(what string, happens func() bool) {
 		require.Eventually(t, happens, 30*time.Second, 50*time.Millisecond, what)
@@ -37,7 +37,7 @@ func TestAPIServer(t *testing.T) {
 
 	newPod, newPods := func() runtime.Object { return &example.Pod{} }, func() runtime.Object { return &example.PodList{} }
 	pods := *config.ForResource(schema.GroupResource{Resource: "pods"})
-	store, destroy, err := factory.Create(pods, newPod, newPods, "/pods/")
+	store, destroy, err := factory.Create(pods, newPod, newPods, nil, "/pods/")
 	require.NoError(t, err)
 	defer destroy()
 	eventually("progress of watches is not asked for: the version is taken for an old one", func() bool {

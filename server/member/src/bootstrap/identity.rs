@@ -572,7 +572,7 @@ mod tests {
     use crate::config::flags::{self, Parsed};
     use daymark_core::values::parse_founders;
 
-    /// The ids that etcd 3.7.1 derives from the same flags.
+    /// The ids that etcd 3.7 derives from the same flags.
     const ETCDS_CLUSTER: u64 = 0x73841b4a9097c907;
     const ETCDS_IDS: [(u64, u64); 3] = [(1, 0xddd67b312462fd7b), (2, 0x9e737febb6b99eee), (3, 0x628170c800dbcee)];
     const THREE: &str =

@@ -226,7 +226,7 @@ async fn election() -> Checked {
 
 async fn maintenance() -> Checked {
     let mut c = plain().await?;
-    want("version", c.status().await?.version().to_owned(), "3.7.1".to_owned())?;
+    want("version", c.status().await?.version().to_owned(), "3.7.5".to_owned())?;
     want("members", c.member_list().await?.members().len(), 1)?;
     want("hash", c.hash_kv(0).await?.hash() > 0, true)?;
     c.defragment().await?;

@@ -1,4 +1,4 @@
-//! The commands for keys, leases, users and roles: beside etcdctl 3.7.1, and where they do more.
+//! The commands for keys, leases, users and roles: beside etcdctl 3.7, and where they do more.
 
 use std::{
     path::Path,
@@ -37,7 +37,7 @@ pub fn ours(cluster: &Cluster, line: &str) -> String {
 }
 
 pub fn etcdctl(test: &str) -> Option<Etcdctl> {
-    etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == "3.7.1")
+    etcd::etcdctls(test).into_iter().find(|ctl| ctl.version == "3.7")
 }
 
 /// The lines of a script, without its comments.

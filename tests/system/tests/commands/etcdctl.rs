@@ -1,4 +1,4 @@
-//! The program under the name `etcdctl`, beside etcdctl 3.7.1. Both must print the same, exit with the same code, and
+//! The program under the name `etcdctl`, beside etcdctl 3.7. Both must print the same, exit with the same code, and
 //! report a refusal of the server in the same words.
 
 use std::{
@@ -46,7 +46,7 @@ impl Link {
         let binary = directory.path().join("etcdctl");
         let program = Program::daymark().binary.canonicalize().expect("the program");
         std::os::unix::fs::symlink(program, &binary).expect("a link");
-        Self { ctl: Etcdctl { binary, version: "3.7.1" }, _directory: directory }
+        Self { ctl: Etcdctl { binary, version: "3.7" }, _directory: directory }
     }
 }
 

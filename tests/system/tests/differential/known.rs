@@ -177,7 +177,7 @@ pub fn is_hollow(txn: &pb::TxnRequest) -> bool {
     txn.compare.is_empty() && txn.success.iter().chain(&txn.failure).all(is_nothing)
 }
 
-/// The revisions at which etcd 3.7.1 must not be compacted. Its check for duplicate keys overlooks a delete that ends at
+/// The revisions at which etcd 3.7 must not be compacted. Its check for duplicate keys overlooks a delete that ends at
 /// `\0`, so a transaction can delete a key and put it again. A compaction at exactly that revision keeps the tombstone
 /// and drops the put, and etcd exits at the next read of the key. Daymark keeps the key.
 #[derive(Default)]

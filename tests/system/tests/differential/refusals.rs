@@ -28,7 +28,7 @@ use super::{generate::Request, side::Side};
 pub enum Who {
     /// etcd 3.5.1, which refuses less.
     Etcd35,
-    /// etcd 3.7.1: what is expected is what it does.
+    /// etcd 3.7: what is expected is what it does.
     Etcd,
     /// Daymark, which must do the same.
     Daymark,
@@ -51,7 +51,7 @@ pub enum Since {
     Old,
     /// All but 3.5.1.
     Newer,
-    /// All but 3.7.1, which is more lenient; the row says why Daymark is not.
+    /// All but 3.7, which is more lenient; the row says why Daymark is not.
     NotNewer,
 }
 
@@ -471,7 +471,7 @@ fn transport() -> Vec<Row> {
     vec![
         begins("length beyond the message", Call::raw("KV.Put", &b"\x0a\x64a"[..]), INTERNAL, garbage),
         begins("unknown wire type", Call::raw("KV.Put", &b"\x0f\x01"[..]), INTERNAL, garbage),
-        // 3.7.1 takes such a field for one that it does not know, and would put what the caller did not mean.
+        // 3.7 takes such a field for one that it does not know, and would put what the caller did not mean.
         Row {
             since: Since::NotNewer,
             ..begins("wrong wire type of a known field", Call::raw("KV.Put", &b"\x08\x01"[..]), INTERNAL, garbage)

@@ -44,7 +44,7 @@ impl<'a> ApiServer<'a> {
         authority.issue(&tenant, &tenant);
         fs::write(authority.path(&format!("{tenant}.csv")), format!("{tenant},admin,admin,system:masters\n"))
             .expect("written");
-        let mut command = Command::new(etcd::tools_directory().join("kube-apiserver-1.34.3/kube-apiserver"));
+        let mut command = Command::new(etcd::tools_directory().join("kube-apiserver/kube-apiserver"));
         for (flag, value) in [
             ("etcd-servers", store.to_owned()),
             ("etcd-cafile", file("ca.pem")),

@@ -250,7 +250,6 @@ fn status_fields(fields: &mut Fields, endpoint: &str, status: &pb::StatusRespons
         .add("Leader", status.leader)
         .add("IsLearner", status.is_learner)
         .add("RaftIndex", status.raft_index)
-        .add("RaftTerm", status.raft_term)
         .add("RaftAppliedIndex", status.raft_applied_index)
         .add("Errors", format!("[{}]", text::line(status.errors.join(" "))))
         .quoted("Endpoint", endpoint)
