@@ -13,6 +13,7 @@ pub enum Gate {
     InitialCorruptCheck,
     LeaseCheckpoint,
     LeaseCheckpointPersist,
+    NonBlockingDefrag,
     PriorityRequest,
     SetMemberLocalAddr,
     StopGrpcServiceOnDefrag,
@@ -38,7 +39,7 @@ const ALPHA: &str = "ALPHA";
 const BETA: &str = "BETA";
 
 /// Every gate, in the order of [`Gate`].
-pub const GATES: [GateInfo; 9] = [
+pub const GATES: [GateInfo; 10] = [
     gate("CompactHashCheck", false, ALPHA, "compare the hashes of the members, every --compact-hash-check-time"),
     gate("FastLeaseKeepAlive", true, BETA, "renew leases without waiting for apply")
         .without_effect("a keepalive of a known lease never waits for apply here"),
@@ -46,6 +47,8 @@ pub const GATES: [GateInfo; 9] = [
     gate("LeaseCheckpoint", false, ALPHA, "record what is left of long leases, so that a new leader continues there"),
     gate("LeaseCheckpointPersist", false, ALPHA, "keep these checkpoints on disk; needs LeaseCheckpoint")
         .without_effect("checkpoints are always kept, as in etcd since 3.6"),
+    gate("NonBlockingDefrag", true, BETA, "serve reads and writes during most of a Defragment")
+        .without_effect("Defragment never blocks them here"),
     gate("PriorityRequest", false, ALPHA, "still revoke leases when other writes get \"too many requests\""),
     gate("SetMemberLocalAddr", false, ALPHA, "connect to other members from the advertised address")
         .without_effect("the system chooses the address that others are called from"),
@@ -155,6 +158,7 @@ mod tests {
             (Gate::InitialCorruptCheck, "InitialCorruptCheck"),
             (Gate::LeaseCheckpoint, "LeaseCheckpoint"),
             (Gate::LeaseCheckpointPersist, "LeaseCheckpointPersist"),
+            (Gate::NonBlockingDefrag, "NonBlockingDefrag"),
             (Gate::PriorityRequest, "PriorityRequest"),
             (Gate::SetMemberLocalAddr, "SetMemberLocalAddr"),
             (Gate::StopGrpcServiceOnDefrag, "StopGRPCServiceOnDefrag"),
@@ -191,7 +195,8 @@ mod tests {
     fn a_changed_gate_without_effect_causes_a_warning() {
         let warnings = |text: &str| FeatureGates::parse(text).expect("gates").warnings().count();
         assert_eq!(warnings(""), 0);
-        assert_eq!(warnings("PriorityRequest=true"), 0);
+        assert_eq!(warnings("PriorityRequest=true,NonBlockingDefrag=true"), 0);
+        assert_eq!(warnings("NonBlockingDefrag=false"), 1);
         assert_eq!(warnings("StopGRPCServiceOnDefrag=true,FastLeaseKeepAlive=true"), 1);
     }
 }
