@@ -151,6 +151,9 @@ fn normal(body: &str) -> String {
     ] {
         text = without_value(&text, &format!("\"{name}\":\""), '"');
     }
+    // Daymark names the leader in headers, as etcd does since 3.8.
+    const LEADER: &str = ",\"leader_id\":\"";
+    text = without_value(&text, LEADER, '"').replace(&format!("{LEADER}_\""), "");
     for name in ["hash", "TTL"] {
         text = without_value(&text, &format!("\"{name}\":"), ',');
     }

@@ -31,7 +31,9 @@ const OWN_NUMBERS: &[&str] = &[
 /// An answer's text without such numbers, and with a word for the member's id and its addresses.
 pub fn text(text: &str, names: &[(String, &'static str)]) -> String {
     // Whether Go's protobuf library writes a second space depends on the build of etcd.
-    let mut text = text.replace("  alarm:", " alarm:");
+    let text = text.replace("  alarm:", " alarm:");
+    // Daymark names the leader in headers, as etcd does since 3.8.
+    let mut text = without_number(&text, "leader_id: ");
     for (name, word) in names {
         text = text.replace(name, word);
     }
