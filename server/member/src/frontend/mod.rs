@@ -205,7 +205,8 @@ impl Frontend {
             move || raft.term_and_leader()
         };
         let (keyspace, mailbox) = (published.keyspace.clone(), published.mailboxes[thread].clone());
-        let engine = Engine::new(keyspace, mailbox, published.responder(), term_and_leader, watch, history_pool.clone());
+        let engine =
+            Engine::new(keyspace, mailbox, published.responder(), term_and_leader, watch, history_pool.clone());
         engine.borrow_mut().on_fatal(shared.on_fatal.clone());
         let recorder = zero.map(|zero| zero.recorder.clone()).unwrap_or_default();
         engine.borrow_mut().on_events = meter::count_events(recorder.clone());
