@@ -14,7 +14,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
 
 	"daymark/bookmarks/daymarkpb"
 )
@@ -79,17 +78,17 @@ func (c *consumer) hasSkipped(ctx context.Context, bookmark *daymarkpb.Bookmark,
 	response, err := call(ctx, c, func(ctx context.Context) (*daymarkpb.CheckPositionResponse, error) {
 		return daymarkpb.NewConsumersClient(c.client.ActiveConnection()).Check(ctx, request)
 	})
-	if err != nil && code(err) != codes.Unimplemented {
+	if err != nil {
 		return false, streamError(err)
 	}
-	if response.GetVerdict() == daymarkpb.CheckPositionResponse_UNKNOWN {
+	if response.Verdict == daymarkpb.CheckPositionResponse_UNKNOWN {
 		return c.hasSkippedInHistory(ctx, bookmark, handled)
 	}
 	return response.Verdict == daymarkpb.CheckPositionResponse_SKIPPED, nil
 }
 
-// hasSkippedInHistory is for events that were acknowledged at a member of 0.6.0 or earlier. Such a member knows only
-// the last revision with an acknowledged change, so this reads the changes from history.
+// hasSkippedInHistory is for a bookmark whose last acknowledgement was stored by 0.6.0 or earlier. Its row does not
+// name the last acknowledged event, so this reads the changes from history.
 func (c *consumer) hasSkippedInHistory(ctx context.Context, bookmark *daymarkpb.Bookmark, handled eventID) (bool, error) {
 	start := handled.revision
 	if handled == endOf(start) {
@@ -128,7 +127,7 @@ func (c *consumer) hasSkippedInHistory(ctx context.Context, bookmark *daymarkpb.
 }
 
 // hasSkippedWithoutHistory looks for proof in what a compaction has left. The refusal of the position's own revision is
-// none, because a Rust feed of 0.6.0 does not mark a whole revision.
+// none, because a position that a Rust feed of 0.6.0 stored does not mark a whole revision.
 func (c *consumer) hasSkippedWithoutHistory(ctx context.Context, bookmark *daymarkpb.Bookmark, handled eventID) (bool, error) {
 	if !hasPositions(bookmark) {
 		if isRefused, err := c.refusesStart(ctx, bookmark, handled.revision+1); err != nil || isRefused {

@@ -61,7 +61,7 @@ func (c *consumer) watch(ctx context.Context, acknowledged int64) error {
 		if err := c.deliverRevisions(ctx, events); err != nil {
 			return err
 		}
-		// A later revision would free nothing, and Daymark 0.5.0 would then refuse to start at the position.
+		// A later revision would free nothing.
 		if len(events) > 0 {
 			acknowledge := &daymarkpb.WatchRequest_Acknowledge{Acknowledge: events[len(events)-1].Kv.ModRevision}
 			// The next Recv reports why a Send has failed.

@@ -217,9 +217,10 @@ class Consumer:
                 return answer.verdict == answer.SKIPPED
         except grpc.RpcError as error:
             # If the bookmark has just ended, the watch fails, too.
-            if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
+            if error.code() not in (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.OUT_OF_RANGE):
                 raise
-        # Daymark 0.6.0 refuses a watch that would skip any change, but that may be the change of a position.
+        # A bookmark that 0.6.0 or earlier stored does not name its last acknowledged event. The member still refuses
+        # a watch that would skip any change, but that may be the change of a position.
         if self.key == b"\0" or POSITIONS.startswith(self.key) or self.key.startswith(POSITIONS):
             return False
         try:

@@ -11,7 +11,6 @@ import collections
 import concurrent.futures
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -36,7 +35,8 @@ while read -r kind && read -r key && read -r value; do
     [ "$DAYMARK_WATCH_LISTED" != true ] || kind=LIST
     echo "$kind $key $value"
 done"""
-SCRIPT = """$DAYMARK bookmark create ledger jobs/ --prefix >&2 && exec $DAYMARK bookmark watch ledger $FLAGS -- sh -c "$HANDLER" """
+SCRIPT = """$DAYMARK bookmark create ledger jobs/ --prefix >&2 &&
+exec $DAYMARK bookmark watch ledger --store-position --existing -- sh -c "$HANDLER" """
 
 
 class Replica:
@@ -78,13 +78,13 @@ class Run(Stage):
 
     def start(self, size: int, batches: int = 0) -> None:
         endpoints = ",".join(member.address() for member in self.members)
-        python = [sys.executable, "-B", f"{self.options.consumers}/python/consume.py", "ledger", "jobs/", "--endpoints", endpoints]
-        command = {"go": [self.options.go_consumer, endpoints, str(self.hold), str(batches)],
+        python = [sys.executable, "-B", f"{ROOT}/consumers/python/consume.py", "ledger", "jobs/", "--endpoints", endpoints]
+        command = {"go": [f"{TOOLS}/consumer-go/ledger", endpoints, str(self.hold), str(batches)],
                    "rust": [self.options.consumer, "ledger", endpoints, str(self.hold), str(batches)],
                    "python": ["sh", "-c", SUPERVISOR, "sh", *python],
                    "script": ["sh", "-c", SUPERVISOR, "sh", "sh", "-c", SCRIPT]}[self.kind]
         variables = {"DAYMARK": self.options.daymark, "ETCDCTL_ENDPOINTS": endpoints, "HOLD": str(self.hold), "HANDLER": HANDLER,
-                     "FLAGS": "" if self.options.released else "--store-position --existing", "PYTHONPATH": f"{TOOLS}/client-python"}
+                     "PYTHONPATH": f"{TOOLS}/client-python"}
         while len(self.running) < size:
             self.running.append(Replica(command, variables, self.root / f"{len(self.replicas)}.out", self.reports_of_a_loss()))
             self.replicas.append(self.running[-1])
@@ -173,7 +173,7 @@ class Run(Stage):
         bookmarks = self.call("bookmark/list", {}).get("bookmarks", [])
         if [(bookmark.get("state"), bookmark.get("lag", {})) for bookmark in bookmarks] not in ([("ACTIVE", {})], [(None, {})]):
             return False
-        return self.options.released or len(self.call("bookmark/consumers", {}).get("consumers", [])) == self.size
+        return len(self.call("bookmark/consumers", {}).get("consumers", [])) == self.size
 
     def check(self, ledger: list[str], is_reported: bool) -> None:
         expected = self.events[self.first_unsettled:]
@@ -305,10 +305,6 @@ class Run(Stage):
         self.write()
 
     def play(self, done: list[str]) -> None:
-        if self.options.released:
-            # A script of 0.6.0 cannot begin with the existing keys.
-            self.start(self.size)
-            assert any(self.is_at_rest() for _ in polls(STUCK_SECONDS)), "there is no bookmark"
         self.write()
         self.settle()
         for incident in self.random.sample(self.options.incidents, min(3, len(self.options.incidents))):
@@ -336,34 +332,19 @@ def play(options: argparse.Namespace, seed: int) -> collections.Counter[str]:
     return played.counts + collections.Counter(passed=1)
 
 
-def use_released(options: argparse.Namespace, directory: str) -> None:
-    """Replaces the consumers with those of an earlier commit."""
-    archive = subprocess.check_output(["git", "archive", options.released, "consumers", "api/src/generated"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-    options.consumers = f"{directory}/consumers"
-    options.go_consumer = f"{directory}/ledger"
-    shutil.copytree(f"{ROOT}/consumers/go/internal/ledger", f"{options.consumers}/go/internal/ledger")
-    build = '. scripts/common.sh; install_go; "$go" build -C "$1/go" -tags released -o "$2" ./internal/ledger'
-    subprocess.run(["bash", "-c", build, "bash", options.consumers, options.go_consumer], cwd=ROOT, check=True)
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--daymark", default=default_daymark(), help="the program")
     parser.add_argument("--consumer", default=str(Path(default_daymark()).with_name("examples") / "consumer"),
                         help="tests/examples/consumer.rs, which ./test.sh --system --no-run builds")
-    parser.add_argument("--released", metavar="COMMIT", help="use the Go module and the Python example of this commit, and no new flags")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--incidents", nargs="+", choices=INCIDENTS, default=INCIDENTS)
     parser.add_argument("--seed", type=int, default=1, help="of the first run")
     parser.add_argument("--runs", type=int, default=200)
     parser.add_argument("--jobs", type=int, default=8, help="runs at a time")
-    parser.set_defaults(consumers=f"{ROOT}/consumers", go_consumer=f"{TOOLS}/consumer-go/ledger")
     options = parser.parse_args()
     clean_up_at_sigterm()
-    with tempfile.TemporaryDirectory() as directory, concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
-        if options.released:
-            use_released(options, directory)
+    with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
         results = pool.map(lambda seed: play(options, seed), range(options.seed, options.seed + options.runs))
         counts = sum(results, collections.Counter[str]())
     print(", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))

@@ -376,10 +376,8 @@ impl Feed {
     /// Receives one response. Returns `false` if that needs another stream.
     async fn receive(&mut self) -> Result<bool, Error> {
         let Some(update) = self.watcher.next_unless_silent(self.silence_max).await else {
-            // One timeout is normal for a quiet range in Daymark 0.2.0. But a new stream has a response at once.
-            if self.silence_max > SILENCE_MAX {
-                tracing::warn!(feed = self.position.bookmark().name, waited = ?self.silence_max, "no response; trying again");
-            }
+            let feed = &self.position.bookmark().name;
+            tracing::warn!(feed, waited = ?self.silence_max, "no response; trying again");
             self.silence_max = self.silence_max.saturating_mul(2);
             return Ok(false);
         };

@@ -120,7 +120,7 @@ enum Consent {
 struct Position {
     /// The revision of the source that the copy equals, or 0 while the copy is incomplete.
     revision: i64,
-    /// Of `revision`, or of the state that is being copied. Version 0.2.0 wrote none.
+    /// Of `revision`, or of the state that is being copied. A position that 0.2.0 stored has none.
     fingerprint: Option<Fingerprint>,
     /// Whether some parts of the next revision are written. The source may have lost that revision.
     has_parts: bool,
@@ -251,7 +251,7 @@ impl Mirror {
         }
         let is_older = fingerprint.as_ref().is_some_and(|entry| entry.mod_revision < self.guard);
         let fingerprint = fingerprint.and_then(|entry| Fingerprint::from_bytes(&from_hex(&entry.value)?));
-        // Version 0.2.0 moves the position alone.
+        // A position that 0.2.0 stored may lie beside the fingerprint of another revision.
         let fingerprint = fingerprint.filter(|it| revision == 0 || it.revision == revision);
         Ok(Some(Position { revision, has_parts: is_older && fingerprint.is_some(), fingerprint }))
     }

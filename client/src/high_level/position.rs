@@ -115,7 +115,8 @@ impl Stored {
 /// Returns `found` if a consumer with the position `stored` can use it, and otherwise why not.
 fn own_bookmark(found: Option<Bookmark>, stored: Option<&Stored>) -> Result<Bookmark, String> {
     let found = found.ok_or("the bookmark was deleted, its lease has ended, or the cluster was restored")?;
-    // After a restore, Daymark 0.2.0 has used ids again. But a consumer's own bookmark is older than its position.
+    // The ids that 0.2.0 stored are counted, and repeat after a restore. But a consumer's own bookmark is older than
+    // its position.
     let is_newer = |stored: &Stored| found.state() == State::New && found.revision >= stored.create_revision;
     match stored {
         _ if found.state() == State::Lost => Err(found.lost_reason),
@@ -426,7 +427,7 @@ impl Consumer {
         let check = || self.namespace.caller.call("ConsumerCheck", Effect::Read, request.clone());
         match self.persist(check).await {
             Ok(response) if response.verdict() != Verdict::Unknown => Ok(response.verdict()),
-            Ok(_) | Err(Error::Refused { code: Code::Unimplemented, .. }) => {
+            Ok(_) => {
                 self.persist(|| async {
                     Box::pin(self.verdict_of_history(bookmark, handled)).await.map_err(Error::of_read)
                 })
@@ -437,8 +438,8 @@ impl Consumer {
         }
     }
 
-    /// As [`Self::verdict`], for events that were acknowledged at a member of 0.6.0 or earlier. Such a member knows only
-    /// the last revision with an acknowledged change, so this reads the changes from history.
+    /// As [`Self::verdict`], for a bookmark whose last acknowledgement was stored by 0.6.0 or earlier. Its row does not
+    /// name the last acknowledged event, so this reads the changes from history.
     async fn verdict_of_history(&self, bookmark: &Bookmark, handled: EventId) -> Result<Verdict, ClientError> {
         let pool = &self.namespace.caller.pool;
         let start_revision = handled.0 + i64::from(handled.1 == WHOLE);
@@ -472,8 +473,8 @@ impl Consumer {
             Ok(Verdict::Complete)
         };
         match history.await {
-            // The refusal above proves nothing if the changes may be those of positions, or if a feed of 0.6.0 has
-            // stored the position, because it does not mark a whole revision.
+            // The refusal above proves nothing if the changes may be those of positions, or if the position is
+            // inside a revision. A feed of 0.6.0 stored the end of a revision in that form, too.
             Err(ClientError::Compacted { .. }) if handled.1 != WHOLE || overlaps(bookmark, &positions) => {
                 self.verdict_of_keys(bookmark, handled, &positions).await
             }
@@ -601,10 +602,7 @@ pub async fn has_skipped(client: &Namespace, bookmark: &Bookmark, position: &Key
     let stored = Stored::parse(&client.entry(position)).ok().filter(|stored| stored.bookmark_id == bookmark.id);
     let Some((revision, number)) = stored.map(|stored| stored.needs_after()) else { return Ok(false) };
     let request = CheckPositionRequest { name: bookmark.name.clone(), id: bookmark.id, revision, number };
-    match unary::read(&client.caller.pool, request).await {
-        Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Ok(false),
-        response => Ok(response?.verdict() == Verdict::Skipped),
-    }
+    Ok(unary::read(&client.caller.pool, request).await?.verdict() == Verdict::Skipped)
 }
 
 /// The id of the event after `previous`, which has this `revision`.

@@ -145,19 +145,8 @@ impl Bookmarks {
             tracing::warn!(bookmark = bookmark.name, reason = bookmark.lost_reason, "a lost bookmark was replaced");
         }
         if (id != 0 && bookmark.id != id) || !(message.owner.is_empty() || bookmark.owner == message.owner) {
-            let message = "the bookmark has another owner or id, because it existed or the member runs Daymark 0.2.0: \
-                           delete it, and upgrade the members if need be";
+            let message = "the bookmark already exists with another owner or id: delete it first";
             return Err(ClientError::Refused { code: Code::FailedPrecondition, message: message.to_owned() });
-        }
-        let revision = (start_revision - 1).max(1);
-        if start_revision == 0 || (bookmark.state() == State::Active && bookmark.revision == revision) {
-            return Ok(bookmark);
-        }
-        // Daymark 0.2.0 ignores the start revision. It can still advance the bookmark, but not move it back.
-        let bookmark = Box::pin(self.advance(&bookmark, revision)).await?;
-        if bookmark.revision > revision {
-            // Every version refuses this watch if it would skip an event.
-            Box::pin(self.watch_from(&bookmark, revision + 1).next()).await?;
         }
         Ok(bookmark)
     }
@@ -180,14 +169,7 @@ impl Bookmarks {
         let message = AdvanceRequest { name: bookmark.name.clone(), id: bookmark.id, revision };
         // A repetition has no further effect.
         let answer = unary::read(&self.pool, message);
-        let bookmark = answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))?;
-        if revision > 0 && bookmark.state() == State::New {
-            return Err(out_of_range(
-                "the bookmark is newer than this revision, and Daymark 0.2.0 cannot move it back: list its range \
-                 again, or upgrade the members",
-            ));
-        }
-        Ok(bookmark)
+        answer.await?.bookmark.ok_or(ClientError::Protocol("no bookmark"))
     }
 
     /// Moves a bookmark in the state [`State::New`] back to `revision`, or as far as history reaches. It stays in that
@@ -247,7 +229,7 @@ impl Bookmarks {
         find(&self.pool, "").await
     }
 
-    /// Who is watching the bookmarks that the user may use. Daymark 0.6.0 refuses this as `Unimplemented`.
+    /// Who is watching the bookmarks that the user may use.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, bookmark::Bookmarks};
@@ -297,10 +279,6 @@ impl Bookmarks {
     pub fn peek(&self, bookmark: &Bookmark) -> Peek {
         Peek::new(self.watch(bookmark))
     }
-}
-
-fn out_of_range(message: &str) -> ClientError {
-    ClientError::Refused { code: Code::OutOfRange, message: message.to_owned() }
 }
 
 /// Whether `error` says that events which the consumer needs are gone: the bookmark is lost, was deleted, or has

@@ -96,7 +96,7 @@ impl BookmarkWatcher {
     }
 
     /// Asks for an [`Update::Progress`] at this interval while the watcher has caught up. So a consumer of a quiet
-    /// range can tell it from a frozen member. Call it before the first [`next`](Self::next). Daymark 0.2.0 ignores it.
+    /// range can tell it from a frozen member. Call it before the first [`next`](Self::next).
     ///
     /// ```no_run
     /// # use daymark_client::{Result, bookmark::{Bookmark, Bookmarks}};

@@ -83,7 +83,7 @@ impl Maintenance {
     }
 
     /// Tells who and what loads the cluster: the busiest prefixes, clients and users, slow requests and slow watchers.
-    /// etcd, and Daymark before 0.3.0, refuse the call as unimplemented.
+    /// etcd refuses the call as unimplemented.
     ///
     /// ```no_run
     /// # use daymark_client::{Result, maintenance::Maintenance, api::daymark::v1::TopRequest};
@@ -108,7 +108,8 @@ impl Maintenance {
     /// ```no_run
     /// # use daymark_client::{Result, maintenance::Maintenance, api::etcdserverpb::{AlarmMember, AlarmType}};
     /// # async fn example(maintenance: Maintenance, member_id: u64) -> Result<()> {
-    /// maintenance.alarm_activate(AlarmMember { member_id, alarm: AlarmType::Nospace.into() }).await?;
+    /// let alarm = AlarmMember { member_id, alarm: AlarmType::Nospace.into(), ..Default::default() };
+    /// maintenance.alarm_activate(alarm).await?;
     /// # Ok(()) }
     /// ```
     pub async fn alarm_activate(&self, alarm: AlarmMember) -> Result<AlarmResponse> {

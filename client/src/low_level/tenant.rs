@@ -32,13 +32,13 @@ use super::{
 };
 
 /// See [`is_unsupported`].
-const UNSUPPORTED: &str = "a tenant is selected, but the server has no tenants: it is etcd, or an older Daymark";
+const UNSUPPORTED: &str = "a tenant is selected, but the server has no tenants: it is etcd";
 
 /// How often [`Tenants::update`] reads the settings again because somebody else has changed them.
 const UPDATE_ATTEMPTS_MAX: u32 = 8;
 
 /// Creates, changes, copies and deletes tenants. `Client::tenants` returns it. The client must be root of the cluster,
-/// and must not have selected a tenant. etcd, and Daymark before 0.3.0, refuse all calls as unimplemented.
+/// and must not have selected a tenant. etcd refuses all calls as unimplemented.
 ///
 /// ```no_run
 /// # use daymark_client::{Client, Error, tenant::TenantSettings};
@@ -284,7 +284,7 @@ impl Awareness {
             (true, true) => "parts,remains",
             (true, false) => "parts",
             (false, true) => "remains",
-            // Without the header, a member would take the caller for a tool of 0.4.0.
+            // Without the header, a member of 0.7.0 assumes that a tool of the host handles both.
             (false, false) if tenant.is_some_and(|tenant| tenant.claims_host) => "none",
             (false, false) => return,
         };
@@ -329,11 +329,11 @@ impl Selection {
         self.is_obeyed.load(Ordering::Relaxed)
     }
 
-    /// Fails if the cluster would ignore the name, as etcd and older versions of Daymark do. A call for the tenant
-    /// would then read or delete the keys of the whole cluster.
+    /// Fails if the cluster would ignore the name, as etcd does. A call for the tenant would then read or delete the
+    /// keys of the whole cluster.
     ///
     /// Only a server with tenants has their service. Inside a tenant it refuses that service, which is proof enough.
-    /// Once a tenant exists, all members know tenants, so the first proof holds for good.
+    /// Once a tenant exists, no member is etcd, so the first proof holds for good.
     pub(crate) async fn check(&self, pool: &Pool) -> Result<()> {
         let ask = |channel: Channel| {
             let request = pool.request(ListTenantsRequest { limit: 1, serializable: true, ..Default::default() });
@@ -343,7 +343,7 @@ impl Selection {
             Err(ClientError::Refused { code: Code::Unimplemented, .. }) => {
                 return Err(ClientError::Config(UNSUPPORTED.to_owned()));
             }
-            // This member knows tenants, but the tenant may not exist, and then other members may not know them.
+            // The tenant may not exist, so the other endpoints may be those of etcd, as during a take-over.
             Err(error) if is_unknown(&error) || is_token_refused(&error) => return Err(error),
             Ok(_) | Err(ClientError::Refused { .. }) => {}
             Err(error) if is_suspended(&error) => {}

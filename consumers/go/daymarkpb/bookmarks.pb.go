@@ -82,7 +82,7 @@ func (Bookmark_State) EnumDescriptor() ([]byte, []int) {
 type CheckPositionResponse_Verdict int32
 
 const (
-	// The member has no record of the last acknowledged event, for example because an older version has dropped it.
+	// The stored bookmark does not say which event was acknowledged last.
 	CheckPositionResponse_UNKNOWN CheckPositionResponse_Verdict = 0
 	// The bookmark holds all of them.
 	CheckPositionResponse_COMPLETE CheckPositionResponse_Verdict = 1
@@ -348,8 +348,7 @@ type CreateRequest struct {
 	// lowers it only to 256 MiB more than the bookmark holds.
 	MaxLag *Lag `protobuf:"bytes,6,opt,name=max_lag,json=maxLag,proto3" json:"max_lag,omitempty"`
 	// Unless it is 0, the first revision that the consumer needs. The bookmark is advanced to the revision before it,
-	// also if it exists. The call fails if the events from there on cannot be kept. Daymark 0.2.0 ignores this and the
-	// following fields, so check the returned bookmark.
+	// also if it exists. The call fails if the events from there on cannot be kept.
 	StartRevision int64 `protobuf:"varint,7,opt,name=start_revision,json=startRevision,proto3" json:"start_revision,omitempty"`
 	// The owner, if that is not the caller. Only root may set it. A bookmark that has an owner keeps it.
 	Owner string `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`
@@ -1297,7 +1296,7 @@ type ListConsumersResponse struct {
 	state     protoimpl.MessageState       `protogen:"open.v1"`
 	Header    *etcdserverpb.ResponseHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	Consumers []*Consumer                  `protobuf:"bytes,2,rep,name=consumers,proto3" json:"consumers,omitempty"`
-	// The names of the members whose consumers are missing, because they are down or run an older version.
+	// The names of the members whose consumers are missing, because they did not answer.
 	MembersMissing []string `protobuf:"bytes,3,rep,name=members_missing,json=membersMissing,proto3" json:"members_missing,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

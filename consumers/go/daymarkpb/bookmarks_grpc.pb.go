@@ -343,7 +343,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+// What the cluster knows about the consumers of bookmarks.
 type ConsumersClient interface {
 	// Tells whether a consumer can continue at the position that it has stored. Fails as `Bookmarks.Watch` does if the
 	// bookmark is lost, missing or has another id.
@@ -384,7 +384,7 @@ func (c *consumersClient) List(ctx context.Context, in *ListConsumersRequest, op
 // All implementations must embed UnimplementedConsumersServer
 // for forward compatibility.
 //
-// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+// What the cluster knows about the consumers of bookmarks.
 type ConsumersServer interface {
 	// Tells whether a consumer can continue at the position that it has stored. Fails as `Bookmarks.Watch` does if the
 	// bookmark is lost, missing or has another id.

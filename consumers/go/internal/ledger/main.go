@@ -56,7 +56,7 @@ func main() {
 		err := bookmarks.Consume(context.Background(), client, "ledger", "jobs/", add)
 		if errors.Is(err, bookmarks.ErrLost) {
 			fmt.Println("LOST", err)
-			err = beginAgain(context.Background(), client)
+			err = bookmarks.Recover(context.Background(), client, "ledger", clientv3.OpDelete("ledger"))
 		}
 		if err != nil {
 			log.Fatal(err)

@@ -21,7 +21,7 @@ use daymark_admin::positions;
 use daymark_api::daymark::v1::{Consumer, ListConsumersResponse};
 use daymark_api::mvccpb::{Event, KeyValue};
 use daymark_client::bookmark::{Bookmark, BookmarkOptions, Lag, Origin, State};
-use daymark_client::{Client, ClientError, KeyRange, Refusal};
+use daymark_client::{Client, ClientError, KeyRange};
 use daymark_core::text;
 use daymark_core::values::duration_text;
 use indicatif::BinaryBytes;
@@ -166,10 +166,7 @@ impl BookmarkArgs {
             }
             Command::List => {
                 let found = bookmarks.list().await?;
-                match bookmarks.consumers().await {
-                    Err(error) if error.refusal() == Some(Refusal::Unimplemented) => self.print(&found, None),
-                    consumers => self.print(&found, Some(&consumers?)),
-                }
+                self.print(&found, Some(&bookmarks.consumers().await?))
             }
             Command::Recover { name } => self.recover(client, name).await,
             Command::Delete { name } => Ok(bookmarks.delete(name).await?),
@@ -178,7 +175,7 @@ impl BookmarkArgs {
 
     async fn create(&self, client: &Client, create: &CreateArgs) -> anyhow::Result<()> {
         let bookmarks = client.bookmarks();
-        // The response names the loss, too, but not at a member of 0.6.0, and not if the call was repeated.
+        // The response names the loss, too, but not if the call was repeated.
         let earlier = find(client, &create.name).await?.unwrap_or_default();
         let created = bookmarks.create_with(&create.name, create.range(), create.options(), create.origin()).await?;
         let printed = self.print(std::slice::from_ref(&created), None);

@@ -75,11 +75,12 @@ pub struct Record {
     /// The time of the tick that set `behind_revision`, in seconds since 1970. The lag in seconds counts from then.
     #[prost(int64, tag = "5")]
     pub behind_unix_secs: i64,
-    /// This many revisions up to the acknowledged one are known to have no event of the range. A member that runs
-    /// 0.5.0 resets it to 0, so members may differ in it, and no outcome of a command may depend on it.
+    /// This many revisions up to the acknowledged one are known to have no event of the range. It is 0 in a row that
+    /// 0.5.0 or earlier stored. Members were upgraded at different entries of the log, so their rows may differ in it,
+    /// and no outcome of a command may depend on it.
     #[prost(int64, tag = "6")]
     pub empty_revisions: i64,
-    /// The last event that was acknowledged, if that is known. A member that runs 0.6.0 drops this field, so the same
+    /// The last event that was acknowledged, if that is known. A row that 0.6.0 or earlier stored lacks it, so the same
     /// holds as for `empty_revisions`.
     #[prost(message, optional, tag = "7")]
     pub last_acknowledged: Option<EventId>,
