@@ -6,6 +6,7 @@
 
 #[cfg_attr(test, allow(clippy::disallowed_methods, reason = "its tests need some instant"))]
 pub mod allowance;
+pub mod any_request;
 pub mod budget;
 pub mod command;
 pub mod context;

@@ -44,6 +44,8 @@ pub enum Scope {
     Cluster,
     /// Only outside the tenants, by the service that administers them.
     Tenants,
+    /// In no store: the transport answers it. Of the admission, only the rule for learners applies.
+    Transport,
 }
 
 /// Whether a call waits for Raft's read index before its caller is authorized.
@@ -308,11 +310,11 @@ rpcs! {
         Snapshot ServerStream "etcdserverpb.Maintenance" "Snapshot" [Store Never Nothing Finite];
         Observe ServerStream "v3electionpb.Election" "Observe" [Store Never Nothing Endless];
         BookmarkWatch BidiStream "daymark.v1.Bookmarks" "Watch" [Store Never Indirectly Endless];
-        HealthCheck Unary "grpc.health.v1.Health" "Check" [Store Never Nothing Finite];
-        HealthList Unary "grpc.health.v1.Health" "List" [Store Never Nothing Finite];
-        HealthWatch ServerStream "grpc.health.v1.Health" "Watch" [Store Never Nothing Endless];
-        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo" [Store Never Nothing Endless];
-        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo" [Store Never Nothing Endless];
+        HealthCheck Unary "grpc.health.v1.Health" "Check" [Transport Never Nothing Finite];
+        HealthList Unary "grpc.health.v1.Health" "List" [Transport Never Nothing Finite];
+        HealthWatch ServerStream "grpc.health.v1.Health" "Watch" [Transport Never Nothing Endless];
+        ReflectionV1 BidiStream "grpc.reflection.v1.ServerReflection" "ServerReflectionInfo" [Transport Never Nothing Endless];
+        ReflectionV1Alpha BidiStream "grpc.reflection.v1alpha.ServerReflection" "ServerReflectionInfo" [Transport Never Nothing Endless];
     }
 }
 

@@ -1,7 +1,6 @@
-//! Authenticates and authorizes the calls of clients. Every request passes through the server's front end, which asks
-//! [`Access`] before it hands the request to a service such as KV or Lease. `Access` identifies the user by token or
-//! client certificate, and applies the rules of [`authorize`] to this member's current table of users and roles. The
-//! result is the caller's [`Identity`] or etcd's error.
+//! Authenticates and authorizes the calls of clients, as one step of the [admission](crate::admission). [`Access`]
+//! identifies the user by token or client certificate, and applies the rules of [`authorize`] to this member's current
+//! table of users and roles. The result is the caller's [`Identity`] or etcd's error.
 //!
 //! While authentication is disabled, a check costs one atomic load. The caller's identity is then `None` in all
 //! functions here.
@@ -13,19 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use daymark_core::any_request::AnyRequest;
 use daymark_core::command::Identity;
 use daymark_core::error::{Code, Error};
-use daymark_core::request::{Context, Request};
+use daymark_core::request::Context;
 use daymark_core::response::Reservation;
 use daymark_core::subject::{Client, KEY_BYTES_MAX};
 use daymark_state::apply::state::lease;
-use daymark_state::auth::authorize::{self, Streaming};
+use daymark_state::auth::authorize;
 use daymark_state::auth::table::AuthTable;
 use daymark_state::auth::token::TokenProblem;
 use daymark_state::check;
 use daymark_state::published::Published;
-
-use daymark_api::etcdserverpb as pb;
 use tokio::sync::Semaphore;
 
 use crate::config::requests::Settings;
@@ -54,7 +52,7 @@ enum Identified {
     NotYet,
 }
 
-/// The reason why [`Access::admit_watch`] refuses to create a watch.
+/// Why a watcher is not created.
 #[derive(Debug)]
 pub enum Refusal {
     /// The caller may not read the range. The text is the `cancel_reason` of the response.
@@ -97,54 +95,44 @@ impl Access {
         Self { reader, published, settings, pool, token_waits: Semaphore::new(TOKEN_WAITS_MAX) }
     }
 
-    /// Authorizes a unary request and returns the caller's identity. For a write, the identity becomes part of the Raft
+    /// Authorizes a request and returns the caller's identity. For a write, the identity becomes part of the Raft
     /// command. Returns `None` while authentication is disabled, and for a request that needs no identity.
     ///
     /// Permissions are checked again when a write is applied. If that check is certain to fail, this function refuses
     /// the write, so that the write takes no log entry.
-    pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
+    pub(crate) async fn authorize(
+        &self,
+        context: &Context,
+        request: AnyRequest<'_>,
+    ) -> Result<Option<Identity>, Error> {
         if !self.auth_enabled() || !authorize::needs_identity(request) {
             return Ok(None);
         }
         if let Identified::Caller(caller) = self.identify_now(context)? {
-            match authorize::request(&self.published.auth.load(), caller.as_ref(), request) {
-                Ok(()) => return Ok(caller),
-                Err(refusal) if !check::is_authorized_again(request) => return Err(refusal),
-                Err(_) => {}
+            match (authorize::any_request(&self.published.auth.load(), caller.as_ref(), request), request) {
+                (Ok(()), _) => return Ok(caller),
+                (Err(_), AnyRequest::Unary(unary)) if check::is_authorized_again(unary) => {}
+                (Err(_), AnyRequest::LeaseRenewal(_)) => {}
+                (Err(refusal), _) => return Err(refusal),
             }
         }
         // Boxed, so that this rare case does not make every call larger.
-        Box::pin(self.admit_late(context, request)).await
+        Box::pin(self.authorize_late(context, request)).await
     }
 
-    async fn admit_late(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
-        // This member may not have applied permissions that were granted through another one.
+    async fn authorize_late(&self, context: &Context, request: AnyRequest<'_>) -> Result<Option<Identity>, Error> {
+        // This member may not have applied the token, or permissions that were granted through another one.
         self.reader.read_barrier(context).await?;
-        let caller = self.identify(context).await?;
-        let refused = authorize::request(&self.published.auth.load(), caller.as_ref(), request);
-        if refused.is_err() && check::is_write_to_keys(request) {
+        let Identified::Caller(caller) = self.identify_now(context)? else { return Err(Error::InvalidAuthToken) };
+        let refused = authorize::any_request(&self.published.auth.load(), caller.as_ref(), request);
+        if let (Err(_), AnyRequest::Unary(request)) = (&refused, request)
+            && check::is_write_to_keys(request)
+        {
             check::request_size(request, self.settings.max_request_bytes)?;
             // Alarms are reported before missing permissions.
             check::alarms(request, &self.published.alarms.load())?;
         }
         refused.map(|()| caller)
-    }
-
-    /// Authorizes a stream, or a message on it. Returns the caller's identity, or `None` if no identity is needed.
-    pub async fn admit_stream(&self, context: &Context, stream: Streaming<'_>) -> Result<Option<Identity>, Error> {
-        if !self.auth_enabled() || !stream.needs_identity() {
-            return Ok(None);
-        }
-        let caller = self.identify(context).await?;
-        authorize::stream(&self.published.auth.load(), caller.as_ref(), stream)?;
-        Ok(caller)
-    }
-
-    /// Like [`Access::admit_stream`], for a request that creates a watch. The error says whether only this watch is
-    /// refused or the whole stream ends. As in etcd, an existing watch continues even if its user loses the permission.
-    pub async fn admit_watch(&self, context: &Context, create: &pb::WatchCreateRequest) -> Result<(), Refusal> {
-        self.admit_stream(context, Streaming::Watch(create)).await?;
-        Ok(())
     }
 
     /// Fails with [`Error::OldAuthRevision`] if users or permissions have changed since the caller was authorized. Call
@@ -294,20 +282,6 @@ impl Access {
         if self.published.auth.load().revision() == table.revision() { Ok(()) } else { Err(Error::OldAuthRevision) }
     }
 
-    /// Identifies the caller by token or else by certificate. There is no identity while authentication is disabled,
-    /// and then no permissions are needed.
-    async fn identify(&self, context: &Context) -> Result<Option<Identity>, Error> {
-        if let Identified::Caller(caller) = self.identify_now(context)? {
-            return Ok(caller);
-        }
-        // A valid token was assigned by an entry that is committed by now.
-        self.reader.read_barrier(context).await?;
-        if let Identified::Caller(caller) = self.identify_now(context)? {
-            return Ok(caller);
-        }
-        Err(Error::InvalidAuthToken)
-    }
-
     /// Sleeps for a moment if the caller's token names a log index that this member has not applied. (A simple token,
     /// etcd's default kind, contains the index of the log entry that assigned it.) The front end calls this before it
     /// returns [`Error::InvalidAuthToken`]. etcd waits for such an index until the caller gives up. Daymark bounds the
@@ -336,6 +310,8 @@ impl Access {
         }
     }
 
+    /// Identifies the caller by token or else by certificate. There is no identity while authentication is disabled,
+    /// and then no permissions are needed.
     fn identify_now(&self, context: &Context) -> Result<Identified, Error> {
         let published = &self.published;
         let table = published.auth.load();

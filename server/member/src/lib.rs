@@ -1,12 +1,14 @@
-//! One member of a Daymark cluster: joins the network layer, Raft and the replicated state. [`frontend`] checks a
-//! request and passes it to one of the [`services`], which [`read`] or [`propose`]. [`member`] builds, starts and stops
-//! all parts from a [`config`].
+//! One member of a Daymark cluster: joins the network layer, Raft and the replicated state. [`frontend`] passes
+//! a request through the [`admission`] to one of the [`services`], which [`read`] or [`propose`]. [`member`] builds,
+//! starts and stops all parts from a [`config`].
 
 #![deny(clippy::unwrap_used)]
 #![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "some items serve only a member on disk"))]
 
 #[allow(clippy::disallowed_methods, reason = "reads and callers have time-outs")]
 pub mod access;
+#[allow(clippy::disallowed_methods, reason = "it asks the leader about the quota")]
+pub mod admission;
 #[allow(clippy::disallowed_methods, reason = "it looks at time and then proposes")]
 pub mod background;
 pub mod bootstrap;

@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 use std::task::Waker;
 use tokio::task::JoinHandle;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, keep_alive};
 use crate::{language, leases};
 
 /// A member with fast logins.
@@ -168,7 +168,7 @@ fn a_lease_with_many_keys_is_renewed_while_long_reads_wait() {
         let (release, held) = mpsc::channel::<()>();
         let occupied = tokio::task::spawn_blocking(move || held.recv());
         let renew = async || {
-            let renewed = frontend.leases.keep_alive(&bob, pb::LeaseKeepAliveRequest { id: 7 }).await;
+            let renewed = keep_alive(&frontend, &bob, pb::LeaseKeepAliveRequest { id: 7 }).await;
             renewed.map(|renewed| renewed.ttl)
         };
         assert_eq!(renew().await, Ok(100));
@@ -385,11 +385,11 @@ fn a_watch_is_denied_only_if_its_caller_is_known() {
         let token = Some(Bytes::from_static(b"abcdefghijklmnop.99999999"));
         let waits = Context::from(daymark_core::request::Caller { token, ..Default::default() });
         let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
-        let denied = frontend.access.admit_watch(&waits, &create).await;
+        let denied = frontend.admission.admit(&waits, create.clone()).await.map_err(Refusal::from);
         assert!(matches!(&denied, Err(Refusal::Denied(why)) if why.ends_with("invalid auth token")), "{denied:?}");
         // From here on, the member cannot know whether the token was committed, as without a quorum.
         frontend.shared.raft.stop().await;
-        let undecided = frontend.access.admit_watch(&waits, &create).await;
+        let undecided = frontend.admission.admit(&waits, create.clone()).await.map_err(Refusal::from);
         assert!(matches!(undecided, Err(Refusal::Unidentified(Error::Stopped))), "{undecided:?}");
     });
     member.stop();

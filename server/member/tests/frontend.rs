@@ -26,7 +26,7 @@ use futures_util::stream;
 use prost::Message;
 use std::task::Waker;
 
-use crate::member::{TestMember, long_timeout};
+use crate::member::{TestMember, keep_alive, long_timeout};
 
 fn put(key: String) -> Request {
     Request::Put(pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() })
@@ -383,7 +383,7 @@ fn a_full_disk_delays_deletes_and_lease_ends() {
         let compact = pb::CompactionRequest { revision: 2, physical: true };
         assert_eq!(call(Request::Compact(compact)).await, Ok(()));
         assert_eq!(call(Request::Range(long_list())).await, Ok(()));
-        let kept = frontend.leases.keep_alive(&Context::default(), pb::LeaseKeepAliveRequest { id: 1 }).await;
+        let kept = keep_alive(&frontend, &Context::default(), pb::LeaseKeepAliveRequest { id: 1 }).await;
         assert_eq!(kept.expect("it leads").ttl, 2);
         let leases = async || match frontend.call(&Context::default(), Request::LeaseLeases(Default::default())).await {
             Ok(Reply::LeaseLeases(reply)) => reply.leases.len(),
@@ -665,7 +665,7 @@ fn a_lease_ends_with_its_keys_unless_it_is_renewed() {
             while ended_after.is_none() || begin.elapsed() < Duration::from_secs(5) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 let request = pb::LeaseKeepAliveRequest { id: 2 };
-                let kept = frontend.leases.keep_alive(&Context::default(), request).await.expect("it leads");
+                let kept = keep_alive(&frontend, &Context::default(), request).await.expect("it leads");
                 assert_eq!(kept.ttl, 2);
                 let get = pb::RangeRequest { key: "k1".into(), range_end: "k3".into(), ..Default::default() };
                 let Ok(Reply::Range(left)) = frontend.call(&Context::default(), Request::Range(get)).await else {
@@ -687,7 +687,7 @@ fn a_lease_ends_with_its_keys_unless_it_is_renewed() {
         assert!(ended_after >= Duration::from_millis(1950), "{ended_after:?}");
         assert!(ended_after < time_limit(Duration::from_millis(4000)), "{ended_after:?}");
         let request = pb::LeaseKeepAliveRequest { id: 1 };
-        assert_eq!(frontend.leases.keep_alive(&Context::default(), request).await.expect("it leads").ttl, 0);
+        assert_eq!(keep_alive(&frontend, &Context::default(), request).await.expect("it leads").ttl, 0);
     });
     member.stop();
 }
@@ -802,7 +802,7 @@ fn operations_of_apply_and_the_lessor_are_counted() {
         call(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 2 })).await;
         for id in [1, 2] {
             let request = pb::LeaseKeepAliveRequest { id };
-            frontend.leases.keep_alive(&Context::default(), request).await.expect("it leads");
+            keep_alive(&frontend, &Context::default(), request).await.expect("it leads");
         }
         let counters = &frontend.shared.published.counters;
         let counts = [&counters.puts, &counters.deletes, &counters.ranges, &counters.txns].map(|one| one.value());

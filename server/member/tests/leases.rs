@@ -19,7 +19,7 @@ use daymark_state::published::leases::LeaseRecord;
 use daymark_test_support::time_limit;
 use prost::Message;
 
-use crate::member::TestMember;
+use crate::member::{TestMember, keep_alive};
 
 fn grant(member: &TestMember, id: i64, ttl: i64) {
     member.call(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).expect("granted");
@@ -101,7 +101,7 @@ fn a_checkpoint_survives_a_restart_until_a_renewal() {
     assert!((990..=1002).contains(&left(&member, 8).0));
     let renew = pb::LeaseKeepAliveRequest { id: 7 };
     let renewed =
-        member.wait(async |frontend| frontend.leases.keep_alive(&Default::default(), renew).await).expect("renewed");
+        member.wait(async |frontend| keep_alive(&frontend, &Default::default(), renew).await).expect("renewed");
     assert_eq!(renewed.ttl, 1000);
     assert_eq!(record(&member, 7).expect("it is there").remaining_secs, 0, "the renewal has reset the checkpoint");
     member = member.kill();
@@ -315,7 +315,7 @@ fn a_large_lease_waits_for_disk_space_and_ends_in_parts() {
         tokio::time::sleep(4 * LEASE_CHECK_INTERVAL).await;
         assert_eq!(count_keys(&frontend).await, 100);
         let (renew, asked) = (pb::LeaseKeepAliveRequest { id: 7 }, Instant::now());
-        let renewed = frontend.leases.keep_alive(&Context::default(), renew).await.expect("answered");
+        let renewed = keep_alive(&frontend, &Context::default(), renew).await.expect("answered");
         assert_eq!(renewed.ttl, 0, "it has expired nevertheless");
         assert!(asked.elapsed() < time_limit(Duration::from_secs(2)), "the renewal does not wait for the end");
         let before = published.keyspace.current_revision();
@@ -420,7 +420,7 @@ fn a_renewed_lease_survives_a_busy_apply() {
         keep_apply_busy(&member).await;
         for _ in 0..8 {
             let renew = pb::LeaseKeepAliveRequest { id: 7 };
-            let renewed = frontend.leases.keep_alive(&Context::default(), renew).await.expect("it leads");
+            let renewed = keep_alive(&frontend, &Context::default(), renew).await.expect("it leads");
             assert_eq!(renewed.ttl, 2);
             tokio::time::sleep(Duration::from_millis(500)).await;
         }

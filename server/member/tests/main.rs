@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests use real files and real time")]
 
+mod admission;
 mod auth;
 mod barrier;
 mod batches;

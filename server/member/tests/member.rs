@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use daymark_api::etcdserverpb as pb;
 use daymark_core::command::MemberAttributes;
 use daymark_core::error::Error;
 use daymark_core::failure::Failure;
@@ -19,6 +20,7 @@ use daymark_member::config::requests::Settings;
 use daymark_member::frontend::{Frontend, Shared, SharedWork};
 use daymark_member::services::snapshot::Snapshots;
 use daymark_raft::{Applied, AppliedProgress, Apply, Bootstrap, Committed, End, MemberInfo, PeerOptions, RaftOptions};
+use daymark_state::apply::registry::Registry;
 use daymark_state::apply::{self, Applier, ApplyQueue};
 use daymark_state::auth::password::Passwords;
 use daymark_state::auth::token::{TokenSpec, Tokens};
@@ -46,6 +48,8 @@ pub struct TestMember {
     pub frontend: Rc<Frontend>,
     /// The watch engine, which locks and elections use, too.
     pub engine: Rc<RefCell<Engine>>,
+    /// The directory of its tenants.
+    pub registry: Arc<Registry>,
     /// Taken by raft until the member stops.
     gate: Weak<Mutex<Gate>>,
     threads: Vec<JoinHandle<()>>,
@@ -152,7 +156,7 @@ impl TestMember {
         let raft_fatal = on_fatal();
         let on_end = Box::new(move |end: End| raft_fatal(end.to_string().into()));
         let raft = daymark_raft::start(options, Box::new(GatedApply(gate)), on_end).expect("raft starts");
-        let mut snapshots = Snapshots::new(Arc::new(disk.clone()), "/data".into(), 0, registry);
+        let mut snapshots = Snapshots::new(Arc::new(disk.clone()), "/data".into(), 0, registry.clone());
         // Tests would have to wait for this.
         snapshots.low_space_max = Duration::from_millis(300);
         let lessor = Lessor::new(published.clone(), settings.election);
@@ -186,7 +190,7 @@ impl TestMember {
         let net = LocalSet::new();
         net.spawn_local(frontend.clone().run());
         let threads = vec![log_thread, apply_thread];
-        let member = Self { disk, backend, frontend, engine, gate: entrance, threads, fatal, runtime, net };
+        let member = Self { disk, backend, frontend, engine, registry, gate: entrance, threads, fatal, runtime, net };
         member.wait(async |frontend| frontend.reader.wait_joined().await.expect("it leads"));
         member
     }
@@ -289,6 +293,15 @@ impl TestMember {
         }
         assert_eq!(self.fatal.try_recv().ok(), None);
     }
+}
+
+/// Renews a lease, as a message on a keep-alive stream does.
+pub async fn keep_alive(
+    frontend: &Frontend,
+    context: &Context,
+    request: pb::LeaseKeepAliveRequest,
+) -> Result<pb::LeaseKeepAliveResponse, Error> {
+    frontend.leases.keep_alive(context, frontend.admission.admit(context, request).await?).await
 }
 
 /// A call whose responses count in `memory`.

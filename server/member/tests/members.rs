@@ -4,7 +4,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_core::command::{FounderName, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::metrics::exposition::Exposition;
-use daymark_core::request::{Context, Reply, Request};
+use daymark_core::request::{Reply, Request};
 use daymark_member::config::requests::Settings;
 
 use crate::member::{MEMBER, TestMember};
@@ -160,6 +160,5 @@ fn leadership_is_not_moved_to_an_unknown_member() {
     assert_eq!(member.call(request(0x77)).err(), Some(Error::BadLeaderTransferee));
     assert!(member.call(request(MEMBER)).is_ok(), "it leads already");
     assert_eq!(member.frontend.shared.published.role().name(), "voter");
-    assert!(member.wait(async |frontend| frontend.check_stream_context(&Context::default())).is_ok());
     member.stop();
 }

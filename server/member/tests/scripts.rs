@@ -23,7 +23,7 @@ use daymark_member::config::requests::Settings;
 use daymark_storage::mvcc::{EventKind, ReadError};
 
 use crate::language::{self, Words};
-use crate::member::TestMember;
+use crate::member::{TestMember, keep_alive};
 
 #[test]
 fn all_scripts_get_their_expected_replies() {
@@ -135,7 +135,7 @@ fn run(member: TestMember, caller: Context, line: &str) -> (TestMember, String) 
         }
         "renew" => {
             let request = pb::LeaseKeepAliveRequest { id: words.word().expect("an id").parse().expect("a number") };
-            match member.wait(async |frontend| frontend.leases.keep_alive(&caller, request).await) {
+            match member.wait(async |frontend| keep_alive(&frontend, &caller, request).await) {
                 Ok(renewed) => format!(
                     "@{} lease {} ttl {}\n",
                     renewed.header.map_or(-1, |header| header.revision),
@@ -149,8 +149,8 @@ fn run(member: TestMember, caller: Context, line: &str) -> (TestMember, String) 
             let key = language::bytes(words.word().expect("a key"));
             let range_end = words.word().map(language::bytes).unwrap_or_default();
             let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
-            match member.wait(async |frontend| frontend.access.admit_watch(&caller, &create).await) {
-                Ok(()) => "watched\n".into(),
+            match member.wait(async |frontend| frontend.admission.admit(&caller, create).await.map_err(Refusal::from)) {
+                Ok(_) => "watched\n".into(),
                 Err(Refusal::Denied(reason)) => format!("{reason}\n"),
                 Err(Refusal::Unidentified(error)) => failed(&error),
             }

@@ -28,6 +28,11 @@ pub trait Handler: 'static {
         Ok(())
     }
 
+    /// Decides about a call that the transport answers itself: a health check or reflection.
+    fn admit_builtin(&self, _context: &Context, _rpc: Rpc) -> impl Future<Output = Result<(), Error>> {
+        async { Ok(()) }
+    }
+
     /// Serves a stream of etcd's `Watch` method until the future completes or is dropped. `requests` yields the
     /// client's messages. The handler sends its responses and the final status of the call through `sink`.
     fn watch(

@@ -12,10 +12,11 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_core::any_request::AnyRequest;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_core::request::{Request, StreamRequest};
-use daymark_core::rpc::{Barrier, Writes};
+use daymark_core::rpc::{Barrier, Rpc, Writes};
 use daymark_core::values;
 use daymark_storage::mvcc::KeyRange;
 use hashbrown::HashSet;
@@ -24,7 +25,17 @@ use prost::Message;
 use crate::published::DiskSpace;
 use crate::query::{contains_put, contains_write};
 
-/// Validates the fields of a unary request. `txn_ops_max` is the value of `--max-txn-ops`.
+/// Validates the fields of a request. `txn_ops_max` is the value of `--max-txn-ops`.
+#[inline]
+pub fn any_request(asked: AnyRequest<'_>, txn_ops_max: usize) -> Result<(), Error> {
+    match asked {
+        AnyRequest::Unary(unary) => request(unary, txn_ops_max),
+        AnyRequest::ServerStream(StreamRequest::RangeStream(range)) => range_stream(range),
+        _ => Ok(()),
+    }
+}
+
+/// Validates the fields of a unary request.
 pub fn request(request: &Request, txn_ops_max: usize) -> Result<(), Error> {
     match request {
         Request::Range(request) => range(request),
@@ -76,11 +87,13 @@ fn writes(request: &Request) -> bool {
     }
 }
 
-/// Whether a learner may answer the request. As in etcd, it answers only `Status` and serializable `Range` requests.
-pub fn is_for_learners(request: &Request) -> bool {
+/// Whether a learner may answer the request. As in etcd, it answers only `Status`, `Snapshot` and serializable `Range`
+/// requests. It also describes its API.
+pub fn is_for_learners(request: AnyRequest<'_>) -> bool {
     match request {
-        Request::Status(_) => true,
-        Request::Range(range) => range.serializable,
+        AnyRequest::Unary(Request::Status(_)) | AnyRequest::ServerStream(StreamRequest::Snapshot(_)) => true,
+        AnyRequest::Unary(Request::Range(range)) => range.serializable,
+        AnyRequest::Method(rpc) => matches!(rpc, Rpc::ReflectionV1 | Rpc::ReflectionV1Alpha),
         _ => false,
     }
 }
@@ -94,14 +107,6 @@ fn range(request: &pb::RangeRequest) -> Result<(), Error> {
         return Err(Error::InvalidSortOption);
     }
     Ok(())
-}
-
-/// Validates the request of a server-streaming call.
-pub fn stream(request: &StreamRequest) -> Result<(), Error> {
-    match request {
-        StreamRequest::RangeStream(request) => range_stream(request),
-        StreamRequest::Observe(_) | StreamRequest::Snapshot(_) => Ok(()),
-    }
 }
 
 /// Checks the same as for a Range. In addition, a stream has no other order than that of the keys,
@@ -215,11 +220,13 @@ pub fn needs_read_barrier(request: &Request) -> bool {
     }
 }
 
-/// Like [`needs_read_barrier`], for server-streaming calls.
-pub fn stream_needs_read_barrier(request: &StreamRequest) -> bool {
+/// Like [`needs_read_barrier`], for any request.
+#[inline]
+pub fn any_needs_read_barrier(request: AnyRequest<'_>) -> bool {
     match request {
-        StreamRequest::RangeStream(range) => !range.serializable,
-        StreamRequest::Observe(_) | StreamRequest::Snapshot(_) => false,
+        AnyRequest::Unary(request) => needs_read_barrier(request),
+        AnyRequest::ServerStream(StreamRequest::RangeStream(range)) => !range.serializable,
+        request => request.rpc().barrier() != Barrier::Never,
     }
 }
 

@@ -1,29 +1,14 @@
-//! The path of a unary call through the front end, see [`Frontend::answer`].
-//!
-//! A new check of requests goes into [`Frontend::check`], which also sees each RangeStream as a Range. Remember that
-//! puts and lists may be [inside a transaction](daymark_core::messages::all_ops). A check may read its two arguments,
-//! the settings, and the published state, which may be behind the log. Who may do what is decided in
-//! [`Access`](crate::access::Access). A rule that all members must decide alike belongs into apply.
+//! The path of a unary call through the front end: the [admission](crate::admission), and then its service.
 
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
-use daymark_core::rpc::Scope;
 use daymark_state::check;
-use daymark_state::published::members::Role;
 use futures_util::future::LocalBoxFuture;
 
-use super::{Frontend, audit, quota};
+use super::{Frontend, audit};
+use crate::admission::Admitted;
 use crate::services::queue::Execute;
-
-/// Whether there is space for what a request may add.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum Space {
-    AddsNothing,
-    Fits,
-    OverQuota,
-    DiskFull,
-}
 
 impl Frontend {
     /// Answers a unary call. A write is refused with [`Error::NoSpace`] if its estimated size does not fit into the
@@ -39,9 +24,15 @@ impl Frontend {
     }
 
     async fn call_boxed(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
-        let error = match self.answer(context, request).await {
-            Ok(reply) => return Ok(reply),
-            Err(error) => error,
+        let error = 'call: {
+            let request = match self.admission.admit(context, request).await {
+                Ok(request) => request,
+                Err(error) => break 'call error,
+            };
+            match self.answer(context, request).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            }
         };
         self.stop_if_broken(&error);
         if let Error::InvalidAuthToken = error {
@@ -51,18 +42,10 @@ impl Frontend {
         Err(error)
     }
 
-    /// The steps of a call, in the order of etcd.
-    async fn answer(&self, context: &Context, request: Box<Request>) -> Result<Reply, Error> {
-        self.check_is_served(context, &request)?;
-        let space = self.space_for(&request);
-        if let Space::OverQuota | Space::DiskFull = space {
-            Box::pin(self.admit_without_space(context, &request, space)).await?;
-        }
-        self.check(context, &request)?;
-        if check::needs_read_barrier(&request) {
-            self.catch_up(context, &request).await?;
-        }
-        let identity = self.access.admit(context, &request).await?;
+    /// Passes a call to its service.
+    async fn answer(&self, context: &Context, request: Admitted<Box<Request>>) -> Result<Reply, Error> {
+        let adds_data = request.adds_data();
+        let (request, identity) = request.into_parts();
         let mut reply = match &*request {
             call if audit::may_destroy(call) => Box::pin(self.audited(context, identity, request)).await?,
             write if check::is_write_to_keys(write) => self.kv.write(context, identity, request).await?,
@@ -74,76 +57,18 @@ impl Frontend {
             }
             _ => Box::pin(self.answer_infrequent(context, identity, *request)).await?,
         };
-        if space == Space::Fits && !self.quota.fits(0) {
+        if adds_data && !self.admission.quota.fits(0) {
             // The write is kept, but its caller learns that the data now exceeds the quota.
-            Box::pin(self.quota.report_refusal(0)).await;
+            Box::pin(self.admission.quota.report_refusal(0)).await;
             return Err(Error::NoSpace);
         }
         self.complete(context, &mut reply);
         Ok(reply)
     }
 
-    /// Checks and authorizes a request that adds nothing to this tenant, and that the caller serves itself.
+    /// Admits a request that the caller serves itself.
     pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
-        self.check_is_served(context, request)?;
-        if self.space_for(request) == Space::DiskFull {
-            return Err(Error::NoSpace);
-        }
-        self.check(context, request)?;
-        if check::needs_read_barrier(request) {
-            self.reader.read_barrier(context).await?;
-        }
-        self.access.admit(context, request).await
-    }
-
-    /// Whether this member serves such a call now.
-    fn check_is_served(&self, context: &Context, request: &Request) -> Result<(), Error> {
-        if self.shared.published.role() == Role::Learner && !check::is_for_learners(request) {
-            return Err(Error::NotForLearners);
-        }
-        self.check_context(context)
-    }
-
-    fn space_for(&self, request: &Request) -> Space {
-        if check::disk_space(request, self.shared.published.disk_space()).is_err() {
-            return Space::DiskFull;
-        }
-        match quota::added_bytes(request) {
-            0 => Space::AddsNothing,
-            bytes if self.quota.fits(bytes) => Space::Fits,
-            _ => Space::OverQuota,
-        }
-    }
-
-    /// The checks of a request that need no identity.
-    pub(super) fn check(&self, _context: &Context, request: &Request) -> Result<(), Error> {
-        check::request(request, self.shared.settings.max_txn_ops)
-    }
-
-    /// Refuses a request for which there is no space, unless it is a `Create` of a bookmark that exists and is not lost.
-    /// That adds no data. A consumer begins with it, and frees space only afterwards, when it acknowledges events.
-    async fn admit_without_space(&self, context: &Context, request: &Request, space: Space) -> Result<(), Error> {
-        let is_valid = self.check(context, request).is_ok();
-        if let (true, Request::BookmarkCreate(create)) = (is_valid, request) {
-            // A caller without the right does not learn whether the bookmark exists.
-            self.access.admit(context, request).await?;
-            if self.bookmarks.is_live(context, &create.name).await? {
-                return Ok(());
-            }
-        }
-        // The alarm stops all writes of the cluster, so it is raised only if the request would have been served otherwise.
-        if space == Space::OverQuota && is_valid && self.access.admit(context, request).await.is_ok() {
-            self.quota.report_refusal(quota::added_bytes(request)).await;
-        }
-        Err(Error::NoSpace)
-    }
-
-    /// Waits until the state is current. That includes the rights of the caller, and whether the store has moved.
-    async fn catch_up(&self, context: &Context, request: &Request) -> Result<(), Error> {
-        self.reader.read_barrier(context).await?;
-        // Root has to log in to take a move back.
-        let is_login = matches!(request, Request::Authenticate(_) | Request::AuthStatus(_));
-        if !is_login && request.rpc().scope() == Scope::Store { self.shared.check_not_moved(context) } else { Ok(()) }
+        Ok(self.admission.admit(context, Box::new(request.clone())).await?.into_parts().1)
     }
 
     /// Adds what a service does not know. The revision came with the reply; ids and term are those of this member.
@@ -263,11 +188,9 @@ impl Frontend {
 impl Execute for Frontend {
     fn execute<'a>(&'a self, context: &'a Context, request: Request) -> LocalBoxFuture<'a, Result<Reply, Error>> {
         Box::pin(async move {
-            self.answer(context, Box::new(request))
-                .await
-                .inspect_err(|error| self.stop_if_broken(error))?
-                .into_whole()
-                .await
+            let request = self.admission.admit(context, Box::new(request)).await;
+            let request = request.inspect_err(|error| self.stop_if_broken(error))?;
+            self.answer(context, request).await.inspect_err(|error| self.stop_if_broken(error))?.into_whole().await
         })
     }
 }

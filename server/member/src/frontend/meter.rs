@@ -8,6 +8,7 @@ use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::trouble::Outcome;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
+use daymark_core::any_request::watched_range;
 use daymark_core::error::Code;
 use daymark_core::metrics::CODE_NAMES;
 use daymark_core::metrics::admission::Stage;
@@ -196,11 +197,13 @@ pub(super) fn count_events(recorder: Rc<Recorder>) -> OnEvents {
     })
 }
 
-/// The keys of a request that creates a watcher. An empty key means the first one.
+/// The keys of a request that creates a watcher.
 pub(super) fn watched_keys(request: &pb::WatchRequest) -> Subject {
     match &request.request_union {
-        Some(RequestUnion::CreateRequest(create)) if create.key.is_empty() => Subject::copy_of(&[0], &create.range_end),
-        Some(RequestUnion::CreateRequest(create)) => Subject::copy_of(&create.key, &create.range_end),
+        Some(RequestUnion::CreateRequest(create)) => {
+            let (key, range_end) = watched_range(create);
+            Subject::copy_of(key, range_end)
+        }
         _ => Subject::default(),
     }
 }

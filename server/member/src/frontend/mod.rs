@@ -1,7 +1,7 @@
-//! The front end checks every client request and passes it to a service (KV, lease, auth and so on). A net thread is a
-//! thread that serves client connections. Each net thread has one [`Frontend`] for each store, which gets the decoded
-//! requests from the submodule `transport`. The submodule `call` has the path of a unary call, and this file that of a
-//! stream.
+//! The front end passes every client request through the [admission](crate::admission) to a service (KV, lease and so
+//! on). A net thread is a thread that serves client connections. Each net thread has one [`Frontend`] for each
+//! store, which gets the decoded requests from the submodule `transport`. The submodule `call` has the path of a unary
+//! call, and `streams` that of a stream.
 
 mod audit;
 mod call;
@@ -9,7 +9,7 @@ mod event_loop;
 pub mod leaderless;
 pub mod meter;
 mod peer_requests;
-mod quota;
+mod streams;
 mod transport;
 
 use std::cell::{Cell, RefCell};
@@ -22,23 +22,18 @@ use daymark_core::command::{Kind, MemberAttributes};
 use daymark_core::error::Error;
 use daymark_core::failure::OnFatal;
 use daymark_core::memory::Use;
-use daymark_core::parts::WireRange;
-use daymark_core::request::{Context, Request, Sink, StreamRequest};
-use daymark_core::rpc::Rpc;
+use daymark_core::request::Context;
 use daymark_diagnostics::load::recorder::Recorder;
 use daymark_diagnostics::load::samples::Samples;
 use daymark_raft::Handle;
-use daymark_state::auth::authorize::Streaming;
 use daymark_state::auth::password::Passwords;
-use daymark_state::check;
 use daymark_state::published::Published;
-use daymark_state::published::fence::FenceState;
-use daymark_state::published::members::Role;
-use daymark_state::published::tenancy::is_split;
 use daymark_state::watch::{Engine, Options as WatchOptions, catch_up, tenant};
 use tokio::sync::{Mutex, Notify};
 
 use crate::access::Access;
+use crate::admission::Admission;
+use crate::admission::quota::Quota;
 use crate::background::lessor::Lessor;
 use crate::config::requests::Settings;
 use crate::pool::Pool;
@@ -58,7 +53,6 @@ use crate::services::maintenance::Maintenance;
 use crate::services::queue::Queues;
 use crate::services::snapshot::Snapshots;
 use crate::services::top::{SharedTop, Top};
-use quota::Quota;
 
 /// What the front ends of one tenant, or of tenant zero, share over all net threads.
 pub struct Shared {
@@ -107,19 +101,6 @@ pub struct SharedWork {
 }
 
 impl Shared {
-    /// Fails if the store has moved, unless the host looks at what a tenant has left.
-    #[inline]
-    fn check_not_moved(&self, context: &Context) -> Result<(), Error> {
-        let has_moved = self.published.fence.state() == FenceState::Moved;
-        if has_moved && !context.caller.reads_remains() { Err(Error::Moved) } else { Ok(()) }
-    }
-
-    /// Fails if a split has taken a key of `range` from this tenant, unless the host looks at what is left.
-    fn check_not_split_off(&self, context: &Context, range: WireRange<'_>) -> Result<(), Error> {
-        let tenancy = self.published.tenant.as_ref();
-        tenancy.map_or(Ok(()), |tenancy| tenancy.check_range(range).or_else(|_| context.caller.check_split_off()))
-    }
-
     /// The samples and the happenings of this member, for the console of any member.
     pub fn last_hour(&self) -> serde_json::Value {
         let mut json = self.work.samples.to_json();
@@ -127,9 +108,6 @@ impl Shared {
         json
     }
 }
-
-/// For a stream that needs the whole tenant.
-const ALL_KEYS: WireRange<'static> = (&[0], &[0]);
 
 /// Answers the requests that one net thread receives.
 pub struct Frontend {
@@ -141,7 +119,7 @@ pub struct Frontend {
     /// Authenticates and authorizes callers.
     pub access: Rc<Access>,
     deletes: Rc<Deletes>,
-    quota: Quota,
+    pub admission: Admission,
     kv: Kv,
     pub leases: Leases,
     auth: Auth,
@@ -234,12 +212,19 @@ impl Frontend {
             expired: shared.work.expired_leases.clone(),
         });
         Rc::new_cyclic(|this: &Weak<Self>| Self {
-            quota: Quota {
+            admission: Admission {
                 published: published.clone(),
                 raft: raft.clone(),
                 settings: settings.clone(),
-                proposer: proposer.clone(),
-                writes_at_alarm: shared.work.writes_at_alarm.clone(),
+                reader: reader.clone(),
+                access: access.clone(),
+                quota: Quota {
+                    published: published.clone(),
+                    raft: raft.clone(),
+                    settings: settings.clone(),
+                    proposer: proposer.clone(),
+                    writes_at_alarm: shared.work.writes_at_alarm.clone(),
+                },
             },
             kv: Kv {
                 reader: reader.clone(),
@@ -336,109 +321,6 @@ impl Frontend {
         Arc::new(PoolReader { pool: self.pool.clone(), payer: context.payer(), on_fatal: self.shared.on_fatal.clone() })
     }
 
-    /// Fails if the client's API version is invalid, or if the call requires a leader and there is none. While a majority
-    /// is changing its leader, the call waits for the new one like any other.
-    pub fn check_context(&self, context: &Context) -> Result<(), Error> {
-        if matches!(context.caller.client_api_version, Some(Err(_))) {
-            return Err(Error::InvalidClientApiVersion);
-        }
-        if context.caller.requires_leader && !self.shared.raft.is_changing_leader() && !self.reader.has_leader() {
-            return Err(Error::NoLeader);
-        }
-        Ok(())
-    }
-
-    /// Like `check_context`, but also fails if this member is a learner, or if the store has moved. Use it for streams
-    /// that are served in neither case.
-    pub fn check_stream_context(&self, context: &Context) -> Result<(), Error> {
-        if self.shared.published.role() == Role::Learner {
-            Err(Error::NotForLearners)
-        } else {
-            self.shared.check_not_moved(context)?;
-            self.check_context(context)
-        }
-    }
-
-    /// Serves a server-streaming call. Writes the replies and the final status to `sink`.
-    pub async fn serve_stream(&self, context: Context, request: StreamRequest, sink: Sink) {
-        // As in etcd, a snapshot is sent to its end even if the leader is lost: it is the state of this member.
-        let (is_snapshot, requires_leader) =
-            (matches!(request, StreamRequest::Snapshot(_)), context.caller.requires_leader);
-        let is_range = matches!(request, StreamRequest::RangeStream(_));
-        let served = std::pin::pin!(self.answer_with_stream(context, request, &sink));
-        let end = if is_snapshot { served.await } else { self.while_served(served, requires_leader).await };
-        if let Some((outcome, error)) = end.as_ref().err().and_then(|error| Some((error.outcome()?, error)))
-            && is_range
-        {
-            meter::count_refusal(&self.shared, Rpc::RangeStream, sink.client(), outcome, &error.text());
-        }
-        self.finish(end, &sink);
-    }
-
-    /// Ends as `serving` does, or with an error if the store moves, or if it `requires_leader` and there has been none
-    /// for a while.
-    async fn while_served(
-        &self,
-        serving: impl Future<Output = Result<(), Error>>,
-        requires_leader: bool,
-    ) -> Result<(), Error> {
-        tokio::select! {
-            served = serving => served,
-            () = self.leaderless.notified(), if requires_leader => Err(Error::NoLeader),
-            () = self.moved.notified() => Err(Error::Moved),
-        }
-    }
-
-    /// Ends a stream.
-    fn finish(&self, end: Result<(), Error>, sink: &Sink) {
-        if let Err(error) = &end {
-            self.stop_if_broken(error);
-        }
-        sink.finish(end);
-    }
-
-    async fn answer_with_stream(&self, context: Context, request: StreamRequest, sink: &Sink) -> Result<(), Error> {
-        match &request {
-            StreamRequest::Snapshot(_) => self.check_context(&context)?,
-            _ => self.check_stream_context(&context)?,
-        }
-        if let StreamRequest::RangeStream(range) = &request {
-            self.check(&context, &Request::Range(range.clone()))?;
-        }
-        check::stream(&request)?;
-        if check::stream_needs_read_barrier(&request) {
-            self.reader.read_barrier(&context).await?;
-            self.shared.check_not_moved(&context)?;
-        }
-        let caller = self.access.admit_stream(&context, Streaming::Call(&request)).await?;
-        match request {
-            StreamRequest::RangeStream(request) => {
-                let (key, range_end) = (request.key.clone(), request.range_end.clone());
-                self.shared.check_not_split_off(&context, (&key, &range_end))?;
-                self.kv.range_stream(&context, caller, request, sink).await?;
-                self.shared.check_not_split_off(&context, (&key, &range_end))
-            }
-            StreamRequest::Snapshot(_) => {
-                let is_forwarded = context.caller.route.as_ref().is_some_and(|route| route.forwarded_to.is_some());
-                let check_whole = || match &self.shared.published.tenant {
-                    Some(tenant) if is_split(&tenant.record()) && !context.caller.aware.parts => {
-                        Err(if is_forwarded { Error::Moved } else { Error::TenantSplit })
-                    }
-                    _ => Ok(()),
-                };
-                check_whole()?;
-                self.maintenance.snapshot(sink, context.caller.is_host).await?;
-                // The tenant may have been split while the snapshot waited for its turn.
-                check_whole()
-            }
-            StreamRequest::Observe(request) => {
-                self.shared.check_not_split_off(&context, ALL_KEYS)?;
-                let observing = self.queues.observe(&context, request, sink);
-                self.access.with_token_in_use(&context, observing).await.map_err(Error::inside)
-            }
-        }
-    }
-
     /// Announces the name and the client URLs of this member to the cluster, through Raft.
     pub async fn publish_attributes(&self, attributes: &MemberAttributes) -> Result<(), Error> {
         self.proposer.propose(&Context::default(), Kind::MemberAttributes, None, attributes).await.map(|_| ())
@@ -453,7 +335,7 @@ impl Frontend {
     /// Raises the alarm NOSPACE if writes that other members have received take the data beyond this member's quota.
     /// Only one net thread runs this task.
     pub async fn follow_quota(&self) {
-        self.quota.follow_writes().await;
+        self.admission.quota.follow_writes().await;
     }
 
     /// Reads one key for a health check, without authorization. The key need not exist. The read is linearizable unless
@@ -464,7 +346,7 @@ impl Frontend {
         if !serializable {
             self.reader.read_barrier(context).await?;
             // A load balancer has to send clients elsewhere.
-            self.shared.check_not_moved(context)?;
+            self.admission.check_not_moved(context)?;
         }
         self.reader.range(context, &request).await.map(|_| ())
     }

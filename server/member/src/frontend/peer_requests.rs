@@ -30,9 +30,9 @@ impl Frontend {
                 Ok(PeerReply::DiskSpace { is_ok: self.shared.published.disk_space() == DiskSpace::Ok })
             }
             PeerRequest::Quota { added_bytes } => {
-                let is_ok = self.quota.fits(added_bytes);
+                let is_ok = self.admission.quota.fits(added_bytes);
                 if !is_ok {
-                    self.quota.raise_alarm().await;
+                    self.admission.quota.raise_alarm().await;
                 }
                 Ok(PeerReply::DiskSpace { is_ok })
             }

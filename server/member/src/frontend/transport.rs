@@ -3,35 +3,20 @@
 //! and passes it to a service (KV, lease and so on). The implementation also reports the member's alarms and Raft
 //! status for health checks.
 
-use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request, RequestStream, Sink, StreamRequest};
 use daymark_core::rpc::Rpc;
-use daymark_core::subject::{Client, Subject};
+use daymark_core::subject::Client;
 use daymark_net::handler::{Condition, Handler, RaftCondition, Served};
 use daymark_state::published::DiskSpace;
 use daymark_state::published::members::Role;
-use daymark_state::published::tenancy::{self, Tenancy};
 
-use super::meter::{self, CountedStream};
-use super::{ALL_KEYS, Frontend};
-use crate::access::Refusal;
-use crate::services::watch::{self, Permission};
-
-/// The watchers that the host has created on one stream of a tenant. They count until the stream ends.
-struct HostWatchers(Option<Arc<Tenancy>>, Cell<u64>);
-
-impl Drop for HostWatchers {
-    fn drop(&mut self) {
-        self.0.iter().for_each(|tenant| _ = tenant.host_watchers.fetch_sub(self.1.get(), Ordering::Relaxed));
-    }
-}
+use super::Frontend;
+use super::meter::CountedStream;
 
 impl Handler for Frontend {
     fn call<'a>(
@@ -42,55 +27,16 @@ impl Handler for Frontend {
         Frontend::call(self, context, request)
     }
 
+    async fn admit_builtin(&self, context: &Context, rpc: Rpc) -> Result<(), Error> {
+        self.admission.admit(context, rpc).await.map(drop)
+    }
+
     async fn watch(self: &Rc<Self>, context: Context, requests: RequestStream<pb::WatchRequest>, sink: Sink) {
-        if let Err(error) = self.check_stream_context(&context) {
-            return sink.finish(Err(error));
-        }
-        self.note_client(&context, &sink);
-        let requests = self.counted(Rpc::Watch, requests, &sink, meter::watched_keys);
-        let (this, stream) = (self.clone(), sink.clone());
-        let of_host = Rc::new(HostWatchers(self.shared.published.tenant.clone(), Cell::new(0)));
-        let permission: Rc<Permission> = Rc::new(move |context, create| {
-            let (this, stream, of_host) = (this.clone(), stream.clone(), of_host.clone());
-            Box::pin(async move {
-                let admitted = this.access.admit_watch(context, create).await;
-                admitted.inspect_err(|_| this.count_if_unknown(context, this.access.client(context)))?;
-                this.shared.check_not_split_off(context, (&create.key, &create.range_end))?;
-                if let Some(tenant) = &this.shared.published.tenant {
-                    let stats = this.engine.borrow().stats();
-                    tenant.set_watchers(this.thread, stats.watchers, stats.behind);
-                    let of_clients = tenant.watchers()[0].saturating_sub(tenant.host_watchers.load(Ordering::Relaxed));
-                    if context.caller.is_host {
-                        of_host.1.set(of_host.1.get() + 1);
-                        tenant.host_watchers.fetch_add(1, Ordering::Relaxed);
-                    } else if of_clients >= tenant.setting(|settings| tenancy::limit(settings.max_watchers)) {
-                        let (error, name) = (Error::TooManyWatchers, &tenant.record().name);
-                        let code = error.code();
-                        let reason =
-                            format!("rpc error: code = {code:?} desc = {error} (tenant={name} limit=max_watchers)");
-                        return Err(Refusal::Denied(reason));
-                    }
-                }
-                // When the stream began, this member may not have known the token yet.
-                if this.access.auth_enabled() {
-                    this.note_client(context, &stream);
-                }
-                Ok(())
-            })
-        });
-        watch::serve_permitted(self.engine.clone(), context, requests, sink, permission).await;
+        self.serve_watch(&context, requests, &sink).await;
     }
 
     async fn watch_bookmark(self: &Rc<Self>, context: Context, requests: RequestStream<v1::WatchRequest>, sink: Sink) {
-        let served = async {
-            self.check_stream_context(&context)?;
-            self.shared.check_not_split_off(&context, ALL_KEYS)?;
-            self.note_client(&context, &sink);
-            let requests = self.counted(Rpc::BookmarkWatch, requests, &sink, |_| Subject::default());
-            let watching = self.bookmark_watches.serve(&**self, &context, requests, &sink);
-            self.access.with_token_in_use(&context, watching).await
-        };
-        self.finish(self.while_served(served, context.caller.requires_leader).await, &sink);
+        self.serve_bookmark_watch(&context, requests, &sink).await;
     }
 
     async fn lease_keep_alive(
@@ -99,14 +45,7 @@ impl Handler for Frontend {
         requests: RequestStream<pb::LeaseKeepAliveRequest>,
         sink: Sink,
     ) {
-        let served = async {
-            self.check_stream_context(&context)?;
-            self.shared.check_not_split_off(&context, ALL_KEYS)?;
-            self.note_client(&context, &sink);
-            let requests = self.counted(Rpc::LeaseKeepAlive, requests, &sink, |_| Subject::default());
-            self.leases.keep_alive_stream(&context, requests, &sink).await
-        };
-        self.finish(self.while_served(served, context.caller.requires_leader).await, &sink);
+        self.serve_renewals(&context, requests, &sink).await;
     }
 
     async fn stream(self: &Rc<Self>, context: Context, request: StreamRequest, sink: Sink) {

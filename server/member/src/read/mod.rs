@@ -26,6 +26,7 @@ use daymark_core::limits;
 use daymark_core::request::{Context, Reply};
 use daymark_core::response::{Reservation, ResponseMemory};
 use daymark_raft::Handle;
+use daymark_state::apply::state::bookmarks;
 use daymark_state::published::Published;
 use daymark_state::published::headers::Responder;
 pub use daymark_state::published::headers::header;
@@ -324,6 +325,14 @@ impl Reader {
         }
         let keyspace = self.published.keyspace.clone();
         Box::pin(self.pool.run_cold(context.payer(), move || read(&keyspace))).await
+    }
+
+    /// Whether a bookmark with this name exists and is not lost. The read is linearizable.
+    pub async fn is_bookmark_live(&self, context: &Context, name: &str) -> Result<bool, Error> {
+        self.read_barrier(context).await?;
+        let name = name.to_owned();
+        let record = self.rows(context, move |keyspace| Ok(bookmarks::rows::record(keyspace, &name)?)).await?;
+        Ok(bookmarks::live(record.as_ref(), 0).is_ok())
     }
 
     /// Calls `read` with a view of the current revision. If a compaction removes that revision meanwhile, this method

@@ -41,6 +41,7 @@ use futures_util::StreamExt;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use super::queue::Execute;
+use crate::admission::{Admission, Admitted};
 use crate::read::Reader;
 
 /// Size of a page that the net thread reads itself. It is also the size of all pages while memory is short.
@@ -90,10 +91,12 @@ impl BookmarkWatches {
     pub async fn serve(
         &self,
         executor: &dyn Execute,
+        admission: &Admission,
         context: &Context,
-        mut requests: RequestStream<pb::WatchRequest>,
+        requests: Admitted<RequestStream<pb::WatchRequest>>,
         sink: &Sink,
     ) -> Result<(), Error> {
+        let mut requests = requests.into_request();
         let start = match requests.next().await.transpose()?.and_then(|request| request.request) {
             Some(Message::Start(start)) if !start.name.is_empty() => start,
             _ => return Err(Error::BookmarkWatchOrder),
@@ -101,7 +104,8 @@ impl BookmarkWatches {
         let find = Request::BookmarkList(pb::ListRequest { name: start.name.clone() });
         let Reply::BookmarkList(mut found) = executor.execute(context, find).await? else { unreachable!("its reply") };
         let bookmark = found.bookmarks.pop().filter(|bookmark| start.id == 0 || start.id == bookmark.id);
-        let bookmark = bookmark.ok_or(Error::BookmarkNotFound)?;
+        let admitted = admission.admit(context, bookmark.ok_or(Error::BookmarkNotFound)?).await?;
+        let bookmark = admitted.request();
         let current = self.published.keyspace.current_revision();
         let next_revision = match start.start_revision {
             // The bookmark may have been advanced by a write batch that is not published yet.
@@ -116,19 +120,20 @@ impl BookmarkWatches {
         let (acknowledge, acknowledged) = watch::channel(0);
         tokio::select! {
             biased;
-            end = self.send_events(context, &bookmark, position, sink) => end,
+            end = self.send_events(context, &admitted, position, sink) => end,
             error = receive(requests, &acknowledge, is_peek) => Err(error),
-            error = advance(executor, context, &bookmark, acknowledged) => Err(error),
+            error = advance(executor, context, bookmark, acknowledged) => Err(error),
         }
     }
 
     async fn send_events(
         &self,
         context: &Context,
-        bookmark: &pb::Bookmark,
+        bookmark: &Admitted<pb::Bookmark>,
         mut position: Position,
         sink: &Sink,
     ) -> Result<(), Error> {
+        let bookmark = bookmark.request();
         let (keyspace, range) = (&*self.published.keyspace, position.range.clone());
         let backlog = share_backlog(&self.engine.borrow(), sink);
         let mut ended = self.published.bookmark_ended.subscribe();

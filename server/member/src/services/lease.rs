@@ -12,19 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
+use daymark_core::any_request::AnyRequest;
 use daymark_core::command::{Identity, Kind, LeaseExpire};
 use daymark_core::error::Error;
-use daymark_core::request::{Context, Reply, Sink};
+use daymark_core::request::{Context, Reply, RequestStream, Sink};
 use daymark_core::response::Reservation;
 use daymark_raft::Handle;
-use daymark_state::auth::authorize::Streaming;
 use daymark_state::published::Published;
+use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use futures_util::{Stream, StreamExt};
 use prost::Message;
 use tokio::time::Instant;
 
 use crate::access::Access;
+use crate::admission::{Admission, Admitted};
 use crate::background::expiry::{self, Proposal, Proposed};
 use crate::background::lessor::{GrantedLease, Lessor, Renewal};
 use crate::config::requests::Settings;
@@ -192,17 +193,19 @@ impl Leases {
     /// has been answered.
     pub async fn keep_alive_stream(
         &self,
+        admission: &Admission,
         context: &Context,
-        requests: impl Stream<Item = Result<pb::LeaseKeepAliveRequest, Error>>,
+        requests: Admitted<RequestStream<pb::LeaseKeepAliveRequest>>,
         sink: &Sink,
     ) -> Result<(), Error> {
         // No more answers are queued than the sink has room for, even if the client does not read.
-        let requests = requests.then(move |request| async move {
+        let requests = requests.into_request().then(move |request| async move {
             sink.wait_for_credit().await;
             request
         });
-        let renew = |request: Result<_, Error>, counted: InProgress| async move {
-            Ok::<_, Error>((self.keep_alive(context, request?).await?, counted))
+        let renew = |request: Result<pb::LeaseKeepAliveRequest, Error>, counted: InProgress| async move {
+            let request = admission.admit(context, request?).await?;
+            Ok::<_, Error>((self.keep_alive(context, request).await?, counted))
         };
         // A renewal that waits does not block the following ones.
         let (mut requests, mut renewals, mut has_ended) = (pin!(requests), FuturesOrdered::new(), false);
@@ -227,8 +230,9 @@ impl Leases {
     pub async fn keep_alive(
         &self,
         context: &Context,
-        request: pb::LeaseKeepAliveRequest,
+        request: Admitted<pb::LeaseKeepAliveRequest>,
     ) -> Result<pb::LeaseKeepAliveResponse, Error> {
+        let request = request.into_request();
         let revision = self.reader.keyspace().current_revision();
         let id = request.id;
         let renewal = async || self.renew(Some(context), id).await;
@@ -262,7 +266,9 @@ impl Leases {
     /// checked the caller.
     async fn permit_keep_alive(&self, context: Option<&Context>, id: i64) -> Result<(), Error> {
         let Some(context) = context else { return Ok(()) };
-        let caller = self.access.admit_stream(context, Streaming::LeaseKeepAlive).await?;
+        // The identity has to be as new as the permissions, which may have changed while the renewal waited.
+        let caller =
+            self.access.authorize(context, AnyRequest::LeaseRenewal(&pb::LeaseKeepAliveRequest { id })).await?;
         self.access.permit_renewal(context, caller.as_ref(), id).await
     }
 

@@ -1,5 +1,5 @@
-//! etcd's Watch service. The front end, the layer that receives client requests, calls [`serve_permitted`] for each
-//! call of the Watch RPC. That function checks the caller's permission for each new watcher, passes the requests to the
+//! etcd's Watch service. The front end, the layer that receives client requests, calls [`serve`] for each call of the
+//! Watch RPC. That function has each request for a new watcher admitted, passes the requests to the
 //! watch [`Engine`], and runs the timer for progress notifications. Each thread that serves client connections has one
 //! engine, which owns the watchers of those connections. The engine pushes responses and events into the call's send
 //! queue, the [`Sink`].
@@ -8,55 +8,41 @@
 //! read cannot make the queue grow without limit.
 
 use std::cell::RefCell;
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
 use daymark_core::error::Error;
-use daymark_core::request::{Context, Sink};
+use daymark_core::request::{Context, RequestStream, Sink};
 use daymark_state::watch::{Engine, StreamId};
-use futures_util::future::{LocalBoxFuture, ready};
-use futures_util::{Stream, StreamExt};
+use futures_util::StreamExt;
 use rand::RngExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::access::Refusal;
+use crate::admission::Admitted;
 
 /// How many requests may be read each time the client has made room in a full send queue. The engine may fill that room
 /// with events before this task runs. Without this allowance, a client could not cancel the watcher that floods it.
 const REQUESTS_PER_REFILL: usize = 32;
 
-/// A function that checks whether the caller may read the key range of a create request. The function is asynchronous,
-/// because it may have to wait while the caller's auth token is verified.
-pub type Permission =
-    dyn for<'a> Fn(&'a Context, &'a pb::WatchCreateRequest) -> LocalBoxFuture<'a, Result<(), Refusal>>;
+type Verdict = Result<Admitted<pb::WatchCreateRequest>, Refusal>;
 
-/// Like [`serve_permitted`], but without a permission check: the caller may watch every key.
-pub async fn serve(
-    engine: Rc<RefCell<Engine>>,
-    context: Context,
-    requests: impl Stream<Item = Result<pb::WatchRequest, Error>>,
-    sink: Sink,
-) {
-    serve_permitted(engine, context, requests, sink, Rc::new(|_, _| Box::pin(ready(Ok(()))))).await;
-}
-
-/// Serves one call of the Watch RPC, and creates only the watchers that `permission` allows.
+/// Serves one call of the Watch RPC, and creates only the watchers that `admit` allows.
 ///
 /// Returns when the connection is closed, a request cannot be decoded, the caller cannot be identified, or the engine
 /// ends the call. As in etcd, the call continues after the client has sent its last request.
-pub async fn serve_permitted(
+pub async fn serve(
     engine: Rc<RefCell<Engine>>,
-    context: Context,
-    requests: impl Stream<Item = Result<pb::WatchRequest, Error>>,
+    context: &Context,
+    requests: Admitted<RequestStream<pb::WatchRequest>>,
     sink: Sink,
-    permission: Rc<Permission>,
+    admit: impl AsyncFn(pb::WatchCreateRequest) -> Verdict,
 ) {
-    let call = Call::open(engine, &context, sink);
+    let call = Call::open(engine, context, sink);
     let Some(changed) = call.engine.borrow().changed(call.stream) else { return };
-    let mut requests = pin!(requests);
+    let mut requests = requests.into_request();
     let mut half_closed = false;
     let mut progress = progress_ticks(call.engine.borrow().options.progress_interval);
     let mut allowance = 0_usize;
@@ -69,7 +55,7 @@ pub async fn serve_permitted(
             request = requests.next(), if reads => {
                 allowance = allowance.saturating_sub(1);
                 match request {
-                    Some(Ok(request)) => call.handle(&context, request, &*permission).await,
+                    Some(Ok(request)) => call.handle(request, &admit).await,
                     Some(Err(error)) => call.sink.finish(Err(error)),
                     None => half_closed = true,
                 }
@@ -92,18 +78,17 @@ impl Call {
         Self { engine, stream, sink }
     }
 
-    async fn handle(&self, context: &Context, request: pb::WatchRequest, permission: &Permission) {
-        // The engine refuses a negative start revision for every caller.
-        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union
-            && create.start_revision >= 0
-            && let Err(refusal) = permission(context, create).await
-        {
-            return match refusal {
-                Refusal::Denied(reason) => self.engine.borrow_mut().refuse(self.stream, reason),
-                Refusal::Unidentified(error) => self.sink.finish(Err(error)),
-            };
-        }
-        self.engine.borrow_mut().handle_request(self.stream, request);
+    async fn handle(&self, request: pb::WatchRequest, admit: &impl AsyncFn(pb::WatchCreateRequest) -> Verdict) {
+        let request_union = match request.request_union {
+            // The engine refuses a negative start revision for every caller.
+            Some(RequestUnion::CreateRequest(create)) if create.start_revision >= 0 => match admit(create).await {
+                Ok(create) => Some(RequestUnion::CreateRequest(create.into_request())),
+                Err(Refusal::Denied(reason)) => return self.engine.borrow_mut().refuse(self.stream, reason),
+                Err(Refusal::Unidentified(error)) => return self.sink.finish(Err(error)),
+            },
+            other => other,
+        };
+        self.engine.borrow_mut().handle_request(self.stream, pb::WatchRequest { request_union });
     }
 }
 
@@ -129,7 +114,7 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
+    use std::pin::{Pin, pin};
     use std::task::Waker;
 
     use bytes::Bytes;
@@ -146,6 +131,7 @@ mod tests {
     use daymark_state::published::mailbox::Mailbox;
     use daymark_state::watch::{Options, WatchTurn};
 
+    type Stream = Admitted<RequestStream<pb::WatchRequest>>;
     type Requests = mpsc::UnboundedSender<Result<pb::WatchRequest, Error>>;
 
     fn engine() -> Rc<RefCell<Engine>> {
@@ -160,9 +146,14 @@ mod tests {
         Engine::new(keyspace, Mailbox::new(1000), Responder::new(1, 2, None), || (3, None), options, pool)
     }
 
-    fn requests() -> (Requests, impl Stream<Item = Result<pb::WatchRequest, Error>>) {
+    /// Serves a caller who may watch every key.
+    async fn serve_all(engine: Rc<RefCell<Engine>>, context: Context, requests: Stream, sink: Sink) {
+        serve(engine, &context, requests, sink, async |create| Ok(Admitted::unchecked(create))).await;
+    }
+
+    fn requests() -> (Requests, Stream) {
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        (sender, futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx)))
+        (sender, Admitted::unchecked(futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed_local()))
     }
 
     fn create() -> pb::WatchRequest {
@@ -192,7 +183,7 @@ mod tests {
     fn half_close_leaves_the_stream_open() {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1000), requests());
-            let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+            let mut call = pin!(serve_all(engine.clone(), Context::default(), stream, sink.clone()));
             sender.send(Ok(create())).expect("the call listens");
             drop(sender);
             assert!(!runs(&mut call).await && read(&sink).is_some_and(|response| response.created));
@@ -207,7 +198,7 @@ mod tests {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1000), requests());
             {
-                let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+                let mut call = pin!(serve_all(engine.clone(), Context::default(), stream, sink.clone()));
                 sender.send(Ok(create())).expect("the call listens");
                 assert!(!runs(&mut call).await);
                 assert_eq!(engine.borrow().stats().watchers, 1);
@@ -221,7 +212,7 @@ mod tests {
     fn a_client_that_does_not_read_is_not_read() {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1), requests());
-            let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+            let mut call = pin!(serve_all(engine.clone(), Context::default(), stream, sink.clone()));
             for _ in 0..3 * REQUESTS_PER_REFILL {
                 sender.send(Ok(create())).expect("the call listens");
             }
@@ -237,7 +228,7 @@ mod tests {
     fn a_flooded_client_can_cancel() {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1), requests());
-            let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+            let mut call = pin!(serve_all(engine.clone(), Context::default(), stream, sink.clone()));
             let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 });
             for request in [create(), pb::WatchRequest { request_union: Some(cancel) }] {
                 sender.send(Ok(request)).expect("the call listens");
@@ -255,9 +246,9 @@ mod tests {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1000), requests());
             let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-            let forbid: Rc<Permission> = Rc::new(move |_, _| Box::pin(ready(Err(Refusal::Denied(reason.into())))));
+            let forbid = async |_| Err(Refusal::Denied(reason.into()));
             let context = Context::default();
-            let mut call = pin!(serve_permitted(engine.clone(), context, stream, sink.clone(), forbid));
+            let mut call = pin!(serve(engine.clone(), &context, stream, sink.clone(), forbid));
             sender.send(Ok(create())).expect("the call listens");
             assert!(!runs(&mut call).await);
             let refused = read(&sink).expect("an answer");
@@ -270,9 +261,9 @@ mod tests {
     fn a_watch_of_whose_caller_nothing_is_known_yet_ends_the_call() {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1000), requests());
-            let wait: Rc<Permission> = Rc::new(|_, _| Box::pin(ready(Err(Refusal::Unidentified(Error::TimedOut)))));
+            let wait = async |_| Err(Refusal::Unidentified(Error::TimedOut));
             let context = Context::default();
-            let mut call = pin!(serve_permitted(engine, context, stream, sink.clone(), wait));
+            let mut call = pin!(serve(engine, &context, stream, sink.clone(), wait));
             sender.send(Ok(create())).expect("the call listens");
             assert!(runs(&mut call).await);
             assert!(matches!(sink.take(Waker::noop()), NextMessage::End(Err(Error::TimedOut))));
@@ -293,7 +284,7 @@ mod tests {
     fn a_malformed_request_or_a_lost_leader_ends_the_call() {
         block_on(async {
             let (engine, sink, (sender, stream)) = (engine(), Sink::new(1000), requests());
-            let mut call = pin!(serve(engine.clone(), Context::default(), stream, sink.clone()));
+            let mut call = pin!(serve_all(engine.clone(), Context::default(), stream, sink.clone()));
             sender.send(Err(Error::Malformed("bits".into()))).expect("the call listens");
             assert!(runs(&mut call).await);
             let end = sink.take(Waker::noop());
@@ -301,7 +292,7 @@ mod tests {
 
             let (sink, (_sender, stream)) = (Sink::new(1000), requests());
             let context = Context::from(daymark_core::request::Caller { requires_leader: true, ..Default::default() });
-            let mut call = pin!(serve(engine.clone(), context, stream, sink.clone()));
+            let mut call = pin!(serve_all(engine.clone(), context, stream, sink.clone()));
             assert!(!runs(&mut call).await);
             engine.borrow_mut().cut_leaderless();
             engine.borrow_mut().turn();

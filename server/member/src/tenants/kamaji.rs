@@ -51,7 +51,7 @@ impl Kamaji<'_> {
             return Ok(());
         }
         // A member that lacks the grant would let the first write of a control plane into tenant zero.
-        self.0.zero.check_context(context)?;
+        self.0.zero.admission.check_context(context)?;
         self.0.zero.reader.read_barrier(context).await?;
         match is_revoked() {
             Some(true) => Err(Error::PermissionDenied),

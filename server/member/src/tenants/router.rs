@@ -186,7 +186,7 @@ impl Router {
 
     /// Answers a call that a proxy makes for itself.
     async fn answer_proxy(&self, context: &Context, request: Request) -> Result<Reply, Error> {
-        self.zero.check_stream_context(context)?;
+        self.zero.admission.admit(context, request.rpc()).await?;
         match request {
             Request::MemberList(_) => {
                 self.zero.reader.read_barrier(context).await.map(|_| Reply::MemberList(Default::default()))
@@ -327,6 +327,10 @@ impl Handler for Router {
             }
             _ => Ok(()),
         }
+    }
+
+    async fn admit_builtin(&self, context: &Context, rpc: Rpc) -> Result<(), Error> {
+        self.zero.admit_builtin(context, rpc).await
     }
 
     async fn watch(self: &Rc<Self>, context: Context, requests: RequestStream<pb::WatchRequest>, sink: Sink) {

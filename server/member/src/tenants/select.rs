@@ -79,7 +79,7 @@ impl Router {
     }
 
     async fn select_after_barrier(&self, context: &Context, route: &Route) -> Result<Option<Selected>, Error> {
-        self.zero.check_context(context)?;
+        self.zero.admission.check_context(context)?;
         self.zero.reader.read_barrier(context).await?;
         let selected = self.select_now(context, route).await;
         // A connection that names its tenant in a header may have others, too.
@@ -116,7 +116,7 @@ impl Router {
         let name = login.name.clone();
         let request = Request::Authenticate(login);
         let Some(route) = &context.caller.route else { return self.zero.call(context, request).await };
-        self.zero.check_context(context)?;
+        self.zero.admission.check_context(context)?;
         self.zero.reader.read_barrier(context).await?;
         let (slot, is_bound) = match self.find(route) {
             Found::Zero => return self.zero.call(context, request).await,

@@ -310,10 +310,8 @@ impl<D: Handler> Call<D> {
         }
         // gRPC's health service is answered here, because the handler does not implement it.
         if let Rpc::HealthCheck | Rpc::HealthList = self.rpc {
-            return match self.thread.handler.condition().is_learner {
-                true => Err(Error::NotForLearners.into()),
-                false => health::answer(self.rpc, message),
-            };
+            Box::pin(self.thread.handler.admit_builtin(&self.context, self.rpc)).await?;
+            return health::answer(self.rpc, message);
         }
         // A request keeps its memory reservation until it is answered, unless it releases that to wait.
         let memory = memory.map(|memory| Rc::new(Cell::new(Some(memory))));

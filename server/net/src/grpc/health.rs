@@ -1,7 +1,7 @@
 //! The standard gRPC health service, `grpc.health.v1.Health`. The gRPC server answers health calls itself, with the
 //! functions in this file.
 //!
-//! A member reports `SERVING` as long as its port is open. A learner is the exception: its gRPC server refuses health
+//! A member reports `SERVING` as long as its port is open. A learner is the exception: its admission refuses health
 //! calls before they get here. A `Check` or `Watch` request names the service that it asks about. The only known name
 //! is the empty one, which stands for the whole server.
 

@@ -62,14 +62,12 @@ pub(super) fn serve_stream<D: Handler>(
         Rpc::RangeStream => Box::pin(answer_stream(handler, context, messages, sink, StreamRequest::RangeStream)),
         Rpc::Observe => Box::pin(answer_stream(handler, context, messages, sink, StreamRequest::Observe)),
         Rpc::Snapshot => Box::pin(answer_stream(handler, context, messages, sink, StreamRequest::Snapshot)),
-        Rpc::ReflectionV1 | Rpc::ReflectionV1Alpha => {
-            Box::pin(async move { reflection::serve(decoded(messages), sink).await })
-        }
-        Rpc::HealthWatch => Box::pin(async move {
-            if handler.condition().is_learner {
-                return sink.finish(Err(Error::NotForLearners));
+        Rpc::HealthWatch | Rpc::ReflectionV1 | Rpc::ReflectionV1Alpha => Box::pin(async move {
+            match handler.admit_builtin(&context, rpc).await {
+                Ok(()) if rpc == Rpc::HealthWatch => health::watch(only(messages).await, &sink).await,
+                Ok(()) => reflection::serve(decoded(messages), sink).await,
+                Err(error) => sink.finish(Err(error)),
             }
-            health::watch(only(messages).await, &sink).await;
         }),
         _ => return None,
     })

@@ -10,6 +10,7 @@ use daymark_api::etcdserverpb as pb;
 use daymark_api::v3lockpb::LockResponse;
 use daymark_core::error::Error;
 use daymark_core::request::{Context, MessageParts, Reply, Request, RequestStream, Sink, StreamRequest};
+use daymark_core::rpc::Rpc;
 use daymark_test_support::HANG_TIMEOUT;
 use futures_util::StreamExt;
 use prost::Message;
@@ -196,6 +197,10 @@ impl Handler for FakeHandler {
             StreamRequest::Snapshot(_) => large::send_in_vain(&sink).await,
             StreamRequest::Observe(_) => sink.finish(Err(Error::NotCapable)),
         }
+    }
+
+    async fn admit_builtin(&self, _: &Context, _: Rpc) -> Result<(), Error> {
+        if self.condition().is_learner { Err(Error::NotForLearners) } else { Ok(()) }
     }
 
     async fn probe(self: &Rc<Self>, serializable: bool) -> Result<(), Error> {

@@ -1,5 +1,5 @@
 //! The authorization rules: which user may make which request. The member that receives a call checks it with
-//! [`request`] or [`stream`]. A write request then becomes a command in the Raft log, and every member checks it again
+//! [`any_request`]. A write request then becomes a command in the Raft log, and every member checks it again
 //! with [`command`] before applying it. Each function takes the [`AuthTable`] of users and roles and the caller's
 //! identity, and returns `Ok` or etcd's error. The identity is `None` if the caller has not authenticated. The `match`
 //! expressions are exhaustive, so a new kind of request does not compile until it has a rule.
@@ -17,31 +17,14 @@ use daymark_api::daymark::v1::Bookmark;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_api::etcdserverpb::request_op::Request as Op;
+use daymark_core::any_request::{AnyRequest, watched_range};
 use daymark_core::command::{AuthCommand, BookmarkCommand, Command, Identity};
 use daymark_core::error::Error;
 use daymark_core::request::{Request, StreamRequest};
+use daymark_core::rpc::Rpc;
 use smallvec::SmallVec;
 
 use super::table::{AuthTable, User};
-
-/// What [`stream`] authorizes: the start of a streaming call, or one message on it.
-#[derive(Copy, Clone, Debug)]
-pub enum Streaming<'a> {
-    /// A request to create a watch.
-    Watch(&'a pb::WatchCreateRequest),
-    /// A lease renewal. The Lease service also checks the caller's permissions for the keys of the lease.
-    LeaseKeepAlive,
-    /// A call with one request and a stream of responses.
-    Call(&'a StreamRequest),
-}
-
-impl Streaming<'_> {
-    /// Whether the member must identify the caller before it serves the stream. [`needs_identity`] answers the same
-    /// question for unary requests.
-    pub fn needs_identity(self) -> bool {
-        !matches!(self, Self::Call(StreamRequest::Observe(_)))
-    }
-}
 
 /// Checks that the caller may send a unary request. A write request is checked again with [`command`] when it is
 /// applied, because the permissions may have changed by then.
@@ -94,21 +77,24 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
     }
 }
 
-/// Checks that the caller may open a stream, or send a message on it.
-pub fn stream(table: &AuthTable, caller: Option<&Identity>, stream: Streaming<'_>) -> Result<(), Error> {
-    if !table.is_enabled() {
-        return Ok(());
-    }
+/// Checks that the caller may make a call, or send a message on a stream.
+#[inline]
+pub fn any_request(table: &AuthTable, caller: Option<&Identity>, asked: AnyRequest<'_>) -> Result<(), Error> {
     let rules = Rules { table, caller };
-    match stream {
-        // An empty key means the first key.
-        Streaming::Watch(create) if create.key.is_empty() => rules.read(&[0], &create.range_end),
-        Streaming::Watch(create) => rules.read(&create.key, &create.range_end),
-        Streaming::LeaseKeepAlive => rules.any_user(),
-        Streaming::Call(StreamRequest::RangeStream(range)) => rules.read(&range.key, &range.range_end),
-        // `Observe` consists of requests that have their own rules.
-        Streaming::Call(StreamRequest::Observe(_)) => Ok(()),
-        Streaming::Call(StreamRequest::Snapshot(_)) => rules.root(),
+    match asked {
+        AnyRequest::Unary(unary) => request(table, caller, unary),
+        _ if !table.is_enabled() => Ok(()),
+        AnyRequest::ServerStream(StreamRequest::RangeStream(range)) => rules.read(&range.key, &range.range_end),
+        AnyRequest::ServerStream(StreamRequest::Snapshot(_)) => rules.root(),
+        // `Observe` and bidirectional streams consist of requests that have their own rules.
+        AnyRequest::ServerStream(StreamRequest::Observe(_)) | AnyRequest::Method(_) => Ok(()),
+        AnyRequest::WatchCreate(create) => {
+            let (key, range_end) = watched_range(create);
+            rules.read(key, range_end)
+        }
+        // The service checks the keys of the lease.
+        AnyRequest::LeaseRenewal(_) => rules.any_user(),
+        AnyRequest::BookmarkStart(watched) => bookmark(table, caller, watched),
     }
 }
 
@@ -198,17 +184,13 @@ fn leases_in(txn: &pb::TxnRequest, leases: &mut SmallVec<i64, 2>) {
 
 /// Whether the member must identify the caller before it serves `request`. A login has no identity yet. Lock and
 /// election requests need no identity: the member serves them by making other requests, and checks each of those.
-pub fn needs_identity(request: &Request) -> bool {
-    !matches!(
-        request,
-        Request::Authenticate(_)
-            | Request::Lock(_)
-            | Request::Unlock(_)
-            | Request::Campaign(_)
-            | Request::Proclaim(_)
-            | Request::Leader(_)
-            | Request::Resign(_)
-    )
+#[inline]
+pub fn needs_identity(request: AnyRequest<'_>) -> bool {
+    match request.rpc() {
+        Rpc::Authenticate | Rpc::Lock | Rpc::Unlock => false,
+        Rpc::Campaign | Rpc::Proclaim | Rpc::Leader | Rpc::Resign | Rpc::Observe => false,
+        _ => !matches!(request, AnyRequest::Method(_)),
+    }
 }
 
 /// Whether the caller has the root role, or authentication is disabled. As in etcd, this check accepts an identity with
@@ -324,6 +306,7 @@ mod tests {
     use super::*;
 
     const OLD: u64 = 1;
+    const RENEWAL: AnyRequest<'_> = AnyRequest::LeaseRenewal(&pb::LeaseKeepAliveRequest { id: 1 });
 
     /// Users root, bob (reads a to c, writes b to d) and poor (no role); enabled.
     fn table() -> AuthTable {
@@ -443,7 +426,7 @@ mod tests {
         for asked in for_root().into_iter().chain(for_somebody()).chain([Request::Range(range("z", ""))]) {
             assert_eq!(request(&table, None, &asked), Ok(()), "{asked:?}");
         }
-        assert_eq!(stream(&table, None, Streaming::LeaseKeepAlive), Ok(()));
+        assert_eq!(any_request(&table, None, RENEWAL), Ok(()));
         assert_eq!(command(&table, None, &Command::Put(put("z", true))), Ok(()));
         assert!(is_root(&table, None));
     }
@@ -532,16 +515,16 @@ mod tests {
         let bob = caller(&table, "bob");
         let watch = |key: &'static str, range_end: &'static str| {
             let create = pb::WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
-            stream(&table, bob.as_ref(), Streaming::Watch(&create))
+            any_request(&table, bob.as_ref(), AnyRequest::WatchCreate(&create))
         };
         let no = Err(Error::PermissionDenied);
         assert_eq!((watch("a", "c"), watch("a", "\0"), watch("", "c")), (Ok(()), no.clone(), no.clone()));
-        let call = |request| stream(&table, bob.as_ref(), Streaming::Call(&request));
+        let call = |request| any_request(&table, bob.as_ref(), AnyRequest::ServerStream(&request));
         assert_eq!(call(StreamRequest::RangeStream(range("a", "c"))), Ok(()));
         assert_eq!(call(StreamRequest::RangeStream(range("a", "d"))), no);
         assert_eq!(call(StreamRequest::Observe(Default::default())), Ok(()), "its steps are asked for");
-        assert_eq!(stream(&table, bob.as_ref(), Streaming::LeaseKeepAlive), Ok(()));
-        assert_eq!(stream(&table, None, Streaming::LeaseKeepAlive), Err(Error::UserNameEmpty));
+        assert_eq!(any_request(&table, bob.as_ref(), RENEWAL), Ok(()));
+        assert_eq!(any_request(&table, None, RENEWAL), Err(Error::UserNameEmpty));
     }
 
     #[test]

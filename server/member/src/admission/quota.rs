@@ -1,7 +1,7 @@
-//! Enforces the quota on the size of the data (`--quota-backend-bytes`). The front end is the layer that checks client
-//! requests. Before a write is proposed to Raft, the front end estimates the size of the write with [`added_bytes`] and
-//! calls [`Quota::fits`]. If the write does not fit, it is refused and the NOSPACE alarm is raised, as in etcd. Free
-//! disk space is a separate limit, which `check.rs` enforces.
+//! Enforces the quota on the size of the data (`--quota-backend-bytes`). Before a write is proposed to Raft, the
+//! admission estimates the size of the write with [`added_bytes`] and calls [`Quota::fits`]. If the write does not fit,
+//! it is refused and the NOSPACE alarm is raised, as in etcd. Free disk space is a separate limit, which `check.rs`
+//! enforces.
 
 use std::rc::Rc;
 use std::sync::Arc;
