@@ -14,10 +14,10 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-VERSION = "v0.37.4"
+VERSION = "v0.38.0"
 SUMS = {
-    "k8s.io/api": "h1:nsUhFkIZbo2sAv1lssWDFpB340LFBkdHbYrkvDBTD50=",
-    "k8s.io/apimachinery": "h1:3Rljh1RoRMWTDya7/vk7vK/7zlpatNpppTJxqktk6gs=",
+    "k8s.io/api": "h1:fExTVbaCwiszifvdBkSVSkuiri3Hz8bxy4oQMmJ1hRo=",
+    "k8s.io/apimachinery": "h1:X3Uwhd8mbdR71km4PoGATRMs++/DvLC/xtwaQnyiByM=",
 }
 TARGET = Path(__file__).resolve().parent.parent / "server/diagnostics/src/kubernetes/schema.txt"
 HEADER = f"""# Written by scripts/kubernetes_schema.py from k8s.io/api and k8s.io/apimachinery {VERSION}.

@@ -151,7 +151,7 @@ def kubeadm(cluster: Cluster) -> None:
 def runs_stock_etcd(node: Node) -> None:
     node.succeeds_eventually("curl -fs http://127.0.0.1:2381/readyz")
     metrics = node.run("curl -fs http://127.0.0.1:2381/metrics")
-    assert f'etcd_server_version{{server_version="{STOCK_ETCD_VERSION}"}} 1' in metrics, f"{node.name} runs another version"
+    assert f'etcd_server_version{{server_version="{STOCK_ETCD_VERSION}.' in metrics, f"{node.name} runs another version"
 
 
 @contextmanager

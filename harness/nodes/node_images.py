@@ -17,10 +17,10 @@ REPOSITORY = "localhost/k8s"
 # Where the manual's reader has pushed Daymark's images.
 REGISTRY = "registry.example.org"
 PAUSE = f"{REPOSITORY}/pause:3.10.1"
-# The version that this kubeadm installs.
-STOCK_ETCD_VERSION = "3.6.5"
+STOCK_ETCD_VERSION = "3.6"
 STOCK_ETCD = TOOLS / f"etcd-{STOCK_ETCD_VERSION}"
-STOCK_ETCD_TAG = f"{STOCK_ETCD_VERSION}-0"
+# The tag that this kubeadm installs. The image holds a later patch release.
+STOCK_ETCD_TAG = "3.6.5-0"
 # Before an upgrade, kubeadm runs `pause -v` as a Job, which has to end.
 PAUSE_SOURCE = """
 #include <signal.h>

@@ -38,7 +38,7 @@ class Inputs:
             sys.exit(f"error: {program} is not Daymark {self.version}, the version of this checkout")
         self.etcd_version: str = re.findall(r"^etcd Version: (\S+)", versions, re.MULTILINE)[0]
         # kubeadm reads an image's tag as a semantic version, and never goes back to a lower one. This one is above
-        # Kubernetes' own 3.7-0, because words sort after numbers, and it rises with each release of Daymark.
+        # Kubernetes' own 3.7.5-0, because words sort after numbers, and it rises with each release of Daymark.
         self.etcd_tag = f"{self.etcd_version}-daymark.{self.version}"
         self.program_path = program
         self.program = program.read_bytes()

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';
-import { existsSync, readFileSync, writeFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { request as httpsRequest } from 'node:https';
 import { join } from 'node:path';
 import { text } from 'node:stream/consumers';
@@ -27,10 +27,10 @@ export async function startApiServer(member) {
       },
     ],
   };
-  const [installed, log] = [join(TOOLS, 'kube-apiserver/kube-apiserver'), join(scratch, 'api-server.log')];
+  const log = join(scratch, 'api-server.log');
   run(
     [
-      existsSync(installed) ? installed : 'kube-apiserver',
+      join(TOOLS, 'kube-apiserver/kube-apiserver'),
       `--etcd-servers=${member.client}`,
       '--bind-address=127.0.0.1',
       `--secure-port=${port}`,
@@ -75,7 +75,7 @@ export async function startApiServer(member) {
     const program = join(TOOLS, 'kube-apiserver/kube-controller-manager');
     const flags = ['--controllers=namespace,garbagecollector', '--secure-port=0'];
     const kubeconfig = `--kubeconfig=${file('kubeconfig', JSON.stringify(configuration))}`;
-    return run([existsSync(program) ? program : 'kube-controller-manager', kubeconfig, ...flags], log);
+    return run([program, kubeconfig, ...flags], log);
   };
   return api;
 }

@@ -1,5 +1,5 @@
 // The OTLP receiver of the OpenTelemetry Collector, for the tests of traces. Built by tests/tools/install.sh;
-// go.sum pins every byte. gRPC has the version of ../etcd, so that it is compiled once.
+// go.sum pins every byte.
 module daymark/tests/tools/collector
 
 go 1.27

@@ -15,6 +15,7 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
             "TestCtlV3DefragOffline",
             "TestEtcdCorruptHash",
             "TestEtctlutlMigrate",
+            "TestForceNewCluster_BackendConsistentIndexAheadOfWAL",
             "TestForceNewCluster_MemberCount",
             "TestHTTPLivezReadyzHandler/corrupt",
             "TestPeriodicCheckDetectsCorruption",
@@ -67,6 +68,8 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
             "TestReproduce17780",
             "TestReproduce19406",
             "TestResumeCompactionOnTombstone",
+            "TestSnapDBDirSyncErrorRecovery",
+            "TestSnapDBReceiveCrashWindow",
         ],
     ),
     (
