@@ -8,8 +8,6 @@ use daymark_core::command::{FormatStep, Kind};
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Request};
 use daymark_member::config::requests::Settings;
-use daymark_member::peers::{Deleted, PeerReply, PeerRequest};
-use daymark_storage::mvcc::KeyRange;
 use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
 use futures_util::future::join_all;
 
@@ -117,15 +115,4 @@ fn separate_values_are_deleted_while_a_member_is_down() {
     member.call(Request::MemberAdd(add)).expect("added");
     member.call(delete("p".into(), "q".into())).expect("deleted");
     member.stop();
-}
-
-#[test]
-fn a_peer_is_told_whether_its_delete_fits() {
-    for (is_separate, answer) in [(true, Ok(PeerReply::DeleteFits)), (false, Err(Error::DeleteTooLarge(MEMORY_BYTES)))]
-    {
-        let member = filled(is_separate, false);
-        let question = PeerRequest::CheckDelete(Deleted::Ranges(vec![KeyRange::all()]));
-        assert_eq!(member.wait(async |frontend| frontend.answer_member(question, &String::new).await), answer);
-        member.stop();
-    }
 }

@@ -12,7 +12,6 @@ use daymark_member::config::tls::{CertificateSource, PeerTlsOptions, TlsOptions,
 use daymark_member::config::{SocketOptions, values};
 use daymark_member::peers::accept::{HttpHandover, PeerAcceptor};
 use daymark_member::peers::connect::dial_urls;
-use daymark_member::peers::dial::PeerDialer;
 use daymark_member::peers::tls::PeerTls;
 use daymark_net::listen::listener::{self, Role};
 use daymark_raft::{CallError, Handle};
@@ -28,13 +27,12 @@ fn silent_connections_do_not_block_members() {
     let url = values::parse_url("http://127.0.0.1:0").expect("a URL");
     let bound = listener::bind(&[url], Role::Peer, SocketOptions::default()).expect("a free port");
     let address = bound[0].local_address().expect("a port");
-    let dialer = PeerDialer::new(Arc::new(Vec::new), None, Arc::default());
-    PeerAcceptor::new(member.frontend.shared.raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
+    PeerAcceptor::new(member.frontend.shared.raft.clone(), None, HttpHandover::default()).listen(bound);
     let silent: Vec<_> =
         (0..=limits::PENDING_PEERS_MAX).map(|_| TcpStream::connect(address).expect("connected")).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_urls(&[format!("http://{address}")], None, HANG_TIMEOUT, 0, None).await.expect("connected");
+        let stream = dial_urls(&[format!("http://{address}")], None, HANG_TIMEOUT, 0).await.expect("connected");
         daymark_raft::ask(stream, Bytes::new(), time_limit(Duration::from_secs(5))).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers that it does not serve this");
@@ -50,11 +48,10 @@ fn a_unix_socket_with_both_schemes_accepts_both() {
     let texts = ["unix", "unixs"].map(|scheme| format!("{scheme}://{}", path.display()));
     let urls = texts.each_ref().map(|text| values::parse_url(text).expect("a URL"));
     let bound = listener::bind(&urls, Role::Peer, SocketOptions::default()).expect("a socket");
-    let dialer = PeerDialer::new(Arc::new(Vec::new), Some(costly_tls()), Arc::default());
-    PeerAcceptor::new(member.frontend.shared.raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
+    PeerAcceptor::new(member.frontend.shared.raft.clone(), Some(costly_tls()), HttpHandover::default()).listen(bound);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let asked = runtime.block_on(async {
-        let stream = dial_urls(&texts[..1], None, HANG_TIMEOUT, 0, None).await.expect("connected");
+        let stream = dial_urls(&texts[..1], None, HANG_TIMEOUT, 0).await.expect("connected");
         daymark_raft::ask(stream, Bytes::new(), HANG_TIMEOUT).await
     });
     assert_eq!(asked, Err(CallError::NotServed), "the member answers without TLS");
@@ -74,8 +71,7 @@ fn raft_does_not_wait_for_tls_handshakes() {
     let url = values::parse_url("https://127.0.0.1:0").expect("a URL");
     let bound = listener::bind(&[url], Role::Peer, SocketOptions::default()).expect("a free port");
     let address = bound[0].local_address().expect("a port");
-    let dialer = PeerDialer::new(Arc::new(Vec::new), Some(costly_tls()), Arc::default());
-    PeerAcceptor::new(raft.clone(), &dialer, 1, HttpHandover::default()).listen(bound);
+    PeerAcceptor::new(raft.clone(), Some(costly_tls()), HttpHandover::default()).listen(bound);
     let hello = client_hello();
     let ask = |mut stranger: &TcpStream| stranger.write_all(&hello).expect("written");
     let hear = |mut stranger: &TcpStream| stranger.read_exact(&mut [0]).expect("answered");

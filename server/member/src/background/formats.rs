@@ -95,11 +95,7 @@ impl Formats<'_> {
             return Ok(());
         }
         let known = known_to_all(self.published, self.raft, self.election).await;
-        // Older members lack the command that raises a format.
-        if known >= FORMAT_LARGE_VALUES {
-            raise_to(known, self.published, self.raft, self.proposer, self.election).await?;
-        }
-        Ok(())
+        raise_to(known, self.published, self.raft, self.proposer, self.election).await.map(drop)
     }
 
     /// Proposes the steps. Only the leader raises the format. Returns only if the keyspace cannot be read.
@@ -122,7 +118,7 @@ impl Formats<'_> {
         if !is_leader && format < FORMAT_LARGE_VALUES {
             return Ok(limits::UPKEEP_INTERVAL);
         }
-        // Each member searches its own copy once. While it ran 0.3.0, it has kept values inline that others have not.
+        // Each member searches its own copy once. One written by 0.3.0 may have more inline values than others.
         let mut has_inline_values = is_leader && keyspace.usage().large_inline_values > 0;
         if !has_inline_values && !search.is_done && keyspace.largest_record_bytes() >= SEPARATE_VALUE_BYTES_MIN as u64 {
             let keyspace = keyspace.clone();

@@ -118,7 +118,6 @@ pub struct Frontend {
     pub proposer: Rc<Proposer>,
     /// Authenticates and authorizes callers.
     pub access: Rc<Access>,
-    deletes: Rc<Deletes>,
     pub admission: Admission,
     kv: Kv,
     pub leases: Leases,
@@ -304,7 +303,6 @@ impl Frontend {
             reader,
             proposer,
             access,
-            deletes,
             engine,
         })
     }

@@ -45,10 +45,6 @@ impl Frontend {
                 let has = |()| PeerReply::HasMember(self.shared.published.members.load().get(id).is_some());
                 self.reader.read_barrier(context).await.map(has)
             }
-            PeerRequest::CheckDelete(deleted) => {
-                self.reader.read_barrier(context).await?;
-                self.deletes.reserve_for(context, deleted).await.map(|_| PeerReply::DeleteFits)
-            }
             PeerRequest::Consumers => Ok(PeerReply::Consumers(self.shared.published.consumers.list())),
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),

@@ -17,13 +17,11 @@ use crate::config::root_password::RootPassword;
 use crate::frontend::Frontend;
 use crate::propose::batcher::Terms;
 
-/// The change consists of ordinary commands in a single log entry. So a crash cannot leave half of it, and members of
-/// all versions apply it. If several members propose it, the first entry wins: the commands of the others carry no
-/// identity, and are refused.
+/// The change consists of ordinary commands in a single log entry. So a crash cannot leave half of it. If several
+/// members propose it, the first entry wins: the commands of the others carry no identity, and are refused.
 ///
 /// Other members may serve meanwhile, so a client's first write can come between the decision and the entry. That write
-/// stays, and the store is closed all the same: a client must not keep it open by being fast. The apply thread checks
-/// no condition, because members of 0.6.0 would not check it.
+/// stays, and the store is closed all the same: a client must not keep it open by being fast.
 #[derive(Clone)]
 pub(super) struct InitialAuth {
     pub(super) password: RootPassword,

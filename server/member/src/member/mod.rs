@@ -224,7 +224,7 @@ impl Member {
         let bootstrap = identity::raft_bootstrap(forces_new_cluster, &storage.recovered, bootstrap);
         let is_new_cluster = matches!(bootstrap, Bootstrap::New { .. });
         let (calls, asked) = peers::serve::calls(published.clone(), is_new_cluster);
-        let dialer = Arc::new(PeerDialer::new(addresses(&published), peer_tls.clone(), Arc::default()));
+        let dialer = Arc::new(PeerDialer::new(addresses(&published), peer_tls.clone()));
         let options = RaftOptions {
             identity,
             wal: storage.wal.clone(),
@@ -233,7 +233,7 @@ impl Member {
             queue_bytes: Use::RaftQueue.bytes() as u64,
             bootstrap,
             applied: progress,
-            peers: PeerOptions { dialer: dialer.clone(), calls, version: daymark_core::version::VERSION.into() },
+            peers: PeerOptions { dialer, calls, version: daymark_core::version::VERSION.into() },
             snapshots: Some(storage::state_snapshots(config, &disk, published.clone(), on_fatal.clone())),
         };
         let raft = daymark_raft::start(options, Box::new(queue), raft_ended(&on_fatal, &on_removed))?;
@@ -255,9 +255,9 @@ impl Member {
             on_left_behind: on_fatal.clone(),
         };
         let peer_http = HttpHandover::default();
-        let certificates = OwnCertificates::of_member(tls, peer_tls, published.clone());
+        let certificates = OwnCertificates::of_member(tls, peer_tls.clone(), published.clone());
         // From here on, other members can connect.
-        PeerAcceptor::new(raft.clone(), &dialer, identity.member_id, peer_http.clone()).listen(for_peers);
+        PeerAcceptor::new(raft.clone(), peer_tls, peer_http.clone()).listen(for_peers);
         let repeat = |name, interval, step: Box<dyn FnMut() -> daymark_storage::Result<()> + Send>| {
             timer::start(name, interval, published.clone(), step, fatal(&on_fatal, name)).map_err(thread_failed)
         };

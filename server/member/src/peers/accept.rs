@@ -2,10 +2,8 @@
 //! of other members to Raft. The sockets belong to the Tokio runtime of the Raft thread, so nothing here may block. TLS
 //! handshakes run on a thread of their own, so that they do not delay Raft.
 //!
-//! An unencrypted TCP port also receives two other kinds of connections, which are recognized by their first bytes.
-//! HTTP requests, such as `/version`, go to the threads that serve clients. "Offered" connections go to the module
-//! `offers`. A member that requires TLS offers a connection to each member that has an `http` peer URL. If this member
-//! has no certificate to connect with, it uses the offered connection as an outgoing one.
+//! An unencrypted TCP port also receives HTTP requests, such as `/version`. They are recognized by their first bytes,
+//! and go to the threads that serve clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,10 +27,11 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connect::{Addresses, KEEPALIVE_INTERVAL, KEEPALIVE_TIME};
-use super::dial::PeerDialer;
-use super::offers::{self, FIRST_BYTES_TIMEOUT, Offers};
+use super::connect::{KEEPALIVE_INTERVAL, KEEPALIVE_TIME};
 use super::tls::PeerTls;
+
+/// How long an incoming connection on the peer port may take to send its first bytes.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A slot for the function that passes an HTTP connection from the peer port to the threads that serve clients. The
 /// member fills the slot once those threads run. Until then, HTTP connections are closed.
@@ -40,12 +39,9 @@ pub type HttpHandover = Arc<OnceLock<Box<dyn Fn(Accepted) + Send + Sync>>>;
 
 /// Accepts the connections of other members and hands them to Raft.
 pub struct PeerAcceptor {
-    own_id: u64,
     raft: Handle,
     tls: Option<Arc<PeerTls>>,
     http: HttpHandover,
-    addresses: Addresses,
-    offers: Arc<Offers>,
     /// Connections that were accepted and that raft has not received yet.
     pending: Arc<EvictionQueue>,
     rejections: RejectionLog,
@@ -69,23 +65,17 @@ impl TryFrom<AcceptedSocket> for PeerSocket {
 }
 
 impl PeerAcceptor {
-    /// Creates the acceptor of the member `own_id`. The acceptor shares the peer URLs, the TLS configuration and the
-    /// offered connections with `dialer`, which opens this member's outgoing connections.
-    pub fn new(raft: Handle, dialer: &PeerDialer, own_id: u64, http: HttpHandover) -> Arc<Self> {
-        let PeerDialer { addresses, tls, offers, .. } = dialer;
-        let (addresses, tls, offers) = (addresses.clone(), tls.clone(), offers.clone());
+    /// `tls` is `None` if this member has no certificates for connections between members.
+    pub fn new(raft: Handle, tls: Option<Arc<PeerTls>>, http: HttpHandover) -> Arc<Self> {
         let pending = EvictionQueue::new(limits::PENDING_PEERS_MAX);
         let rejections = RejectionLog::new("peer");
-        Arc::new(Self { own_id, raft, tls, http, addresses, offers, pending, rejections })
+        Arc::new(Self { raft, tls, http, pending, rejections })
     }
 
     /// Spawns one task for each listener in `bound`. These tasks run on the Raft thread and accept connections until
-    /// Raft stops. Also spawns the task that offers connections to members that cannot connect to this member (see the
-    /// module `offers`).
+    /// Raft stops.
     pub fn listen(self: &Arc<Self>, bound: Vec<BoundListener>) {
         let is_secure = bound.iter().any(BoundListener::is_secure);
-        let offering = offers::run(self.own_id, is_secure, self.addresses.clone(), self.raft.clone());
-        self.raft.spawn_io(Box::pin(offering));
         // Anybody may start a handshake, and the CPU time for it must not delay raft.
         let handshakes = is_secure.then(|| HandshakeThread::start("peer-tls", 0)).transpose();
         let handshakes = handshakes.unwrap_or_else(|error| {
@@ -140,7 +130,7 @@ impl PeerAcceptor {
         }
     }
 
-    /// Returns the connection of a member, decrypted. `None` if it is an offer or HTTP, which goes elsewhere.
+    /// Returns the connection of a member, decrypted. `None` if it is HTTP, which goes elsewhere.
     async fn identify(
         &self,
         socket: PeerSocket,
@@ -164,7 +154,6 @@ impl PeerAcceptor {
             [TLS_HANDSHAKE, ..] if security == Security::Either => self.decrypt(stream, remote).await.map(Some),
             // A member's first message begins with its length, a small little-endian `u32`. Text has no zero bytes.
             [_, _, 0, 0] => Ok(Some(Box::new(stream))),
-            first if first == offers::MAGIC[..4] => self.offers.keep(stream, &self.addresses).await.map(|()| None),
             _ => {
                 let socket = AcceptedSocket::Tcp(stream.into_std()?);
                 if let Some(give) = self.http.get() {

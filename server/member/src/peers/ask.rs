@@ -121,7 +121,7 @@ fn until_known(
 /// to each step but the lookup. The error is a text for the log. Must run on a Tokio runtime with I/O
 /// and timers enabled.
 pub async fn ask(url: &str, tls: Option<&PeerTls>, timeout: Duration) -> Result<ClusterInfo, String> {
-    let dialed = dial_urls(&[url.to_owned()], tls, timeout, 0, None).await;
+    let dialed = dial_urls(&[url.to_owned()], tls, timeout, 0).await;
     let stream = dialed.map_err(|error| error.to_string().replacen(&format!("{url}: "), "", 1))?;
     let asked = daymark_raft::ask(stream, wire::encode_cluster_question(), timeout).await;
     let answer = asked.map_err(|error| error.to_string())?;

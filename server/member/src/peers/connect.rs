@@ -11,7 +11,7 @@ use daymark_core::values::{self, Url};
 use daymark_net::listen::handshake::took_too_long;
 use daymark_net::listen::listener::set_options;
 use daymark_net::listen::tls::errors::explain_peer;
-use daymark_raft::{BoxFuture, PeerStream};
+use daymark_raft::PeerStream;
 use daymark_tls::Secure;
 use rustls::pki_types::ServerName;
 use tokio::net::UnixStream;
@@ -20,8 +20,6 @@ use tokio_rustls::TlsConnector;
 
 use super::tls::PeerTls;
 
-/// The limit for connecting to one address where no election timeout is known.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection between members may be idle before the system sends TCP keepalive probes. A connection that
 /// carries Raft's heartbeats is normally not idle for that long.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
@@ -31,9 +29,6 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A callback that returns the id and the peer URLs of every member that is currently known.
 pub type Addresses = Arc<dyn Fn() -> Vec<(u64, Vec<String>)> + Send + Sync>;
 
-/// A replacement for a connection to a URL that needs TLS, on a member without certificates.
-pub type WithoutTls<'a> = &'a (dyn Fn(Url) -> BoxFuture<io::Result<PeerStream>> + Sync);
-
 /// Opens a connection to whichever of a member's peer URLs answers first. `patience` limits each round trip. `turn`
 /// says how many URLs, and then addresses, go from the front to the end. The error names all URLs; its kind is
 /// `ConnectionRefused` if all of them refused. Must run on a Tokio runtime with I/O and timers enabled.
@@ -42,21 +37,18 @@ pub async fn dial_urls(
     tls: Option<&PeerTls>,
     patience: Duration,
     turn: usize,
-    without_tls: Option<WithoutTls<'_>>,
 ) -> io::Result<PeerStream> {
     let count = urls.len().max(1);
     let attempts = urls.iter().cycle().skip(turn % count).take(urls.len()).map(|text| async move {
         let url = values::parse_url(text).map_err(io::Error::other)?;
-        let dialed = match without_tls.filter(|_| url.scheme.is_secure() && tls.is_none()) {
-            Some(replacement) => replacement(url).await,
-            None => dial_url(&url, tls, patience, turn / count).await,
-        };
+        let dialed = dial_url(&url, tls, patience, turn / count).await;
         dialed.map_err(|error| io::Error::new(error.kind(), format!("{text}: {error}")))
     });
     first_of(attempts.collect()).await
 }
 
 async fn dial_url(url: &Url, tls: Option<&PeerTls>, patience: Duration, turn: usize) -> io::Result<PeerStream> {
+    // Also without certificates, so that a refused connection shows that the other member has ended.
     let stream = connect(url, patience, turn).await?;
     if !url.scheme.is_secure() {
         return Ok(stream);
@@ -73,7 +65,7 @@ async fn dial_url(url: &Url, tls: Option<&PeerTls>, patience: Duration, turn: us
 }
 
 /// Opens a connection to an address of `url`. Never uses TLS, even if the scheme asks for it.
-pub(super) async fn connect(url: &Url, patience: Duration, turn: usize) -> io::Result<PeerStream> {
+async fn connect(url: &Url, patience: Duration, turn: usize) -> io::Result<PeerStream> {
     let Some((host, port)) = url.host_and_port() else { return Ok(Box::new(UnixStream::connect(&url.address).await?)) };
     // The handshake shows who answers, so an old address does no harm, and members outlast their name servers.
     let tcp = Tcp { patience: Some(patience), turn, addresses_age_max: Duration::MAX };

@@ -7,13 +7,12 @@
 //! `docs/formats/peer-calls.md`.
 //!
 //! Reading order: this file, `wire` (the encoding), `serve`, `ask` (the request for the member list). Connections are
-//! in `connect`, `dial`, `accept`, `tls` and `offers`.
+//! in `connect`, `dial`, `accept` and `tls`.
 
 pub mod accept;
 pub mod ask;
 pub mod connect;
 pub mod dial;
-pub mod offers;
 pub mod serve;
 #[doc(hidden)]
 pub mod wire;
@@ -29,7 +28,6 @@ use daymark_core::limits;
 pub use daymark_net::peer_tls as tls;
 use daymark_raft::{CallError, Handle};
 use daymark_state::published::members::Role;
-use daymark_storage::mvcc::KeyRange;
 use tokio::time::Instant;
 
 /// A request to another member of the cluster.
@@ -69,12 +67,9 @@ pub enum PeerRequest {
     /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark
     /// 0.4.0 do not answer.
     HasMember { id: u64 },
-    /// Asks whether the member has the memory and the disk space to delete these keys. Only members of Daymark 0.5.0
-    /// ask this.
-    CheckDelete(Deleted),
     /// Asks who watches bookmarks at that member. Members older than Daymark 0.7.0 do not answer.
     Consumers,
-    /// A question about the leases, the hash, the consumers or a delete of the tenant with this id.
+    /// A question about the leases, the hash or the consumers of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),
 }
 
@@ -83,15 +78,6 @@ impl PeerRequest {
     pub fn about(self, tenant: u64) -> Self {
         if tenant == 0 { self } else { Self::InTenant(tenant, Box::new(self)) }
     }
-}
-
-/// The keys that a command deletes.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Deleted {
-    /// The keys in these ranges.
-    Ranges(Vec<KeyRange>),
-    /// The keys that are attached to the lease with this id.
-    Lease(i64),
 }
 
 /// A membership change that an operator has requested.
@@ -152,8 +138,6 @@ pub enum PeerReply {
     Applied,
     /// Answers [`PeerRequest::HasMember`].
     HasMember(bool),
-    /// Answers [`PeerRequest::CheckDelete`].
-    DeleteFits,
     /// Answers [`PeerRequest::Consumers`].
     Consumers(Vec<Consumer>),
 }

@@ -18,11 +18,10 @@ use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
 use daymark_state::published::members::Role;
-use daymark_storage::mvcc::{KeyRange, RangeEnd};
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::{Change, Changed, Deleted, HashSource, MemberHash, PeerReply, PeerRequest};
+use super::{Change, Changed, HashSource, MemberHash, PeerReply, PeerRequest};
 use crate::bootstrap::cluster_mismatch::ClusterInfo;
 
 const FORMAT: u8 = 1;
@@ -49,8 +48,6 @@ const IN_TENANT: u8 = 16;
 const HAS_MEMBER: u8 = 17;
 const TENANT_LOAD: u8 = 18;
 const LAST_HOUR: u8 = 19;
-const CHECK_DELETE: u8 = 20;
-const CHECK_REVOKE: u8 = 21;
 const CONSUMERS: u8 = 22;
 
 // The tags of answers.
@@ -65,7 +62,6 @@ const REPORT_REPLY: u8 = 8;
 const LOAD_REPLY: u8 = 9;
 const APPLIED_REPLY: u8 = 10;
 const HAS_MEMBER_REPLY: u8 = 11;
-const DELETE_FITS: u8 = 12;
 const CONSUMERS_REPLY: u8 = 13;
 
 /// The value of an unused field of questions and answers about the time of a lease.
@@ -104,19 +100,6 @@ pub fn encode_request(request: &PeerRequest) -> Bytes {
         PeerRequest::Quota { added_bytes } => put_numbers(&mut out, QUOTA, &[*added_bytes]),
         PeerRequest::Applied { index } => put_numbers(&mut out, APPLIED, &[*index]),
         PeerRequest::HasMember { id } => put_numbers(&mut out, HAS_MEMBER, &[*id]),
-        PeerRequest::CheckDelete(Deleted::Lease(id)) => put_numbers(&mut out, CHECK_REVOKE, &[*id as u64]),
-        PeerRequest::CheckDelete(Deleted::Ranges(ranges)) => {
-            put_numbers(&mut out, CHECK_DELETE, &[ranges.len() as u64]);
-            for range in ranges {
-                put_bytes(&mut out, &range.start);
-                let range_end: &[u8] = match &range.end {
-                    RangeEnd::Point => &[],
-                    RangeEnd::Open => &[0],
-                    RangeEnd::Before(end) => end,
-                };
-                put_bytes(&mut out, range_end);
-            }
-        }
         PeerRequest::InTenant(id, inner) => {
             put_numbers(&mut out, IN_TENANT, &[*id]);
             put_bytes(&mut out, &encode_request(inner));
@@ -160,17 +143,9 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
         QUOTA => PeerRequest::Quota { added_bytes: take(from)? },
         APPLIED => PeerRequest::Applied { index: take(from)? },
         HAS_MEMBER => PeerRequest::HasMember { id: take(from)? },
-        CHECK_REVOKE => PeerRequest::CheckDelete(Deleted::Lease(take(from)? as i64)),
-        CHECK_DELETE => {
-            let ranges = (0..take(from)?).map(|_| Ok(KeyRange::from_wire(&take_bytes(from)?, &take_bytes(from)?)));
-            PeerRequest::CheckDelete(Deleted::Ranges(ranges.collect::<Result<_, Unreadable>>()?))
-        }
         IN_TENANT => {
             let (id, inner) = (take(from)?, take_bytes(from)?);
-            if !matches!(
-                inner.get(1),
-                Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH | CHECK_DELETE | CHECK_REVOKE | CONSUMERS))
-            ) {
+            if !matches!(inner.get(1), Some(&(LEASE_RENEW | LEASE_TIME_TO_LIVE | HASH | CONSUMERS))) {
                 return Err("an unknown question about a tenant: a newer version asks");
             }
             PeerRequest::InTenant(id, Box::new(decode_request(inner)?))
@@ -235,7 +210,6 @@ pub fn encode_reply(reply: &PeerReply) -> Bytes {
         PeerReply::DiskSpace { is_ok } => put_numbers(&mut out, DISK_SPACE_REPLY, &[u64::from(*is_ok)]),
         PeerReply::Format(version) => put_numbers(&mut out, KEYSPACE_FORMAT_REPLY, &[*version]),
         PeerReply::HasMember(has) => put_numbers(&mut out, HAS_MEMBER_REPLY, &[u64::from(*has)]),
-        PeerReply::DeleteFits => out.put_u8(DELETE_FITS),
         PeerReply::Applied => out.put_u8(APPLIED_REPLY),
         PeerReply::Consumers(consumers) => {
             put_numbers(&mut out, CONSUMERS_REPLY, &[consumers.len() as u64]);
@@ -281,7 +255,6 @@ pub fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
         DISK_SPACE_REPLY => PeerReply::DiskSpace { is_ok: take(from)? != 0 },
         KEYSPACE_FORMAT_REPLY => PeerReply::Format(take(from)?),
         HAS_MEMBER_REPLY => PeerReply::HasMember(take(from)? != 0),
-        DELETE_FITS => PeerReply::DeleteFits,
         APPLIED_REPLY => PeerReply::Applied,
         CONSUMERS_REPLY => {
             let consumers = (0..take(from)?).map(|_| {
@@ -422,7 +395,6 @@ mod tests {
     fn questions_come_back_and_their_bytes_are_frozen() {
         let add = Change::Add { role: Role::Learner, peer_urls: vec!["a".into(), "bc".into()] };
         let root = Identity { user: "root".into(), auth_revision: 300 };
-        let ranges = ["", "\0", "b"].map(|end| KeyRange::from_wire(&"a".into(), &end.into()));
         for (request, bytes) in [
             (PeerRequest::LeaseRenew { id: 300 }, &[1, 1, 0xac, 2][..]),
             (PeerRequest::LeaseTimeToLive { id: 5 }, &[1, 2, 5, 0]),
@@ -436,8 +408,7 @@ mod tests {
             (PeerRequest::Hash { revision: 300, source: HashSource::Records }, &[1, 6, 0xac, 2, 1]),
             (PeerRequest::DiskSpace, &[1, 7]),
             (PeerRequest::Report, &[1, 10]),
-            (PeerRequest::CheckDelete(Deleted::Lease(5)).about(2), &[1, 16, 2, 3, 1, 21, 5]),
-            (PeerRequest::CheckDelete(Deleted::Ranges(ranges.into())), b"\x01\x14\x03\x01a\x00\x01a\x01\x00\x01a\x01b"),
+            (PeerRequest::LeaseRenew { id: 5 }.about(2), &[1, 16, 2, 3, 1, 1, 5]),
             (PeerRequest::Load(TopRequest { seconds: 9, ..Default::default() }), &[1, 11, 2, 0x10, 9]),
         ] {
             assert_eq!(encode_request(&request), bytes);
@@ -463,7 +434,6 @@ mod tests {
             PeerReply::DiskSpace { is_ok: true },
             PeerReply::Report("{}".into()),
             PeerReply::Load("any".into()),
-            PeerReply::DeleteFits,
             PeerReply::Consumers(vec![Consumer { bookmark_id: 7, address: "local".into(), ..Default::default() }]),
         ] {
             assert_eq!(decode_reply(encode_reply(&reply)), Ok(reply));

@@ -36,7 +36,6 @@ use super::COMMAND_BATCH_COUNT_MAX;
 use super::batcher::Batcher;
 use super::size::{Size, SizeMeter};
 use crate::config::requests::Settings;
-use crate::peers::Deleted;
 use crate::pool::long_work::LongWork;
 use crate::pool::{CancelOnDrop, Pool};
 
@@ -135,8 +134,8 @@ impl Deletes {
         self.key_weight_min().max(bytes as usize)
     }
 
-    /// Returns the weight of a write, and its reservation if it needs one. Fails as [`Deletes::reserve_for`] does. Submit
-    /// the write without waiting for anything else.
+    /// Returns the weight of a write, and its reservation if it needs one. Fails as [`Self::reserve_lease`] does.
+    /// Submit the write without waiting for anything else.
     pub async fn admit(&self, context: &Context, request: &Request) -> Result<(usize, Option<Reservation>), Error> {
         let (mut replaced, mut rewritten) = (Vec::new(), Vec::new());
         visit_writes(request, |key, range_end, is_rewritten| {
@@ -175,14 +174,11 @@ impl Deletes {
         Ok((weight.max(of_repeated()), reservation))
     }
 
-    /// Reserves what deleting these keys needs. Fails with `NoSpace` if the disk is too full, with `DeleteTooLarge` if
-    /// the delete exceeds the memory limit, and with `TooManyRequests` if other work keeps that memory for the whole
-    /// request timeout.
-    pub async fn reserve_for(&self, context: &Context, deleted: Deleted) -> Result<Reservation, Error> {
-        let count = move |meter: &mut SizeMeter<'_>| match &deleted {
-            Deleted::Ranges(ranges) => meter.add_ranges(ranges, false),
-            Deleted::Lease(id) => meter.add_lease(*id),
-        };
+    /// Reserves what deleting the keys of the lease `id` needs. Fails with `NoSpace` if the disk is too full, with
+    /// `DeleteTooLarge` if the delete exceeds the memory limit, and with `TooManyRequests` if other work keeps that
+    /// memory for the whole request timeout.
+    pub async fn reserve_lease(&self, context: &Context, id: i64) -> Result<Reservation, Error> {
+        let count = move |meter: &mut SizeMeter<'_>| meter.add_lease(id);
         let capacity = self.capacity(context);
         self.reserve(self.measure(context, capacity, false, count).await?, capacity).await
     }

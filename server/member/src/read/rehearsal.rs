@@ -102,7 +102,8 @@ impl Rehearsal<'_> {
         let own = self.puts.steps_in(&KeyRange::from_wire(&request.key, &request.range_end));
         self.steps.take(TXN_READ_STEPS_EACH + own)?;
         let Some(mut view) = self.view(request.revision) else { return Ok(()) };
-        let (mut scan, mut memory_bytes, mut unread_bytes) = (Scan::new(request, limits::TXN_ANSWER_BYTES_MAX), 0, 0);
+        let mut scan = Scan::new(request, limits::TXN_ANSWER_BYTES_MAX);
+        let mut memory_bytes = 0;
         while !scan.is_done() {
             self.caller.check()?;
             match scan.step(&mut view, STEP_PAIRS_MAX, PIECE_BYTES) {
@@ -110,17 +111,15 @@ impl Rehearsal<'_> {
                 Err(Error::Compacted | Error::ResponseTooLarge(..)) => return Ok(()),
                 stepped => stepped?,
             }
-            for (kv, unread) in std::mem::take(&mut scan.found).joined() {
+            for (kv, _) in std::mem::take(&mut scan.found).joined() {
                 memory_bytes += kv.key.len() + kv.value.len() + limits::PAIR_OVERHEAD_BYTES;
                 self.listed_bytes.update(|bytes| bytes + kv.key.len() + limits::PAIR_OVERHEAD_BYTES);
-                unread_bytes += unread.map_or(0, |value| value.len);
             }
             if memory_bytes.max(scan.sorted_bytes()) > self.memory_bytes_max {
                 return Err(Error::AnswerTooLarge(self.memory_bytes_max));
             }
         }
-        // Members of 0.5.0 read these values in apply.
-        Ok(self.steps.take(unread_bytes / TXN_READ_BYTES_PER_STEP)?)
+        Ok(())
     }
 
     /// `None` if the revision is compacted, which apply will refuse.

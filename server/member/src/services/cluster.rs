@@ -203,8 +203,8 @@ pub(super) fn addition(peer_urls: &[String], role: Role) -> Change {
     Change::Add { peer_urls, role }
 }
 
-/// Spells a peer URL as members spell their own: with the scheme in lower case, followed by `://`. Members of version
-/// 0.1.0 cannot connect to other spellings. A text that is no valid URL stays as it is.
+/// Spells a peer URL as members spell their own: with the scheme in lower case, followed by `://`. Otherwise two
+/// spellings of one URL would pass for different ones. A text that is no valid URL stays as it is.
 fn normalize(url: &str) -> String {
     parse_url(url).map_or_else(|_| url.to_owned(), |parsed| parsed.to_string())
 }

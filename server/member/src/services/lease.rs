@@ -29,7 +29,7 @@ use crate::admission::{Admission, Admitted};
 use crate::background::expiry::{self, Proposal, Proposed};
 use crate::background::lessor::{GrantedLease, Lessor, Renewal};
 use crate::config::requests::Settings;
-use crate::peers::{Deleted, PeerReply, PeerRequest, ask_member, wait_leader};
+use crate::peers::{PeerReply, PeerRequest, ask_member, wait_leader};
 use crate::pool::Pool;
 use crate::propose::Proposer;
 use crate::propose::deletes::Deletes;
@@ -130,7 +130,7 @@ impl Leases {
                     self.reader.read_barrier(context).await?;
                     self.access.permit_renewal(context, identity.as_ref(), request.id).await?;
                 }
-                Box::pin(self.deletes.reserve_for(context, Deleted::Lease(request.id))).await?
+                Box::pin(self.deletes.reserve_lease(context, request.id)).await?
             }
         };
         let mut submitted =

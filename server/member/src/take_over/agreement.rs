@@ -36,8 +36,8 @@ pub(super) struct Status {
     /// The revision of a directory that was just restored. The logs of all restores look the same.
     pub restored_revision: Option<u64>,
     pub pledge: Option<u64>,
-    /// `None` in a record, and from a member of 0.5.0.
-    pub presence: Option<Presence>,
+    /// Empty in a record.
+    pub presence: Presence,
 }
 
 /// The part of a status that holds only while the process runs.
@@ -47,7 +47,7 @@ pub(super) struct Presence {
     pub sees: BTreeSet<u64>,
     /// Its committed state, once that is known.
     pub sample: Option<Sample>,
-    /// Its users and leases, if they are known. Members before 0.7.0 send none.
+    /// Its users and leases, if they are known.
     pub tables: Option<TablesDigest>,
     /// The voters whose samples contradict its data.
     pub differs_from: BTreeSet<u64>,
@@ -119,12 +119,12 @@ impl Status {
     }
 
     pub fn sees(&self, id: u64) -> bool {
-        self.presence.as_ref().is_none_or(|presence| presence.sees.contains(&id))
+        self.presence.sees.contains(&id)
     }
 
     /// Whether it can still become a candidate.
     fn may_stand(&self) -> bool {
-        let is_hindered = self.presence.as_ref().is_some_and(|it| it.is_disputed || it.sees.is_empty());
+        let is_hindered = self.presence.is_disputed || self.presence.sees.is_empty();
         self.pledge.is_none() && self.is_voter() && !is_hindered
     }
 
@@ -140,8 +140,20 @@ impl Status {
         candidate.voters.contains_key(&self.id) && self.last <= candidate.last
     }
 
+    /// The status as the other members get it.
+    pub fn to_answer(&self) -> Value {
+        let mut json = self.to_json();
+        json["presence"] = json!(self.presence);
+        json
+    }
+
+    pub fn from_answer(json: &Value) -> Option<Self> {
+        Some(Self { presence: Presence::deserialize(&json["presence"]).ok()?, ..Self::from_json(json)? })
+    }
+
+    /// The durable part.
     pub fn to_json(&self) -> Value {
-        let mut json = json!({
+        json!({
             "version": 1,
             "cluster": self.cluster_id,
             "member": self.id,
@@ -149,11 +161,7 @@ impl Status {
             "voters": self.voters,
             "restored_revision": self.restored_revision,
             "pledge": self.pledge,
-        });
-        if let Some(presence) = &self.presence {
-            json["presence"] = json!(presence);
-        }
-        json
+        })
     }
 
     pub fn from_json(json: &Value) -> Option<Self> {
@@ -164,7 +172,7 @@ impl Status {
             voters: serde_json::from_value(json["voters"].clone()).ok()?,
             restored_revision: json.get("restored_revision")?.as_u64(),
             pledge: json.get("pledge")?.as_u64(),
-            presence: serde_json::from_value(json["presence"].clone()).ok()?,
+            presence: Presence::default(),
         })
     }
 }
@@ -194,8 +202,7 @@ mod tests {
         fn new(logs: &[u64], diverged: Option<usize>) -> Self {
             let voters: BTreeMap<_, _> = (0..logs.len() as u64).map(|id| (id, Vec::new())).collect();
             let first = |(id, &index)| {
-                let (last, presence) = (LogId { term: 1, index }, Some(Presence::default()));
-                vec![Status { id, last, voters: voters.clone(), presence, ..Status::default() }]
+                vec![Status { id, last: LogId { term: 1, index }, voters: voters.clone(), ..Status::default() }]
             };
             let published = (0..).zip(logs).map(first).collect();
             Self { published, readiness: vec![Readiness::Unconverted; logs.len()], diverged, source: None }
@@ -210,12 +217,12 @@ mod tests {
             let seen = self.published.iter().zip(ages).filter_map(|(all, age)| all.iter().nth_back(*age));
             let others: Vec<_> = seen.filter(|other| other.id != member as u64).cloned().collect();
             let mut me = self.status(member).clone();
-            me.presence.as_mut().unwrap().sees = others.iter().map(|other| other.id).collect();
+            me.presence.sees = others.iter().map(|other| other.id).collect();
             match decide(&me, self.readiness[member], &others) {
                 _ if self.source == Some(member) => {}
                 Step::Wait => {}
                 Step::Convert => self.readiness[member] = Readiness::Converted,
-                Step::Compare if self.diverged == Some(member) => me.presence.as_mut().unwrap().is_disputed = true,
+                Step::Compare if self.diverged == Some(member) => me.presence.is_disputed = true,
                 Step::Compare => self.readiness[member] = Readiness::Confirmed,
                 Step::Pledge(id) => me.pledge = Some(id),
                 Step::Found => {
@@ -233,7 +240,7 @@ mod tests {
             let mut status = self.status(member).clone();
             if status.pledge.is_none() {
                 status.last.index += 1;
-                status.presence = Some(Presence::default());
+                status.presence = Presence::default();
                 self.published[member].push(status);
                 self.readiness[member] = Readiness::Unconverted;
             }
@@ -256,10 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_0_5_0_is_a_status_without_presence() {
+    fn a_record_has_no_presence_and_an_answer_needs_one() {
         let json = json!({"version": 1, "cluster": 1, "member": 2, "last": [3, 4], "voters": {"2": ["http://b"]}, "restored_revision": null, "pledge": 2});
         let status = Status::from_json(&json).unwrap();
-        assert_eq!((&status.presence, status.to_json()), (&None, json));
+        assert_eq!(status.to_json(), json);
+        assert_eq!(Status::from_answer(&json), None);
+        assert_eq!(Status::from_answer(&status.to_answer()), Some(status));
     }
 
     proptest! {

@@ -143,7 +143,7 @@ impl Comparison {
         let voters = data.members.voters();
         let begun = *self.begun.get_or_insert_with(Instant::now);
         self.judge_voters(data, survey);
-        let is_reading = |other: &&Status| other.presence.as_ref().is_some_and(|it| it.sample.is_none());
+        let is_reading = |other: &&Status| other.presence.sample.is_none();
         let mut readers = survey.others.iter().filter(|other| voters.contains_key(&other.id)).filter(is_reading);
         let is_anybody_reading = readers.any(|other| other.sees(data.log.identity.member_id));
         if !self.is_database_confirmed(data) && !is_anybody_reading {
@@ -222,12 +222,8 @@ impl Comparison {
     fn judge_voters(&mut self, data: &EtcdData, survey: &Survey) {
         let voters = data.members.voters();
         for other in survey.others.iter().filter(|other| voters.contains_key(&other.id)) {
-            match &other.presence {
-                Some(it) => {
-                    it.sample.iter().for_each(|sample| self.judge(other.id, sample, it.tables, &it.differs_from))
-                }
-                // 0.5.0 gives no sample.
-                None => _ = self.tally.0.entry(other.id).or_insert(Verdict::Unknown),
+            if let Presence { sample: Some(sample), tables, differs_from, .. } = &other.presence {
+                self.judge(other.id, sample, *tables, differs_from);
             }
         }
     }

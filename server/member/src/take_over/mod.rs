@@ -51,7 +51,7 @@ use crate::config::Config;
 use crate::member::repair::sources::{self, Asking, NoSnapshot};
 use crate::member::{Member, WAL_SEGMENT_BYTES, current_thread_runtime, wal_dir};
 use crate::peers::tls::PeerTls;
-use agreement::{Readiness, Status, Step};
+use agreement::{Presence, Readiness, Status, Step};
 use comparison::{Comparison, Finding};
 use directory::{Directory, Outcome, Record};
 use ports::Ports;
@@ -221,9 +221,10 @@ impl<'a> TakeOver<'a> {
             voters: data.members.voters(),
             restored_revision: data.is_restored().then_some(data.database.revision),
             pledge: pledged.as_ref().and_then(|status| status.pledge),
-            presence: None,
+            presence: Presence::default(),
         };
-        // 0.5.0 has counted the members that etcd 3.6 only lists, and 0.6.0 the learners that etcd lists as voters.
+        // A record of 0.5.0 counts the members that etcd 3.6 only lists, and one of 0.6.0 the learners that etcd lists
+        // as voters.
         let is_listed = |id: &u64| data.members.current.contains_key(id) || data.members.left_over.contains(id);
         let counted =
             pledged.as_ref().map(|pledged| &pledged.voters).filter(|voters| voters.len() > status.voters.len());
@@ -329,7 +330,7 @@ impl<'a> TakeOver<'a> {
             self.comparison.do_without_log();
         }
         let presence = self.comparison.presence(&self.data, survey);
-        self.ports.server.bulletin.lock().status = Some(Status { presence: Some(presence), ..self.status.clone() });
+        self.ports.server.bulletin.lock().status = Some(Status { presence, ..self.status.clone() });
     }
 
     /// Whether this voter and those that have answered are a majority.

@@ -198,7 +198,7 @@ impl Me<'_> {
             Ok(Answer::TakingOver(status)) if status.pledge == Some(self.identity.member_id) => Peer::OfThisTakeOver,
             Ok(Answer::TakingOver(status)) if is_earlier(status.cluster_id) => Peer::Unrelated,
             Ok(Answer::TakingOver(status)) if is_own(status.cluster_id) || status.voters.values().any(has_me) => {
-                let revision = status.presence.and_then(|presence| presence.sample).map(|sample| sample.revision);
+                let revision = status.presence.sample.map(|sample| sample.revision);
                 Peer::Rival { has_etcd: false, is_later: is_later(revision) }
             }
             Ok(Answer::OtherProgram) => {

@@ -30,7 +30,7 @@ use crate::member::current_thread_runtime;
 use crate::peers::tls::PeerTls;
 use crate::peers::wire::TAKE_OVER_QUESTION;
 
-/// Where members of 0.5.0 ask for the status, and give theirs.
+/// A member whose status arrives from this path, but not in the peer protocol, is behind an HTTP proxy.
 pub(super) const STATUS_PATH: &str = "/daymark/take-over";
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ impl Server {
         }
         let mut stream = BufReader::new(stream);
         if role == Role::Peer && !stream.fill_buf().await?.starts_with(b"G") {
-            let status = || self.bulletin.lock().status.as_ref().map(|status| status.to_json().to_string().into());
+            let status = || self.bulletin.lock().status.as_ref().map(|status| status.to_answer().to_string().into());
             let respond = |question| (question == TAKE_OVER_QUESTION).then(status).flatten();
             return daymark_raft::answer_ask(Box::new(stream), respond).await;
         }
@@ -200,7 +200,7 @@ impl Bulletin {
     fn respond(&self, request: &str, role: Role, now: Instant) -> (&'static str, String) {
         let path = request.split([' ', '?']).nth(1).unwrap_or_default();
         match (&self.status, path, role) {
-            (Some(status), STATUS_PATH, Role::Peer) => return ("200 OK", status.to_json().to_string()),
+            (Some(status), STATUS_PATH, Role::Peer) => return ("200 OK", status.to_answer().to_string()),
             (Some(status), "/metrics", Role::Client | Role::ClientHttp | Role::Metrics) => {
                 return ("200 OK", self.metrics(status));
             }

@@ -363,7 +363,7 @@ impl Preflight<'_> {
                     })
                 }
                 Answer::TakingOver(status) if (status.cluster_id, status.id) == (cluster_id, id) => {
-                    Ok(Peer::TakingOver(status.presence.and_then(|presence| presence.sample)))
+                    Ok(Peer::TakingOver(status.presence.sample))
                 }
                 Answer::Finished(_) | Answer::TakingOver(_) => Err(foreign()),
                 Answer::BehindProxy => Ok(Peer::BehindProxy(url.clone())),

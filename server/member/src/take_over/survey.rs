@@ -106,7 +106,7 @@ impl<'a> Dialer<'a> {
     }
 
     pub async fn dial(self, url: &str) -> Result<PeerStream, String> {
-        dial_urls(&[url.into()], self.tls, self.round_trip, 0, None).await.map_err(|error| error.to_string())
+        dial_urls(&[url.into()], self.tls, self.round_trip, 0).await.map_err(|error| error.to_string())
     }
 
     /// Asks in Daymark's peer protocol, so an answer proves that Raft can connect to `url`.
@@ -116,7 +116,7 @@ impl<'a> Dialer<'a> {
         };
         match ask(wire::TAKE_OVER_QUESTION.into()).await? {
             Ok(answer) => {
-                let status = serde_json::from_slice(&answer).ok().as_ref().and_then(Status::from_json);
+                let status = serde_json::from_slice(&answer).ok().as_ref().and_then(Status::from_answer);
                 status.map(Answer::TakingOver).ok_or_else(|| format!("{url}: its status cannot be decoded"))
             }
             // Raft runs there.
@@ -124,9 +124,7 @@ impl<'a> Dialer<'a> {
                 let answer = ask(wire::encode_cluster_question()).await?.map_err(|error| format!("{url}: {error}"))?;
                 wire::decode_cluster(answer).map(Answer::Finished).map_err(|why| format!("{url}: {why}"))
             }
-            Err(_) => match Status::from_json(&EtcdPeer { dialer: self, url }.json(STATUS_PATH).await?) {
-                // 0.5.0 speaks only HTTP until it has finished.
-                Some(status) if status.presence.is_none() => Ok(Answer::TakingOver(status)),
+            Err(_) => match Status::from_answer(&EtcdPeer { dialer: self, url }.json(STATUS_PATH).await?) {
                 // It may just have published its first status.
                 Some(_) if ask(wire::TAKE_OVER_QUESTION.into()).await?.is_ok() => Err(format!("{url}: it is starting")),
                 Some(_) => Ok(Answer::BehindProxy),

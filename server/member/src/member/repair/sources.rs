@@ -174,7 +174,7 @@ impl Asking<'_> {
     }
 
     async fn ask(&self, id: u64, urls: &[String], turn: usize) -> Result<Offered, FetchError> {
-        let dialed = dial_urls(urls, self.tls, 2 * self.election, turn, None).await;
+        let dialed = dial_urls(urls, self.tls, 2 * self.election, turn).await;
         let stream = dialed.map_err(|error| FetchError::Source(error.to_string()))?;
         let too_long = |_| FetchError::Source(format!("it has made no snapshot within {MAKING_MAX:?}"));
         timeout(MAKING_MAX, ask_for_state(stream, self.identity, id, self.least)).await.map_err(too_long)?
