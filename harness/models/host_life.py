@@ -44,9 +44,8 @@ class Life:
         self.counts: collections.Counter[str] = collections.Counter()
         self.violations: list[Violation] = []
         self.steps = 0
-        # The doors that the present step concerns, those that clients stay away from, and those through which they only read.
+        # The doors that the present step concerns, and those through which they only read.
         self.busy: list[Door] = []
-        self.shut: set[Door] = set()
         self.read_only: set[Door] = set()
         # The doors that any step has concerned. A certificate that the cluster has never heard of costs a handshake each time.
         self.used: set[Door] = set()
@@ -88,7 +87,6 @@ class Life:
         for seen in calls:
             if seen.door in arrivals:
                 self.record(seen, before)
-        self.shut = set()
         # The doors of certificates come first, because a visit by name sets the next marker.
         self.used |= {*self.busy, *self.model.behind}
         for door in self.model.doors:
@@ -100,7 +98,7 @@ class Life:
         calls, chance = [], random.Random(f"{cluster} {self.seed} {self.steps}")
         while not stop.wait(chance.uniform(0, PAUSE_SECONDS_MAX)):
             doors = self.busy if chance.random() < 0.85 else sorted(self.used)
-            doors = [door for door in doors if door.cluster == cluster and door not in self.shut]
+            doors = [door for door in doors if door.cluster == cluster]
             if doors:
                 door = chance.choice(doors)
                 with contextlib.suppress(Refused):

@@ -81,7 +81,7 @@ def summary(counts: Counts) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", type=os.path.abspath, default=default_daymark(), help="Daymark 0.3.0 or later")
+    parser.add_argument("--program", type=os.path.abspath, default=default_daymark())
     parser.add_argument("--lives", type=int, default=10, help="default: %(default)s")
     parser.add_argument("--seed", type=int, default=1, help="of the first life; the others count up. Default: %(default)s")
     parser.add_argument("--steps", type=int, default=12, help="in each life. Default: %(default)s")

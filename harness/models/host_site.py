@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from harness.fixtures.members import Cluster, run
+from harness.fixtures.members import Cluster
 from harness.fixtures.tls import EC, Certificates, TlsMember
 from harness.models.host_clients import GUEST, WAIT_SECONDS_MAX, Door, Gateway
 
@@ -59,9 +59,6 @@ class Site:
                 gateway.call(door, "auth/user/grant", {"user": user["name"], "role": "root"})
             cluster.daymark("auth", "enable")
             gateway.token = gateway.call(door, "auth/authenticate", LOOKER)["token"]
-        # Without a fence, the host has to keep clients away from the copy of a move, and cannot take a move back.
-        self.has_fence = "--take-back" in run([program, "tenant", "move", "--help"])
-        self.backs_up_settings = "--without-client-names" in run([program, "backup", "restore", "--help"])
         # How long each kind of command has taken last.
         self.seconds: dict[str, float] = {}
 

@@ -135,9 +135,7 @@ class Host:
             done = done or ended.status == 0 or (was_killed and is_done())
             if done or not was_killed:
                 break
-            if "--resume" in ended.said:
-                words = [word for word in words if word != "--resume"] + ["--resume"] * ("without --resume" not in ended.said)
-            elif not must and "again" not in ended.said:
+            if not must and "again" not in ended.said:
                 break
         for what, count in (("succeeded", done), ("killed", was_killed), ("repeated", is_repeated)):
             self.life.counts[f"{self.kind} {what}"] += count
@@ -253,30 +251,26 @@ class Host:
     def backup_restore(self) -> None:
         source = self.random.choice(list(self.backups))
         cluster, name = source if self.random.random() < 0.5 else self.restore_place()
-        new, is_new = self.backups[source].data(), not self.at((cluster, name))
-        if name != source[1] or not self.site.backs_up_settings:
+        new = self.backups[source].data()
+        if name != source[1]:
             new.clients = set()
-        if not self.site.backs_up_settings:
-            new.limits = {}
         place = os.path.join(self.directory, source[0])
         words = ["backup", "restore", "--from", place, "--tenant", source[1], "--into-tenant", name]
-        if self.fill(cluster, name, words, new) and is_new and not self.site.backs_up_settings:
-            self.run(cluster, ["tenant", "update", name, "--open"])
+        self.fill(cluster, name, words, new)
 
-    def fill(self, cluster: str, name: str, words: list[str], new: Tenant) -> bool:
+    def fill(self, cluster: str, name: str, words: list[str], new: Tenant) -> None:
         """A restore. If the name has a tenant, `new` takes its place and its settings."""
         old = self.at((cluster, name))
         self.concerns(cluster, name, () if old else sorted(new.clients))
         must = bool(old) or not any(Door(cluster, client) in self.model.behind for client in new.clients)
         if not self.give(cluster, words + ["--replace"] * bool(old), must, lambda: not old and self.exists(cluster, name)):
             self.delete_unfinished(cluster, name)
-            return False
+            return
         if old:
             new.clients, new.limits, new.has_moved, new.keeps_from = old.clients, old.limits, old.has_moved, self.repeated_until
         # A restore that succeeds leads all its client names to the new tenant.
         doors = self.model.doors_of(old) if old else [Door(cluster, tenant=name), *(Door(cluster, it) for it in new.clients)]
         self.model.behind.update(dict.fromkeys(doors, new))
-        return True
 
     def move_words(self, source: Place, target: Place) -> list[str]:
         return ["tenant", "move", source[1], "--to", self.site.members[target[0]].client_url(), "--to-tenant", target[1]]
@@ -289,9 +283,8 @@ class Host:
         occupant, doors = self.at((there, new_name)), self.concerns(there, new_name, sorted(old.clients))
         pairs = [(door, Door(there, door.client, door.tenant and new_name)) for door in self.model.doors_of(old)]
         is_free = not occupant and not any(new in self.model.behind for _, new in pairs)
-        is_regretted = self.random.random() < 0.25 and self.site.has_fence
+        is_regretted = self.random.random() < 0.25
         self.life.read_only = set(doors) if is_regretted else set()
-        self.life.shut = set() if self.site.has_fence else set(doors)
         limits = self.some_limits() if self.random.random() < 0.3 else {}
 
         def change_settings() -> None:
@@ -303,7 +296,7 @@ class Host:
 
         def gives_up() -> bool:
             nonlocal is_taken_back
-            if not is_impatient or not self.site.has_fence:
+            if not is_impatient:
                 return False
             is_taken_back = self.run(cluster, [*words, "--take-back"]).status == 0
             return self.site.record(*source).get("fence", {}).get("state") != "MOVED"
@@ -332,7 +325,7 @@ class Host:
         cluster, name, _ = self.pick(self.moved())
         target = self.destinations[cluster, name]
         self.concerns(*target)
-        action = self.random.choice(["--switch", *["--take-back"] * self.site.has_fence])
+        action = self.random.choice(["--switch", "--take-back"])
         self.give(cluster, [*self.move_words((cluster, name), target), action], must=False)
 
     def take_back(self) -> None:

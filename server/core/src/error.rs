@@ -264,7 +264,7 @@ errors! {
     TransferTimedOut, Unknown, "etcdserver: request timed out, leader transfer took too long";
     MemberNotLearner, FailedPrecondition, "etcdserver: can only promote a learner member";
     TooManyReplicas, FailedPrecondition, "daymark: the cluster has 32 replicas, which is the most: remove one first";
-    ReplicasNotEverywhere, FailedPrecondition, "daymark: the first replica needs all members to run, in version 0.3.0 or later";
+    FormatNotEverywhere, FailedPrecondition, "daymark: this needs a newer storage format, which all members must be running to confirm";
     LastVoter, FailedPrecondition, "daymark: the last voter cannot become a replica: promote another member first";
     PeerUrlsExist, FailedPrecondition, "etcdserver: Peer URLs already exists";
     /// etcd sends the code `Unknown`, although its client library lists this error as `FailedPrecondition`.
@@ -291,13 +291,11 @@ errors! {
     BookmarkWatchOrder, InvalidArgument, "daymark: the first request of a watch names the bookmark, and all others acknowledge";
     TooManyBookmarks, ResourceExhausted, "daymark: there are 10000 bookmarks: delete some";
     BookmarksOverlap, ResourceExhausted, "daymark: a key of this range is in 8 other ranges of bookmarks: use one of these ranges";
-    BookmarksNotEverywhere, FailedPrecondition, "daymark: the first bookmark needs all members to run, in a version that has bookmarks";
     BookmarkOriginInvalid, InvalidArgument, "daymark: the start revision and the id of a bookmark are not negative, and its owner has at most 4096 bytes";
     BookmarkEventsInvalid, InvalidArgument, "daymark: a bookmark moves back to a positive revision, with the events of its range from there to its own revision, in order";
     BookmarkPeekAcknowledged, InvalidArgument, "daymark: a peek at a bookmark takes no acknowledgement: watch it instead";
     BookmarkTooFarBack, OutOfRange, "daymark: the events after this revision exceed the maximum lag of the bookmark, or 16 MiB in one revision: raise the maximum, or list its range";
     BookmarksHoldTooMuch, ResourceExhausted, "daymark: the quota has no room for the past events of this bookmark: advance or delete others, or list its range";
-    BookmarkOriginNotEverywhere, FailedPrecondition, "daymark: a start in the past, an owner or an id of a bookmark first needs all members to run, in version 0.3.0 or later";
     /// The same for an unknown tenant as for that of somebody else, so that nobody learns which exist.
     NoSuchTenant, PermissionDenied, "daymark: no such tenant, or the caller may not use it";
     TenantSuspended, Unavailable, "daymark: the tenant is suspended";
@@ -309,8 +307,6 @@ errors! {
     TenantVersion, FailedPrecondition, "daymark: the tenant has another version: read it again";
     TenantNotFilling, FailedPrecondition, "daymark: the tenant is not being filled";
     TenantsUnprotected, FailedPrecondition, "daymark: tenants need authentication outside them, or anybody may use and delete all of them";
-    TenantsNotEverywhere, FailedPrecondition, "daymark: the first tenant needs all members to run, in a version that has tenants";
-    FencesNotEverywhere, FailedPrecondition, "daymark: this needs all members to run, in version 0.4.0 or later";
     TenantProtected, FailedPrecondition, "daymark: the tenant is protected: end that first";
     /// Nothing was written.
     Frozen, Unavailable, "daymark: the store is being moved, and takes no writes for a moment";

@@ -15,7 +15,7 @@ use daymark_api::{authpb, etcdserverpb as pb, mvccpb};
 use daymark_state::apply::state::auth::StoredAuth;
 use daymark_state::apply::state::directory;
 use daymark_state::published::tenancy::is_unfinished;
-use daymark_state::snapshot_writer::{FENCES_BUCKET, Lease, TENANTS_BUCKET};
+use daymark_state::snapshot_writer::{Lease, TENANTS_BUCKET};
 use daymark_storage::StorageError;
 use daymark_storage::backend::scope::{self, DIRECTORY};
 use daymark_storage::backend::{Backend, Family, MemBackend, WriteBatch};
@@ -168,7 +168,8 @@ impl EtcdFile {
         &self,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, E>,
     ) -> Result<(), E> {
-        for bucket in [FENCES_BUCKET, TENANTS_BUCKET] {
+        // Snapshots of 0.4.0 to 0.7.0 have some rows of the directory in a bucket of their own.
+        for bucket in ["daymark.fences", TENANTS_BUCKET] {
             let ended = self.scan(bucket, |key, value| {
                 Ok(visit(key, value).map_or_else(|error| ControlFlow::Break(Err(error)), |flow| flow.map_break(Ok)))
             })?;

@@ -79,6 +79,7 @@ pub fn renumber(backend: &Arc<dyn Backend>, id: u64, numbering: Numbering) -> Re
 }
 
 /// Copies the directory of `file`, passes the other arguments to [`directory::restore`], and makes all rows durable.
+/// Returns the result of that function.
 pub fn restore_directory(
     file: &EtcdFile,
     backend: &dyn Backend,
@@ -87,12 +88,12 @@ pub fn restore_directory(
     bump: i64,
     used: &BTreeMap<String, i64>,
     listed: Option<directory::Listed<'_>>,
-) -> Result<directory::Restored> {
+) -> Result<Vec<(String, String)>> {
     copy_rows(file, backend, &BTreeSet::from([DIRECTORY]), &drop)?;
-    let restored = directory::restore(backend, tenants, absent, bump, used, listed)?;
+    let guessed = directory::restore(backend, tenants, absent, bump, used, listed)?;
     let mut batch = WriteBatch::default();
-    batch.put(Family::Meta, layout::FORMAT_KEY, &restored.format.to_le_bytes());
+    batch.put(Family::Meta, layout::FORMAT_KEY, &layout::FORMAT_FENCES.to_le_bytes());
     backend.write(&mut batch)?;
     backend.flush()?;
-    Ok(restored)
+    Ok(guessed)
 }

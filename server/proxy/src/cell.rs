@@ -175,8 +175,8 @@ impl Member {
             match connected.unwrap_or_else(|_| Err(format!("no answer within {CONNECT_TIMEOUT:?}"))) {
                 Ok((link, answer)) => {
                     match &answer {
-                        Err(error @ (Error::NotAProxy | Error::NoSuchTenant)) => {
-                            let remedy = "it must run Daymark 0.4.0 or later, with this proxy in --daymark-proxy-names";
+                        Err(error @ Error::NotAProxy) => {
+                            let remedy = "add this proxy to its --daymark-proxy-names";
                             tracing::error!(cell, endpoint, %error, remedy, "a member does not serve this proxy");
                         }
                         _ if !reported.is_empty() => tracing::info!(cell, endpoint, "a member answers again"),

@@ -45,12 +45,12 @@ pub async fn send_all(proxy: Rc<Proxy>) {
     }
 }
 
-/// Ends with the connection, or when the member refuses this proxy or lacks the call. Only a restart changes that.
+/// Ends with the connection, or when the member refuses this proxy. Only a restart changes that.
 async fn send(link: Weak<Link>, request: Bytes) {
     while let Some(link) = link.upgrade() {
         let sent = timeout(HEARTBEAT_TTL, cell::call_for_itself(&link, Rpc::TenantProxies, request.clone())).await;
         if let Ok(Err(Failure::Status(error))) = sent
-            && matches!(error.code(), Code::Unimplemented | Code::PermissionDenied)
+            && error.code() == Code::PermissionDenied
         {
             return;
         }

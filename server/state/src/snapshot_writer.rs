@@ -31,7 +31,7 @@ use daymark_storage::mvcc::{
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, int64};
 
-use crate::apply::state::{alarms, auth, directory, lease};
+use crate::apply::state::{alarms, auth, lease};
 use crate::published::members::MemberList;
 use crate::query;
 
@@ -40,8 +40,6 @@ const FILE_VERSION: &str = "3.6.0";
 
 /// The bucket with the tenants. etcd ignores it.
 pub const TENANTS_BUCKET: &str = "daymark.tenants";
-/// The bucket with the rows of the tenants' directory that Daymark 0.3.0 would refuse. It ignores the bucket.
-pub const FENCES_BUCKET: &str = "daymark.fences";
 
 /// The bytes of the file in one message of the `Snapshot` call, as in etcd.
 pub const MESSAGE_BYTES: usize = 32 * 1024;
@@ -295,11 +293,9 @@ impl Content {
         }
         bucket.finish();
         if let Some(tenants) = &self.tenants {
-            let (mut bucket, mut apart) = (writer.bucket(TENANTS_BUCKET.as_bytes()), Rows::new());
+            let mut bucket = writer.bucket(TENANTS_BUCKET.as_bytes());
             tenants.visit(&mut |key, value| {
-                if directory::is_row_of_fences(key) {
-                    apart.insert(key.to_vec(), value.to_vec());
-                } else if bucket.is_draft() {
+                if bucket.is_draft() {
                     bucket.count(key, value.len());
                 } else {
                     bucket.put(key, value);
@@ -311,14 +307,6 @@ impl Content {
                 out.pass(&mut bucket)
             })?;
             bucket.finish();
-            if !apart.is_empty() {
-                let mut bucket = writer.bucket(FENCES_BUCKET.as_bytes());
-                for (key, value) in &apart {
-                    bucket.put(key, value);
-                    out.pass(&mut bucket)?;
-                }
-                bucket.finish();
-            }
         }
         Ok(writer.finish())
     }

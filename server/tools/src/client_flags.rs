@@ -39,7 +39,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a cluster may take to answer without `--command-timeout`, as in etcdctl.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The variable for `--tenant`, and its name up to 0.3.0.
+/// The variable for `--tenant`, and the one that follows from the name of the flag.
 const TENANT_VARIABLE: &str = "DAYMARK_TENANT";
 const OLD_TENANT_VARIABLE: &str = "ETCDCTL_TENANT";
 
@@ -495,7 +495,7 @@ impl TargetFlags {
 }
 
 /// Adds a login to `config`. A byte order mark before the password comes from a file, and is dropped. But `user add`
-/// of etcdctl, and of Daymark up to 0.6.0, made it part of the password, so it stays if the cluster rejects the rest.
+/// of etcdctl makes it part of the password, so it stays if the cluster rejects the rest.
 fn with_login(config: Config, caller: Caller<'_>, user: &str, password: &str) -> Config {
     let visible = password.trim_start_matches(MARK);
     let plain = config.clone().with_user(user, visible);

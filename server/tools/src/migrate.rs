@@ -114,13 +114,13 @@ impl MigrateArgs {
     fn migration(&self, seed: Seed) -> anyhow::Result<Migration> {
         let (config, caller) = self.source.settings()?;
         let target = Access::of(self.target.settings(&config)?, self.target.caller(caller));
-        let resume = if matches!(seed, Seed::Tenant(_)) { "--resume" } else { "no --snapshot" };
+        let flags = if matches!(seed, Seed::Tenant(_)) { "--switch" } else { "--switch and no --snapshot" };
         let mut migration = Migration::new(Access::of(config, caller), target, seed);
         let signal = Arc::new(Notify::new());
         migration.cutover = (!self.switch.at_once).then(|| signal.clone());
         let display = Mutex::new(TransferDisplay::default());
         migration.progress = Progress::new(move |event| match event {
-            Event::Ready => ask_for_switch(signal.clone(), resume),
+            Event::Ready => ask_for_switch(signal.clone(), flags),
             event => display.lock().show(event),
         });
         Ok(migration)
@@ -150,8 +150,7 @@ impl MigrateArgs {
     /// Adds the remedy, in the flags of `daymark tenant move` if the command `is_move`.
     fn explain(&self, error: Error, is_move: bool) -> anyhow::Error {
         let remedy = match (error.kind(), error.remedy()) {
-            (_, Some(Remedy::Rerun)) if self.switch.take_back => "run this command again",
-            (_, Some(Remedy::Rerun)) if is_move => "run this command again with --resume",
+            (_, Some(Remedy::Rerun)) if self.switch.take_back || is_move => "run this command again",
             (_, Some(Remedy::Rerun)) => "run this command again without --snapshot",
             (_, Some(Remedy::DoNotResume)) => "start again without --resume",
             (_, Some(Remedy::Rename)) => "or choose another name with --to-tenant",
@@ -212,13 +211,13 @@ impl TransferDisplay {
 }
 
 /// Gives the `signal` once the line "switch" is typed.
-fn ask_for_switch(signal: Arc<Notify>, resume: &'static str) {
+fn ask_for_switch(signal: Arc<Notify>, flags: &'static str) {
     errln!("ready: type switch to stop the writes of the old cluster and end the migration");
     std::thread::spawn(move || {
         if std::io::stdin().lines().map_while(Result::ok).any(|line| line.trim() == "switch") {
             signal.notify_one();
         } else {
-            errln!("standard input has ended; to switch, start again with --switch and {resume}");
+            errln!("standard input has ended; to switch, start again with {flags}");
         }
     });
 }

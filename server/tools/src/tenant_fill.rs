@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use anyhow::anyhow;
 use daymark_admin::snapshot::{EtcdFile, Numbering};
 use daymark_admin::tenants::{self, Event};
-pub(crate) use daymark_admin::tenants::{Destination, check_protection, shared_names};
+pub(crate) use daymark_admin::tenants::{Destination, shared_names};
 use daymark_client::tenant::Tenant;
 use daymark_client::{Client, ClientError, Refusal};
 use daymark_core::error::Error as ServerError;
@@ -56,16 +56,13 @@ pub(crate) async fn fill(
 /// What the operator can do about a refusal of the Tenants service.
 fn remedy(error: &ClientError) -> Option<&'static str> {
     if error.refusal() == Some(Refusal::Unimplemented) {
-        return Some("this server has no tenants: it is etcd, or a Daymark that needs an upgrade");
+        return Some("this server has no tenants: it is etcd");
     }
     if daymark_client::tenant::is_unsupported(error) {
         return Some("to move all of it into a tenant, give --from-cluster");
     }
     Some(match server_error(error)? {
         ServerError::TenantProtected => "`daymark tenant update NAME --protected=false` does",
-        ServerError::FencesNotEverywhere | ServerError::TenantsNotEverywhere => {
-            "`daymark status` shows which member is down or needs an upgrade"
-        }
         ServerError::TenantsUnprotected => "run `daymark auth enable` first, or accept that with --allow-unprotected",
         ServerError::TenantExists => "choose another name, or see it with `daymark tenant show NAME`",
         ServerError::ClientNameIsUser => "issue a certificate with another common name, or delete that user",

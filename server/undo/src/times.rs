@@ -39,7 +39,7 @@ impl fmt::Display for Second {
     }
 }
 
-/// Calls `Times`. Returns `None` if the server keeps no times: it is etcd, or Daymark before 0.4.0.
+/// Calls `Times`. Returns `None` if the server keeps no times: it is etcd.
 pub async fn ask(client: &Client, request: TimesRequest) -> Result<Option<TimesResponse>, ClientError> {
     match client.raw().read("/daymark.v1.History/Times", request.encode_to_vec().into()).await {
         Ok(answer) => TimesResponse::decode(answer).map(Some).map_err(|_| ClientError::Protocol("no answer to Times")),
@@ -97,9 +97,7 @@ impl Moment {
                 "the revision of {second} is not known: those before {first} have no time, because they were restored, \
                  moved here or written before 0.4.0"
             ),
-            Self::Unsupported => {
-                fail!(FailedPrecondition, "this server keeps no times of revisions, as Daymark does from 0.4.0 on")
-            }
+            Self::Unsupported => fail!(FailedPrecondition, "this server is etcd, which keeps no times of revisions"),
         }
     }
 }

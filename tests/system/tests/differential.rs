@@ -325,8 +325,8 @@ const NOT_ASKED: &[(&str, &str)] = &[
         "Daymark's own: server/member/src/services/reconfigure.rs",
     ),
     (
-        "daymark: the first replica needs all members to run, in version 0.3.0 or later",
-        "Daymark's own: tests/system/tests/replicas.rs",
+        "daymark: this needs a newer storage format, which all members must be running to confirm",
+        "Daymark's own: needs data in an earlier format, and a member that is down",
     ),
     (
         "daymark: the last voter cannot become a replica: promote another member first",
@@ -366,10 +366,6 @@ const NOT_ASKED: &[(&str, &str)] = &[
     (
         "daymark: the store is in another state of a move: read its fence",
         "Daymark's own: etcd has no fence; tests/system/tests/tenant_moves.rs",
-    ),
-    (
-        "daymark: this needs all members to run, in version 0.4.0 or later",
-        "Daymark's own: etcd has no fence; needs a member of 0.3.0",
     ),
     (
         "daymark: only a proxy may call for others: see --daymark-proxy-names",

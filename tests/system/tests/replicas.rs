@@ -16,7 +16,6 @@ use daymark_tests::{
     links::Cut,
     process::{Program, http_get},
     registers::Registers,
-    released::V0_2_0,
     wait::{WAIT_MAX, eventually_async},
 };
 use tokio::time::{sleep, timeout};
@@ -265,23 +264,4 @@ async fn a_replica_stops_when_its_voters_are_restored() {
             .ask(0, &format!("member ensure-replica --peer-urls {url} --data-dir {data}"))
             .expect(1, &["does not have", "empty"]);
     }
-}
-
-#[test]
-fn a_cluster_with_members_of_0_2_0_refuses_a_replica() {
-    let Some(released) = V0_2_0.program_or_skip("a_cluster_with_members_of_0_2_0_refuses_a_replica") else { return };
-    let mut cluster = voters(2).program(&released).build();
-    cluster.spawn(0);
-    cluster.set_program(&Program::daymark());
-    cluster.start_all();
-    cluster.wait_healthy(0);
-    let add = format!("member add east --peer-urls {} --replica", free_url("http"));
-    cluster.ask(0, &add).expect(1, &["upgrade all members to Daymark 0.3.0"]);
-    for line in [&add[..], "member demote m1"] {
-        cluster.ask(1, line).expect(1, &["the first replica needs all members to run, in version 0.3.0"]);
-    }
-    assert_eq!(roles(&cluster, 0), ["voter"; 2]);
-    cluster.terminate(0);
-    cluster.start(0);
-    cluster.ask(1, &add).expect(0, &["Added east"]);
 }

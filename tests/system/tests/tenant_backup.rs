@@ -309,7 +309,7 @@ fn etcd_starts_on_a_snapshot_that_has_tenants() {
     block_on(async || {
         let host = BackedUpHost::start(&["blue"]).await;
         let ((file, said), data_dir) = (host.save().await, host.file("etcd"));
-        assert!(said.contains("etcd and") && said.contains("would not serve them"), "{said}");
+        assert!(said.contains("etcd would not serve them"), "{said}");
         let mut restore = Command::new(etcd::tool("etcdutl"));
         run(restore.args(["snapshot", "restore", &file, "--data-dir", &data_dir])).await.expect("restored");
         let server = Server::start_on(&oracle, Path::new(&data_dir), &[]);

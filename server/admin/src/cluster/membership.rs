@@ -55,7 +55,7 @@ impl Membership {
         // Only the cluster's own clients may ask for replicas. Those of a tenant see them as learners.
         if connection.tenant().is_none() && contact.members.iter().any(|member| member.is_learner) {
             match connection.in_time(cluster.replica_list(false)).await {
-                // etcd and earlier versions of Daymark have none.
+                // etcd has none.
                 Err(error) if error.refusal() == Some(Refusal::Unimplemented) => {}
                 answer => replicas = answer?.replicas,
             }
@@ -156,12 +156,7 @@ pub async fn settled<T, F: Future<Output = Result<T, ClientError>>>(
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        if error.refusal() == Some(Refusal::Unimplemented) {
-            fail!(
-                FailedPrecondition,
-                "the member that was asked knows no replicas: upgrade all members to Daymark 0.3.0 or later"
-            );
-        }
+        require!(error.refusal() != Some(Refusal::Unimplemented), FailedPrecondition, "etcd has no replicas");
         let (event, why) = match server_error(&error) {
             Some(ServerError::LearnerNotReady) => {
                 (Event::WaitingForLearner, "the learner has not caught up with the leader")

@@ -168,8 +168,8 @@ async fn lose(fleet: &Fleet, whole: &str, cell: &str) -> Result<Vec<String>> {
 }
 
 impl Cell {
-    /// Raises the cell's format to that of fences, which needs all members once. So its tenants can later leave it while
-    /// a member is down. A thaw of an attempt that never was changes nothing else.
+    /// Raises the cell's format to that of fences, for which a member of 0.7.0 needs all others. So its tenants can
+    /// later leave it while a member is down. A thaw of an attempt that never was changes nothing else.
     async fn prepare_fences(&self) -> Result<(), ClientError> {
         self.root
             .tenants()

@@ -21,8 +21,6 @@ pub enum Event {
     CellSkipped(Error),
     /// A tenant of a cell was not registered in the directory.
     TenantSkipped(Error),
-    /// A cell runs 0.4.0, so it is unknown whether proxies reach the target `cell`.
-    ProxiesUnverified { cell: String },
     /// The directory has no authentication, although a cell has.
     DirectoryUnprotected,
     /// The source of a transfer is lost, and its unopened copy is kept.
@@ -46,9 +44,6 @@ impl fmt::Display for Event {
             Self::MemberSilent { endpoint } => write!(f, "warning: {endpoint} does not answer"),
             Self::CellSkipped(error) => write!(f, "warning: left out {error}"),
             Self::TenantSkipped(error) => write!(f, "warning: left out: {error}; see `daymark fleet status`"),
-            Self::ProxiesUnverified { cell } => {
-                write!(f, "warning: cannot verify that proxies reach {cell}, because a cell runs Daymark 0.4.0")
-            }
             Self::DirectoryUnprotected => f.write_str(
                 "warning: the directory has no authentication, so any client can change routes; see `daymark fleet status`",
             ),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use daymark_api::daymark::v1::ProxiesResponse;
-use daymark_client::{Client, ClientError, Refusal};
+use daymark_client::Client;
 use daymark_proxy::HEARTBEAT_TTL;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -42,20 +42,17 @@ fn shortfall(cell: &str, expected: &Proxies, reached: &Proxies) -> Option<String
 }
 
 impl Cell {
-    /// The proxies that reach at least one member. `None` if the members run 0.4.0, which cannot tell.
-    async fn proxies(&self) -> Result<Option<Proxies>> {
+    /// The proxies that reach at least one member.
+    async fn proxies(&self) -> Result<Proxies> {
         let mut responses: FuturesUnordered<_> = self.members.iter().map(ask).collect();
-        let mut known: Result<Option<Proxies>> = Err(Error::new(ErrorKind::Unavailable, "no answer"));
+        let mut known: Result<Proxies> = Err(Error::new(ErrorKind::Unavailable, "no answer"));
         let mut limit = self.timeout;
         while let Ok(Some(response)) = timeout(limit, responses.next()).await {
             known = match response {
                 Ok(response) => {
-                    let mut all = known.ok().flatten().unwrap_or_default();
+                    let mut all = known.unwrap_or_default();
                     all.extend(response.proxies.into_iter().map(|proxy| (proxy.id, proxy.name)));
-                    Ok(Some(all))
-                }
-                Err(error) if error.client_error().and_then(ClientError::refusal) == Some(Refusal::Unimplemented) => {
-                    known.or(Ok(None))
+                    Ok(all)
                 }
                 Err(error) => known.or(Err(error)),
             };
@@ -66,16 +63,14 @@ impl Cell {
         known.with_context(|| format!("the cell {}", self.name))
     }
 
-    /// Fails unless all proxies that reach `source` also reach this cell. With `force`, one proxy is enough. Returns
-    /// false if a cell is too old to tell.
-    pub(super) async fn check_proxies(&self, source: &Self, force: bool) -> Result<bool> {
+    /// Fails unless all proxies that reach `source` also reach this cell. With `force`, one proxy is enough.
+    pub(super) async fn check_proxies(&self, source: &Self, force: bool) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let Some((expected, reached)) = source.proxies().await?.zip(self.proxies().await?) else {
-                return Ok(false);
-            };
+            let expected = source.proxies().await?;
+            let reached = self.proxies().await?;
             match shortfall(&self.name, &expected, &reached).filter(|_| !force || reached.is_empty()) {
-                None => return Ok(true),
+                None => return Ok(()),
                 Some(_) if begun.elapsed() < CONVERGENCE_TIME => sleep(POLL_INTERVAL).await,
                 Some(problem) => fail!(UnreachableByProxies, "{problem}, so their clients would lose access: {REMEDY}"),
             }
@@ -90,7 +85,7 @@ impl Fleet {
         loop {
             let responding = survey.cells.iter().filter(|(_, listing)| listing.is_ok());
             let asked = join_all(responding.map(|(name, _)| async move {
-                let reached = self.cell(name).await.ok()?.proxies().await.ok()??;
+                let reached = self.cell(name).await.ok()?.proxies().await.ok()?;
                 Some((name, &survey.contents.cells.get(name)?.pool, reached))
             }));
             let cells: Vec<_> = asked.await.into_iter().flatten().collect();

@@ -155,10 +155,7 @@ async fn check_ends(fleet: &Fleet, whole: &str, record: &Tenant, (name, to): (&s
          lead them to a proxy, or give --force",
         cell.name
     );
-    if !target.check_proxies(&cell, force).await? {
-        fleet.progress.report(Event::ProxiesUnverified { cell: to.to_owned() });
-    }
-    Ok(())
+    target.check_proxies(&cell, force).await
 }
 
 /// A key with a lease that does not begin with `root`. kube-apiserver renews no lease, but others do.
@@ -227,7 +224,7 @@ impl Clusters for Cells<'_> {
                 {
                     // The copy is intact. A conflict postpones the cutover, whereas any other error rolls it back.
                     Err(error) if error.is_retryable() => Err(error.with_kind(ErrorKind::Conflict)),
-                    checked => checked.map(|_| reply),
+                    checked => checked.map(|()| reply),
                 };
             }
             _ => return self.session.execute(step, seen).await,

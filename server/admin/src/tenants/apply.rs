@@ -126,7 +126,7 @@ pub async fn plan(root: &Client, described: &Described, options: Options, progre
     Ok(Plan { steps, options })
 }
 
-/// Asks with a request that has no name, and thus creates nothing. Before 0.6.0, a member objects only to the name.
+/// Asks with a request that has no name, and thus creates nothing.
 async fn allows_tenants(root: &Client) -> Result<bool> {
     match root.tenants().create_with(CreateTenantRequest::default()).await {
         Err(error @ ClientError::Refused { .. }) => Ok(server_error(&error) != Some(ServerError::TenantsUnprotected)),

@@ -33,10 +33,6 @@ const BATCH_ITEMS_MAX: usize = 1_000;
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A cluster of 0.3.0 does not know the revisions that a name has used. The tenant that is replaced there may make so
-/// many more before the end of the restore.
-const REPLACED_REVISIONS: i64 = 1_000_000_000;
-
 /// The tenant that a restore creates.
 #[derive(Clone, Default)]
 pub struct Destination {
@@ -141,8 +137,7 @@ pub async fn stage(
             staged.send(batch).await?;
             progress.report(Event::Sent { bytes, total_bytes });
         }
-        reading.await??;
-        staged.pass_replaced_revisions().await
+        reading.await?
     };
     match sent.await {
         Ok(()) => Ok(staged),
@@ -194,19 +189,6 @@ impl Staged {
             Err(_) => error
                 .context(format!("nothing was restored; `daymark tenant delete {name} --unfinished` frees the space")),
         }
-    }
-
-    /// See [`REPLACED_REVISIONS`].
-    async fn pass_replaced_revisions(&mut self) -> Result<()> {
-        if self.tenant.replaces && self.tenant.epoch == 0 {
-            let replaced = self.tenants.get(&self.tenant.name).await?.and_then(|listed| listed.usage);
-            let used = replaced.map_or(0, |usage| usage.revision);
-            let bump = &mut self.last.bump_revision;
-            if self.revision + *bump < used + REPLACED_REVISIONS / 2 || *bump == 0 {
-                *bump = Numbering::RaiseTo(used + REPLACED_REVISIONS).bump(self.revision);
-            }
-        }
-        Ok(())
     }
 
     async fn send(&mut self, batch: FillTenantRequest) -> Result<()> {

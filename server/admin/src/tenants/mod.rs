@@ -7,7 +7,7 @@ mod profile;
 mod replacement;
 pub mod sieve;
 
-pub use checks::{check_client_names, check_not_moved, check_protection, shared_names};
+pub use checks::{check_client_names, check_not_moved, shared_names};
 pub use daymark_core::tenant_settings::with_access_of;
 pub use fill::{Destination, Event, Staged, fill, stage};
 pub(crate) use profile::no_users;

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use daymark_client::Client;
-use daymark_client::tenant::{ListTenantsRequest, ListedTenant, Tenant, TenantSettings};
-use daymark_core::error::Error as ServerError;
+use daymark_client::tenant::{ListTenantsRequest, ListedTenant, Tenant};
 use daymark_core::tenant_settings::with_defaults;
 
 use super::copier::Ends;
@@ -40,13 +39,12 @@ impl Arrival<'_> {
         Ok((profile, listed.tenant.unwrap_or_default()))
     }
 
-    /// Creates the tenant from a snapshot of the old side. It has no rate limit until the cutover, because a cluster of
-    /// 0.3.0 would apply that to the move.
+    /// Creates the tenant from a snapshot of the old side.
     pub async fn fill(&self, file: EtcdFile) -> Result<Tenant> {
         let Ends { new, source, prefix, progress, .. } = self.ends;
         let (mut profile, _) = self.profile().await?;
-        profile.settings = TenantSettings { requests_per_second: -1, protected: false, ..profile.settings };
-        let mut destination = Destination {
+        profile.settings.protected = false;
+        let destination = Destination {
             name: new.name().to_owned(),
             profile,
             replace: false,
@@ -54,17 +52,10 @@ impl Arrival<'_> {
             origin: Some(source.as_origin(new.in_fleet)),
             only: prefix.clone(),
         };
-        let file = Arc::new(file);
         let filling = progress.nested(Event::Filling);
-        let (tenant, revision) = loop {
-            let filled = tenants::fill(&new.root, &destination, file.clone(), Numbering::Keep, &filling).await;
-            let refusal = filled.as_ref().err().and_then(Error::server_error);
-            if refusal != Some(ServerError::FencesNotEverywhere) || new.in_fleet || destination.origin.take().is_none()
-            {
-                break filled.context("the new cluster")?;
-            }
-        };
-        progress.report(Event::Created { name: tenant.name.clone(), revision, is_fenced: tenant.fence.is_some() });
+        let filled = tenants::fill(&new.root, &destination, Arc::new(file), Numbering::Keep, &filling).await;
+        let (tenant, revision) = filled.context("the new cluster")?;
+        progress.report(Event::Created { name: tenant.name.clone(), revision });
         Ok(tenant)
     }
 
@@ -107,9 +98,6 @@ impl Arrival<'_> {
         let updated = root.tenants().update(&copy.name, |present| present.clone_from(&settings)).await;
         let tenant = updated.context("the new cluster")?;
         tenants::check_client_names(root, &tenant, &shared_names).await?;
-        if let Err(error) = tenants::check_protection(&tenant, &settings) {
-            self.ends.progress.report(Event::Unprotected(error));
-        }
         Ok(old.version)
     }
 }

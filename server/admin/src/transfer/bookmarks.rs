@@ -78,17 +78,15 @@ impl Copier {
         };
         // The consumer of a lost bookmark lists again, as it does if there is none.
         originals.retain(|original| original.state() != State::Lost);
-        // No bookmark has the empty name, so this only shows whether the new cluster has the call.
-        match self.new.rewind(&Bookmark::default(), 1).await {
+        let present = match self.new.list().await {
             Err(error) if is_unknown_call(&error) => {
                 if !originals.is_empty() && !self.is_final {
                     self.progress.report(Report::BookmarksLeft(originals.len()));
                 }
                 return Ok(0);
             }
-            Err(error) if !must_list_again(&error) => return Err(error.into()),
-            _ => {}
-        }
+            listed => listed?,
+        };
         if self.is_final {
             let checks: Vec<_> = originals.iter().map(|original| self.has_skipped(original)).collect();
             let mut verdicts = stream::iter(checks).buffered(COPIES_MAX).try_collect::<Vec<_>>().await?.into_iter();
@@ -97,7 +95,7 @@ impl Copier {
         let by_name: BTreeMap<_, _> = originals.iter().map(|original| (&original.name, original)).collect();
         let mut copies = BTreeMap::new();
         // Outdated copies go first, because their ranges count against the limits.
-        for copy in self.new.list().await? {
+        for copy in present {
             if by_name.get(&copy.name).is_some_and(|original| is_copy_of(&copy, original)) {
                 copies.insert(copy.name.clone(), copy);
             } else {
@@ -261,7 +259,7 @@ fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
 }
 
-/// Whether the server lacks the service or the method.
+/// Whether the server is etcd, which has no bookmarks.
 fn is_unknown_call(error: &ClientError) -> bool {
     error.refusal() == Some(Refusal::Unimplemented)
 }

@@ -8,7 +8,6 @@ use daymark_core::error::Error as ServerError;
 use daymark_proxy::directory::Stored;
 use daymark_proxy::records::Tenant as Record;
 
-use super::site::is_unavailable_to_caller;
 use super::state::{Edit, Identity, Intent, Observed, Phase, Run, Side, Step, Store, Target, Transfer};
 use super::{Event, Outcome, POLL_INTERVAL};
 use crate::{Context, Error, ErrorKind, Progress, Remedy, Result};
@@ -209,15 +208,7 @@ impl<C: Clusters> Driver<'_, C> {
 
     /// Handles the failure of `step`, or of an observation. An error ends the run.
     async fn recover(&mut self, step: Option<&Step>, error: Error) -> Result<()> {
-        let refusal = error.server_error();
-        let lacks_fence = refusal == Some(ServerError::FencesNotEverywhere)
-            || error.client_error().is_some_and(is_unavailable_to_caller);
-        if lacks_fence && matches!(step, Some(Step::Freeze(..))) {
-            self.run.lacks_fence = true;
-            self.undo = None;
-            return Ok(());
-        }
-        let error = step.zip(refusal).and_then(lost_race).unwrap_or(error);
+        let error = step.zip(error.server_error()).and_then(lost_race).unwrap_or(error);
         self.release().await.with_context(|| error.to_string())?;
         let is_cutover = matches!(
             step,

@@ -22,8 +22,8 @@ pub enum Event {
     Downloading { bytes: u64, remaining_bytes: u64 },
     /// The new tenant is being filled.
     Filling(tenants::Event),
-    /// The new tenant has the snapshot. Unless it `is_fenced`, clients could already reach it.
-    Created { name: String, revision: i64, is_fenced: bool },
+    /// The new tenant has the snapshot.
+    Created { name: String, revision: i64 },
     /// The new cluster does not respond yet.
     Waiting(Error),
     /// The copy is at `revision`.
@@ -50,8 +50,6 @@ pub enum Event {
     BookmarksCopied(usize),
     /// The new cluster cannot store this many bookmarks.
     BookmarksLeft(usize),
-    /// The new cluster has dropped the tenant's protection.
-    Unprotected(Error),
     /// A member of the new cluster has not responded to the survey before the cutover.
     MemberSilent { name: String },
     /// An endpoint does not respond, and the new cluster has too few members to account for it.
@@ -83,9 +81,8 @@ impl fmt::Display for Event {
             ),
             Self::Downloading { remaining_bytes, .. } => write!(f, "downloading: {remaining_bytes} bytes remain"),
             Self::Filling(_) => f.write_str("filling the new tenant"),
-            Self::Created { name, revision, is_fenced } => {
-                let advice = if *is_fenced { "no client reaches it" } else { "keep clients away from it" };
-                write!(f, "created tenant {name} at revision {revision}; {advice} until the switch")
+            Self::Created { name, revision } => {
+                write!(f, "created tenant {name} at revision {revision}; no client reaches it until the switch")
             }
             Self::Waiting(error) => write!(f, "still waiting for {error}"),
             Self::Following { revision, source_revision: Ok(last) } => {
@@ -118,10 +115,7 @@ impl fmt::Display for Event {
             }
             Self::CopyingUsers => f.write_str("reading users and roles from another snapshot"),
             Self::BookmarksCopied(count) => write!(f, "copied {count} bookmarks"),
-            Self::BookmarksLeft(count) => {
-                write!(f, "{count} bookmarks stay behind, because the new cluster is not Daymark 0.3.0 or later")
-            }
-            Self::Unprotected(error) => write!(f, "warning: {error}"),
+            Self::BookmarksLeft(count) => write!(f, "{count} bookmarks stay behind, because the new cluster is etcd"),
             Self::MemberSilent { name } => write!(f, "warning: the member {name} of the new cluster does not respond"),
             Self::EndpointUnknown(error) => {
                 write!(f, "warning: this endpoint may not belong to the new cluster: {error}")

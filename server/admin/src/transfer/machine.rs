@@ -30,7 +30,7 @@ use crate::{Error, ErrorKind, Remedy, Result};
 
 /// The longest freeze that a cluster grants.
 const HOLD_MAX: Duration = Duration::from_secs(300);
-/// The destination of an abandoned copy. Commands of 0.4.0 compare this text.
+/// The destination of an abandoned copy.
 const NOWHERE: &str = "nowhere: the transfer was given up";
 
 /// Chooses the step that brings the `seen` state closer to `intent`. An error ends the run.
@@ -139,7 +139,7 @@ fn cutover_revision(source: &Store, target: Option<&Store>, run: &Run) -> Result
         return Err(Error::new(ErrorKind::FailedPrecondition, message).with_remedy(Remedy::DeclareLost));
     }
     if let Phase::Switched { revision } = run.phase {
-        let is_in_force = !uses_fence(source, run) && run.pair == target.map(|it| [source.identity(), it.identity()]);
+        let is_in_force = !source.has_fence && run.pair == target.map(|it| [source.identity(), it.identity()]);
         require!(is_in_force, Canceled, "another command has taken the move back");
         return Ok(Some(revision));
     }
@@ -265,28 +265,18 @@ fn attempt_after(handover: &Fence, random: u64) -> u64 {
     (handover.attempt | LOWER_HALF).wrapping_add(1) | (random & LOWER_HALF)
 }
 
-fn uses_fence(store: &Store, run: &Run) -> bool {
-    store.has_fence && !run.lacks_fence
-}
-
 /// The next step of stopping `store` for good, in favour of `destination`.
 fn cut_over(side: Side, store: &Store, destination: Fence, run: &Run, transfer: Option<&Transfer>) -> Result<Step> {
-    // Proxies cannot follow the alarm.
-    require!(
-        uses_fence(store, run) || transfer.is_none(),
-        FailedPrecondition,
-        "the old cluster has no fence: all its members must run, in version 0.4.0 or later"
-    );
     Ok(match run.phase {
         Phase::Unprepared => Step::Prepare,
-        Phase::Prepared { hold } if uses_fence(store, run) => {
+        Phase::Prepared { hold } if store.has_fence => {
             let fence = Fence { hold_millis: hold.min(HOLD_MAX).as_millis() as i64, ..destination };
             Step::Freeze(side, store.request(FenceAction::Freeze, fence))
         }
         // An earlier alarm may be that of a complete migration, so this run must never disarm it.
         Phase::Prepared { .. } if store.alarm.is_none() => Step::RaiseAlarm(side),
         Phase::Prepared { .. } | Phase::Stopped => Step::Synchronize,
-        Phase::Synchronized { revision, version } if uses_fence(store, run) => {
+        Phase::Synchronized { revision, version } if store.has_fence => {
             let fence = Fence { revision, ..destination };
             let request = match transfer {
                 Some(Transfer { prefix: Some(prefix), target, .. }) => FenceRequest {
@@ -370,7 +360,7 @@ fn take_back(is_target_lost: bool, run: &Run, seen: &Observed) -> Result<Step> {
         "the new store has taken writes since the switch, has ended a lease, or had to skip revisions. The old one \
          lacks these: move it back with the two sides swapped"
     );
-    if target.moved().is_some() || (matches!(run.phase, Phase::Switched { .. }) && !uses_fence(target, run)) {
+    if target.moved().is_some() || (matches!(run.phase, Phase::Switched { .. }) && !target.has_fence) {
         return Ok(reopen);
     }
     require!(

@@ -60,7 +60,8 @@ pub struct NewTenant {
     pub settings: Arc<dyn Fn(TenantSettings) -> TenantSettings + Send + Sync>,
     /// Whether the new cluster may have tenants although its authentication is off.
     pub allow_unprotected: bool,
-    /// Whether an earlier run has filled it. Only a cluster of 0.3.0 does not record that.
+    /// Whether an earlier run has filled it. This matters only for a copy that was made in data below format 5, whose
+    /// record has no origin.
     pub exists: bool,
 }
 

@@ -30,8 +30,7 @@ pub enum Target {
     Existing,
     /// The operator restores it from a snapshot that this run saves.
     Awaited,
-    /// It is a tenant that the migration creates. A cluster of 0.3.0 does not record that, so the caller says whether
-    /// it `exists`.
+    /// It is a tenant that the migration creates. See [`NewTenant::exists`](super::NewTenant::exists).
     Created { exists: bool },
 }
 
@@ -108,8 +107,6 @@ pub struct Run {
     pub pair: Option<[Identity; 2]>,
     /// The random number of the next or current freeze.
     pub attempt: u64,
-    /// A cluster has refused a freeze because it has no fences.
-    pub lacks_fence: bool,
     /// It has sent a handover, whatever the response was.
     pub may_have_switched: bool,
     /// It has asked the source to serve again.

@@ -132,8 +132,8 @@ impl TenantImport {
         if !has_directory && tenants.is_empty() && absent.is_empty() && used.is_empty() {
             return Ok(());
         }
-        let restored = tenants::restore_directory(file, &*self.backend()?, tenants, absent, bump, used, listed)?;
-        for (client, first) in restored.guessed {
+        let guessed = tenants::restore_directory(file, &*self.backend()?, tenants, absent, bump, used, listed)?;
+        for (client, first) in guessed {
             self.progress.report(Event::FirstTenantGuessed { client_name: client, tenant: first });
         }
         for id in tenants.iter().map(|tenant| tenant.id).chain([DIRECTORY]) {

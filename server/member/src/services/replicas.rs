@@ -53,7 +53,7 @@ impl Cluster {
     async fn make_replica(&self, caller: Option<&Identity>, change: Change) -> Result<v1::ReplicasResponse, Error> {
         let Self { published, raft, proposer, settings, .. } = self;
         if formats::raise_to(FORMAT_REPLICAS, published, raft, proposer, settings.election).await? < FORMAT_REPLICAS {
-            return Err(Error::ReplicasNotEverywhere);
+            return Err(Error::FormatNotEverywhere);
         }
         let (changed, list) = self.change_members(caller, &change).await?;
         Ok(response(&list, Some(changed.id)))

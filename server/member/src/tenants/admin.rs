@@ -7,22 +7,20 @@ use std::time::Duration;
 
 use daymark_api::daymark::v1;
 use daymark_api::daymark::v1::fence_request::Action;
-use daymark_core::command::{Identity, Kind, TenantChange, TenantCommand};
+use daymark_core::command::{FormatStep, Identity, Kind, TenantChange, TenantCommand};
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply, Request};
 use daymark_core::subject::address_text;
 use daymark_core::{machine, tenant_settings, text};
-use daymark_state::published::tenancy::{is_unfinished, settings};
 use daymark_storage::backend::scope::Scope;
 use daymark_storage::mvcc::import::repeated_revision;
-use daymark_storage::mvcc::layout::{FORMAT_FENCES, FORMAT_TENANTS};
+use daymark_storage::mvcc::layout::FORMAT_FENCES;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::store::Store;
 use super::{Tenants, whole};
-use crate::background::formats;
 use crate::frontend::Frontend;
 use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::pool::CancelCheck;
@@ -174,8 +172,8 @@ impl Admin {
         self.propose(actor, change).await?.tenant.ok_or(Error::TimedOut)
     }
 
-    /// Fails if two pairs of the unfinished tenant `id` cannot be told apart. Apply cannot check that, because members of
-    /// 0.6.0 would decide otherwise. It does check that no part was added since.
+    /// Fails if two pairs of the unfinished tenant `id` cannot be told apart. Apply cannot check that, because
+    /// entries in existing logs must keep their effect. It does check that no part was added since.
     async fn check_filled(&self, context: &Context, id: u64) -> Result<(), Error> {
         if self.tenants.registry.get(id).is_none_or(|slot| !slot.tenancy.record().filling) {
             return Ok(());
@@ -210,23 +208,19 @@ impl Admin {
             return Err(Error::TenantsUnprotected);
         }
         validate(&mut change, &defaults.unwrap_or_default())?;
-        let has_fences = self.prepare_format(&change).await? >= FORMAT_FENCES;
         // All other calls have passed a barrier.
         if let TenantChange::Fill(part @ v1::FillTenantRequest { finish: true, .. }) = &change {
             self.zero.reader.read_barrier(&actor.context).await?;
             self.check_filled(&actor.context, part.id).await?;
         }
-        let subject = whole::subject(&self.tenants.registry, &change);
-        if let Some(subject) = &subject {
-            whole::check_change(actor.context.caller.aware, subject, &change)?;
+        if let Some(subject) = whole::subject(&self.tenants.registry, &change) {
+            whole::check_change(actor.context.caller.aware, &subject, &change)?;
         }
-        if !has_fences && (needs_fences(&change) || subject.is_some_and(|it| releases_name(&it, &change))) {
-            return Err(Error::FencesNotEverywhere);
-        }
+        self.raise_format().await?;
         let (mut kamaji, mut epoch) = (actor.kamaji, 0);
         if let TenantChange::Create(create) = &mut change {
             kamaji |= std::mem::take(&mut create.kamaji);
-            epoch = if has_fences { rand::random_range(1..=u64::MAX) } else { 0 };
+            epoch = rand::random_range(1..=u64::MAX);
         }
         let is_visible = match &change {
             TenantChange::Fill(part) => part.finish,
@@ -250,33 +244,15 @@ impl Admin {
         Ok(*response)
     }
 
-    /// Raises the format as far as `change` has a use for and all members know, and returns it. That cannot be undone,
-    /// so it is not done for a call that will fail.
-    async fn prepare_format(&self, change: &TenantChange) -> Result<u32, Error> {
-        let (zero, shared) = (&self.zero, &self.zero.shared);
-        let format = shared.published.keyspace.format();
-        let is_first = format < FORMAT_TENANTS;
-        match change {
-            TenantChange::Create(_) | TenantChange::Fence(v1::FenceRequest { id: 0, .. }) => {}
-            TenantChange::Update(update) if update.defaults => {}
-            TenantChange::Fill(_) => return Ok(format),
-            _ if is_first => return Err(Error::TenantNotFound),
-            _ => {}
+    /// Gives older data the format that changes of tenants need. Every version that can be in the cluster knows it, so
+    /// this need not wait for a member that is down.
+    async fn raise_format(&self) -> Result<(), Error> {
+        if self.zero.shared.published.keyspace.format() < FORMAT_FENCES {
+            let step = FormatStep { version: FORMAT_FENCES, large_keys: Vec::new() };
+            self.zero.proposer.propose_own(Kind::Format, &step).await?;
+            tracing::info!(version = FORMAT_FENCES, "raised the format of the data for its tenants");
         }
-        let raise =
-            |to| formats::raise_to(to, &shared.published, &shared.raft, &zero.proposer, shared.settings.election);
-        // A new, empty tenant takes no name from another one, so members of 0.3.0 may still join.
-        let is_plain = matches!(change, TenantChange::Create(create) if !create.fill) && !needs_fences(change);
-        if !is_plain {
-            let known = raise(FORMAT_FENCES).await?;
-            if known >= FORMAT_FENCES || !is_first || needs_fences(change) {
-                return Ok(known.max(format));
-            }
-        } else if !is_first {
-            return Ok(format);
-        }
-        let known = raise(FORMAT_TENANTS).await?;
-        if known < FORMAT_TENANTS { Err(Error::TenantsNotEverywhere) } else { Ok(FORMAT_TENANTS) }
+        Ok(())
     }
 
     /// Asks all other members, and waits for at most `wait`.
@@ -285,32 +261,6 @@ impl Admin {
         let (members, deadline) = (published.members.load_full(), Instant::now() + wait);
         let others = members.members.iter().map(|member| member.id).filter(|id| *id != published.member_id);
         join_all(others.map(async |id| (id, ask_member(raft, id, question, deadline).await))).await
-    }
-}
-
-/// Whether a member of 0.3.0 would stop at `change`, or apply it in another way.
-fn needs_fences(change: &TenantChange) -> bool {
-    let is_protected = |settings: &Option<v1::TenantSettings>| settings.as_ref().is_some_and(|it| it.protected);
-    match change {
-        TenantChange::Create(create) => {
-            create.origin.is_some() || create.layout.is_some() || is_protected(&create.settings)
-        }
-        TenantChange::Update(update) => update.defaults || is_protected(&update.settings),
-        TenantChange::Fence(_) => true,
-        TenantChange::Delete(_) | TenantChange::Fill(_) => false,
-    }
-}
-
-/// Whether `change` takes its name or a client name from `subject`. Below [`FORMAT_FENCES`] the last revision of that
-/// name would be forgotten, and its next tenant would use the same revisions again.
-fn releases_name(subject: &v1::Tenant, change: &TenantChange) -> bool {
-    let drops_client =
-        |new: &v1::TenantSettings| settings(subject).client_names.iter().any(|name| !new.client_names.contains(name));
-    match change {
-        _ if is_unfinished(subject) => false,
-        TenantChange::Create(_) | TenantChange::Delete(_) | TenantChange::Fill(_) => true,
-        TenantChange::Update(it) => !it.new_name.is_empty() || it.settings.as_ref().is_some_and(drops_client),
-        TenantChange::Fence(_) => false,
     }
 }
 

@@ -96,7 +96,6 @@ impl CallHead {
         let (mut timeout, mut is_gzip, mut content_type) = (None, false, &b""[..]);
         let (mut token, mut authorization, mut encoding, mut tenant) = (None, None, None, None);
         let (mut claims_host, mut forwarded) = (false, None);
-        let mut aware = None;
         for (name, value) in fields {
             match name {
                 b"content-type" => content_type = value,
@@ -113,7 +112,7 @@ impl CallHead {
                 b"daymark-tenant" => tenant = tenant.or(Some(value)),
                 name if name == HOST_HEADER.as_bytes() => claims_host = true,
                 name if name == FORWARDED_HEADER.as_bytes() => forwarded = forwarded.or(Some(value)),
-                name if name == Awareness::HEADER.as_bytes() => aware = Some(Awareness::parse(value)),
+                name if name == Awareness::HEADER.as_bytes() => caller.aware = Awareness::parse(value),
                 b"hasleader" => caller.requires_leader |= value == b"true",
                 b"client-api-version" => {
                     let version = std::str::from_utf8(value).map(str::to_owned);
@@ -140,8 +139,6 @@ impl CallHead {
             let name = truncate_for_error(&String::from_utf8_lossy(encoding)).to_owned();
             return Err(Status::from(Error::Compression(name)).into());
         }
-        // Only the tools of 0.4.0 claim to be the host without this header. Their backups and moves need both.
-        caller.aware = aware.unwrap_or(Awareness { parts: claims_host, remains: claims_host });
         let token = token.or(authorization);
         caller.token = token.map(|token| Bytes::copy_from_slice(token.strip_prefix(b"Bearer ").unwrap_or(token)));
         match (forwarded, &client.routes.forwarded) {

@@ -129,7 +129,7 @@ impl Founding {
         let is_other_member = |urls: &str| !urls.split(' ').any(|url| Some(url) == peer_url);
         match metrics.value(LAST_INDEX) {
             Some(index) if index > 0.0 => Evidence::HasData,
-            // A member of an earlier version, which cannot be one that this command has let go ahead.
+            // etcd, which cannot be a member that this command has let go ahead.
             None if metrics.value("etcd_server_has_leader").is_some() => Evidence::HasData,
             None => Evidence::Unknown("its metrics are not those of a member".into()),
             Some(_) if metrics.label(WAITING, "peer_urls").is_some_and(is_other_member) => {

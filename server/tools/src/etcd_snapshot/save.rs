@@ -139,7 +139,7 @@ fn download(args: &SaveArgs, runtime: &Background, client: &Client, limit: Durat
     let tenants = is_file.then(|| EtcdFile::open(&args.file, Checksum::Ignored).and_then(|(file, _)| file.tenants()));
     if let Some(tenants) = tenants.and_then(Result::ok).filter(|tenants| !tenants.is_empty()) {
         let tenants = plural(tenants.len(), "tenant");
-        errln!("it has {tenants}; daymark restores them, but etcd and Daymark before 0.3.0 would not serve them");
+        errln!("it has {tenants}; daymark restores them, but etcd would not serve them");
     }
     if args.reach.reads_moved_copy() {
         return Ok(());

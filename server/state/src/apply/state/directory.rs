@@ -64,7 +64,7 @@ pub struct Directory {
     /// The fence of tenant zero.
     pub fence: Option<v1::Fence>,
     marks: Marks,
-    /// Whether the format is [`FORMAT_FENCES`] or later. Below it, members of 0.3.0 have to get the same rows.
+    /// Whether the format is [`FORMAT_FENCES`] or later. Log entries from before that format keep their effect.
     has_fences: bool,
     /// The id for a name and for whether the tenant is being filled.
     ids: BTreeMap<(String, bool), u64>,
@@ -122,21 +122,6 @@ pub struct Listed<'a> {
     pub first_tenants: &'a BTreeMap<String, String>,
 }
 
-/// What [`restore`] has done.
-pub struct Restored {
-    /// The shared client names whose tenants have changed, each with the name of its first tenant, because records do
-    /// not say which one that was.
-    pub guessed: Vec<(String, String)>,
-    /// The format that the directory needs.
-    pub format: u32,
-}
-
-/// Whether `row`, a key of [`Family::Tenants`], is of a kind that came with [`FORMAT_FENCES`].
-pub fn is_row_of_fences(row: &[u8]) -> bool {
-    let is_new = |key: &[u8]| key.starts_with(MARK_PREFIX) || key == DEFAULTS || key == FENCE;
-    matches!(scope::split(row), Some((DIRECTORY, _, key)) if is_new(key))
-}
-
 /// The records of all tenants in `backend`, by id.
 pub fn read(backend: &dyn Backend) -> Result<Vec<v1::Tenant>> {
     Ok(Directory::open(backend)?.records.into_values().map(Arc::unwrap_or_clone).collect())
@@ -144,7 +129,10 @@ pub fn read(backend: &dyn Backend) -> Result<Vec<v1::Tenant>> {
 
 /// For a restore: makes `tenants`, whose rows must be in `backend`, the only ones in its directory. The ids and client
 /// names of `absent` and of the earlier tenants stay used. Names may have gone on after the backup: their marks rise by
-/// `bump`, and to at least what `used` says for the name of a tenant.
+/// `bump`, and to at least what `used` says for the name of a tenant. The result needs [`FORMAT_FENCES`].
+///
+/// Returns the shared client names whose tenants have changed, each with the name of its first tenant. That one is a
+/// guess, because records do not say which one it was.
 pub fn restore(
     backend: &dyn Backend,
     tenants: &[v1::Tenant],
@@ -152,7 +140,7 @@ pub fn restore(
     bump: i64,
     used: &BTreeMap<String, i64>,
     listed: Option<Listed<'_>>,
-) -> Result<Restored> {
+) -> Result<Vec<(String, String)>> {
     let mut directory = Directory::open(backend)?;
     if let Some(listed) = listed {
         directory.defaults = listed.defaults.cloned();
@@ -170,13 +158,6 @@ pub fn restore(
     }
     directory.last_id = tenants.iter().chain(absent).map(|record| record.id).fold(directory.last_id, u64::max);
     directory.restore_marks(bump, used, before.values().map(Arc::as_ref).chain(absent));
-    let is_new = |record: &v1::Tenant| {
-        record.epoch != 0 || record.fence.is_some() || record.layout.is_some() || settings(record).protected
-    };
-    let has_fences = tenants.iter().any(is_new)
-        || directory.defaults.is_some()
-        || !directory.marks.is_empty()
-        || clients.values().any(|ids| ids.first() == Some(&NOBODY));
     let mut guessed = Vec::new();
     for (name, ids) in &mut directory.clients {
         let earlier = clients.get(name).map_or(&[][..], Vec::as_slice);
@@ -196,17 +177,16 @@ pub fn restore(
         }
         match ids[..] {
             [_] if listed.is_some() => {}
-            [first, ..] if has_fences && (1..usize::MAX).contains(&place(&first).0) => ids.insert(0, NOBODY),
+            [first, ..] if (1..usize::MAX).contains(&place(&first).0) => ids.insert(0, NOBODY),
             [first, _, ..] if ids != earlier => guessed.push((name.clone(), directory.records[&first].name.clone())),
             _ => {}
         }
     }
-    let has_fences = has_fences || directory.clients.values().any(|ids| ids.first() == Some(&NOBODY));
     (directory.fence, directory.changed.cluster) = (None, true);
     let mut batch = WriteBatch::default();
     scope::move_rows(DIRECTORY, &mut directory.rows(&directory.changed), &mut batch);
     backend.write(&mut batch)?;
-    Ok(Restored { guessed, format: if has_fences { FORMAT_FENCES } else { FORMAT_TENANTS } })
+    Ok(guessed)
 }
 
 impl Directory {
@@ -335,7 +315,7 @@ impl Directory {
         record: v1::Tenant,
     ) -> Outcome<Arc<v1::Tenant>> {
         if around.writer.latest_format() < FORMAT_TENANTS {
-            return Err(Error::TenantsNotEverywhere.into());
+            return Err(Error::FormatNotEverywhere.into());
         }
         if !around.auth.is_enabled() && !self.is_unprotected && !request.allow_unprotected {
             return Err(Error::TenantsUnprotected.into());

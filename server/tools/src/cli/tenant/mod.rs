@@ -20,7 +20,6 @@ use daymark_client::Client;
 use daymark_client::tenant::{
     CreateTenantRequest, FenceState, ListTenantsRequest, ListedTenant, Order, Tenant, TenantSettings, TenantUsage,
 };
-use daymark_core::error::Error as ServerError;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
@@ -28,7 +27,7 @@ use self::apply::ApplyArgs;
 use self::settings::SettingsFlags;
 use super::output::Form;
 use crate::blocking::Background;
-use crate::client_flags::{ClientFlags, TargetFlags, new_client, server_error};
+use crate::client_flags::{ClientFlags, TargetFlags, new_client};
 use crate::etcd_snapshot::reader::{Checksum, EtcdFile};
 use crate::etcd_snapshot::{input, save};
 use crate::migrate::{MigrateArgs, SwitchFlags};
@@ -177,7 +176,7 @@ struct MoveArgs {
     /// --endpoints is an etcd, or a Daymark without tenants. All its data becomes the tenant NAME.
     #[arg(long)]
     from_cluster: bool,
-    /// Continue a move that was stopped. Only a new cluster of Daymark 0.3.0 needs this flag for it.
+    /// Continue a stopped move whose copy was created in data below format 5. Other moves continue without this flag.
     #[arg(long)]
     resume: bool,
     #[command(flatten)]
@@ -304,13 +303,6 @@ impl TenantArgs {
             }
             Command::Move(_) => unreachable!("it has its own clients"),
         };
-        if let Command::Create { new: NewFlags { settings, .. }, .. }
-        | Command::Restore(RestoreArgs { new: NewFlags { settings, .. }, .. })
-        | Command::Update { settings, .. }
-        | Command::Branch { settings, .. } = &self.command
-        {
-            tenant_fill::check_protection(&tenant, &settings.applied_to(TenantSettings::default()))?;
-        }
         let has_moved = tenant.fence.as_ref().is_some_and(|fence| fence.state() == FenceState::Moved);
         if has_moved && !matches!(self.command, Command::Delete { .. }) {
             errln!(
@@ -340,11 +332,7 @@ impl TenantArgs {
         let list = cluster.root.tenants().list_with(ListTenantsRequest { limit: 1, ..Default::default() }).await?;
         let defaults = flags.applied_to(list.defaults.unwrap_or_default());
         if !flags.is_empty() {
-            let set = cluster.root.tenants().set_defaults(defaults.clone()).await;
-            // That version takes the call for the update of a tenant without a name.
-            let is_old = |error| server_error(error) == Some(ServerError::TenantNotFound);
-            ensure!(!set.as_ref().is_err_and(is_old), "defaults need all members to run Daymark 0.4.0 or later");
-            set?;
+            cluster.root.tenants().set_defaults(defaults.clone()).await?;
         }
         let mut json =
             view::settings_json(&daymark_core::tenant_settings::with_defaults(&Default::default(), &defaults));

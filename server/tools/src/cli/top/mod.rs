@@ -9,12 +9,11 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
+use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use daymark_api::daymark::v1::top_request::Order;
 use daymark_api::daymark::v1::{TopRequest, TopResponse};
-use daymark_client::{Client, ClientError};
-use daymark_core::error::Code;
+use daymark_client::{Client, ClientError, Refusal};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -89,7 +88,6 @@ impl TopArgs {
             }
             let (mut source, request) = (Source { connection, client: None }, TopRequest { tenant, ..self.request() });
             let top = source.ask(&request).await?;
-            ensure!(top.tenant == request.tenant, "a view into a tenant needs a member of Daymark 0.4.0 or later");
             if self.once || form == Form::Json || !std::io::stdout().is_terminal() {
                 form.print(&view::text(&top, usize::MAX), &view::json(&top))?;
             } else {
@@ -134,40 +132,30 @@ impl Source<'_> {
             return Ok(top);
         }
         self.client = None;
-        let mut found = self.ask_any(self.connection.endpoints(), request).await;
-        if found.as_ref().is_err_and(lacks_call) && !request.local {
-            // During an upgrade, another member may have the call.
-            let members = self.connection.members(false).await?.members;
-            let urls: Vec<_> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-            found = self.ask_any(&urls, request).await.or(found);
-        }
-        let (client, top) = found.map_err(|error| match lacks_call(&error) {
-            true => anyhow!("no member that was reached counts its load: upgrade one to Daymark 0.3.0 or later"),
-            false => error.into(),
-        })?;
+        let (client, top) = match self.ask_any(request).await {
+            Err(error) if error.refusal() == Some(Refusal::Unimplemented) => bail!("etcd does not count its load"),
+            found => found?,
+        };
         self.client = Some(client);
         Ok(top)
     }
 
     /// Returns the first response. Without one, it prefers a member's refusal to the silence of another.
-    async fn ask_any(&self, endpoints: &[String], request: &TopRequest) -> Result<(Client, TopResponse), ClientError> {
+    async fn ask_any(&self, request: &TopRequest) -> Result<(Client, TopResponse), ClientError> {
         let ask = async |endpoint: &String| {
             let client = self.connection.outside(endpoint)?;
             let top = self.connection.in_time(client.maintenance().top(request.clone())).await?;
             Ok::<_, ClientError>((client, top))
         };
-        let (mut answers, mut errors) = (endpoints.iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
+        let mut answers: FuturesUnordered<_> = self.connection.endpoints().iter().map(ask).collect();
+        let mut errors = Vec::new();
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(found) => return Ok(found),
                 Err(error) => errors.push(error),
             }
         }
-        let rank = |error: &ClientError| (matches!(error, ClientError::Refused { .. }), !lacks_call(error));
+        let rank = |error: &ClientError| matches!(error, ClientError::Refused { .. });
         Err(errors.into_iter().max_by_key(rank).unwrap_or(ClientError::Config("there is no endpoint".into())))
     }
-}
-
-fn lacks_call(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused { code, .. } if *code as i32 == Code::Unimplemented as i32)
 }

@@ -55,8 +55,7 @@ pub fn text(top: &TopResponse, rows_max: usize) -> String {
         format!("Last {} s: {requests} requests, {bytes} and {time} of request time a second\n", top.seconds);
     let member = |member: &TopMember| match member.state() {
         State::Counted => format!("{} {}/s", text::name(&member.name), Rates::of(member.usage, top).cells()[0]),
-        State::Unreachable => format!("{} NOT COUNTED (no response)", text::name(&member.name)),
-        State::Unsupported => format!("{} NOT COUNTED (older than 0.3.0)", text::name(&member.name)),
+        State::Unreachable | State::Unsupported => format!("{} NOT COUNTED (no response)", text::name(&member.name)),
     };
     page += &format!("Members: {}\n", top.members.iter().map(member).collect::<Vec<_>>().join(", "));
     if !top.tenant.is_empty() {
