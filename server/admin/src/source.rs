@@ -29,8 +29,8 @@ pub const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 /// The maximum number of concurrent lease calls to one cluster.
 pub const LEASE_CALLS_MAX: usize = 64;
 
-/// Stops a source at the cutover. etcd and Daymark 0.3.0 have no fence, and only this alarm also stops deletes and the
-/// expiry of leases. Its member id distinguishes it from real corruption.
+/// Stops a source at the cutover. etcd has no fence, and only this alarm also stops deletes and the expiry of leases.
+/// Its member id distinguishes it from real corruption.
 pub const SWITCH_ALARM: AlarmMember = AlarmMember { member_id: SWITCH_MEMBER_ID, alarm: AlarmType::Corrupt as i32 };
 
 /// Describes a snapshot that has [`SWITCH_ALARM`].
@@ -90,12 +90,10 @@ pub async fn check_not_handed_over(client: &Client) -> crate::Result<()> {
     hand_over(client).await?.map_or(Ok(()), |hand_over| Err(hand_over.error()))
 }
 
-/// Calls a method of Daymark's Backup service. Returns `None` if the server lacks it.
-pub async fn call_backup<R: Message + Default>(client: &Client, method: &str) -> Result<Option<R>, ClientError> {
-    match client.raw().read(&format!("/daymark.v1.Backup/{method}"), Bytes::new()).await {
-        Err(error) if error.refusal() == Some(daymark_client::Refusal::Unimplemented) => Ok(None),
-        response => R::decode(response?).map(Some).map_err(|_| ClientError::Protocol("an invalid response")),
-    }
+/// Calls a method of Daymark's Backup service.
+pub async fn call_backup<R: Message + Default>(client: &Client, method: &str) -> Result<R, ClientError> {
+    let response = client.raw().read(&format!("/daymark.v1.Backup/{method}"), Bytes::new()).await?;
+    R::decode(response).map_err(|_| ClientError::Protocol("an invalid response"))
 }
 
 /// Combines etcd's auth revision and the flag `is_enabled` into one number, the *auth version*. The auth revision rises
@@ -119,8 +117,8 @@ pub async fn auth_version(client: &Client) -> Result<Option<u64>, ClientError> {
     }
 }
 
-/// Lists the tenants of the source. Returns `None` if it can have none: etcd and earlier versions lack the call, and a
-/// tenant refuses it even to its root. Fails for any other user, who cannot know whether there are tenants.
+/// Lists the tenants of the source. Returns `None` if it can have none: etcd lacks the call, and a tenant refuses it
+/// even to its root. Fails for any other user, who cannot know whether there are tenants.
 pub async fn tenants(client: &Client) -> Result<Option<Vec<ListedTenant>>, ClientError> {
     Ok(tenant_list(client).await?.map(|list| list.tenants))
 }

@@ -3,15 +3,15 @@
 mod sieve;
 
 use daymark_api::daymark::v1::ExportAuthResponse;
-use daymark_client::Client;
+use daymark_client::{Client, Refusal};
 use daymark_state::apply::state::auth::StoredAuth;
 use prost::Message;
 
 use self::sieve::Sieve;
 use crate::{Result, snapshot, source};
 
-/// The current users and roles, without a header. A server without `ExportAuth` has to send a whole snapshot, for which
-/// the first of `endpoints` is preferred.
+/// The current users and roles, without a header. etcd has to send a whole snapshot, for which the first
+/// of `endpoints` is preferred.
 pub async fn export(client: &Client, endpoints: &[String]) -> Result<ExportAuthResponse> {
     match call(client).await? {
         Some(table) => Ok(table),
@@ -45,9 +45,12 @@ pub fn stored(table: &ExportAuthResponse) -> StoredAuth {
     }
 }
 
+/// Returns `None` for etcd, which lacks the call.
 async fn call(client: &Client) -> Result<Option<ExportAuthResponse>> {
-    let table = source::call_backup(client, "ExportAuth").await?;
-    Ok(table.map(|table| ExportAuthResponse { header: None, ..table }))
+    match source::call_backup(client, "ExportAuth").await {
+        Err(error) if error.refusal() == Some(Refusal::Unimplemented) => Ok(None),
+        table => Ok(Some(ExportAuthResponse { header: None, ..table? })),
+    }
 }
 
 async fn current_member(client: &Client, endpoints: &[String]) -> Result<String> {

@@ -1,5 +1,5 @@
-//! Reads the users and roles out of a snapshot while it is downloaded, without storing it. etcd and Daymark before 0.6.0
-//! reveal the hashes of passwords in no other way.
+//! Reads the users and roles out of a snapshot while it is downloaded, without storing it. etcd reveals the hashes of
+//! passwords in no other way.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -7,7 +7,6 @@
 use std::io::{Read, Write};
 use std::sync::LazyLock;
 
-use daymark_admin::source::ANY_KEY;
 use daymark_admin::{Context, ErrorKind, Result, require};
 use daymark_api::daymark::v1::Tenant;
 use daymark_api::mvccpb::Event;
@@ -23,16 +22,10 @@ use super::encryption::Unreadable;
 use super::place::Place;
 use super::roster::{Roster, SavedTenant, TenantRecord};
 use super::sizes::Sizes;
-use super::users::UNRECORDED;
 use crate::error::OrFail;
 
-/// The version of this format.
-const FORMAT: u32 = 1;
-/// The version of a file that names tenants. Earlier programs refuse it, because they would restore none of them.
-const FORMAT_TENANTS: u32 = 2;
-/// The version of a file whose users, or those of a tenant, differ from the last full backup. Earlier programs would
-/// restore those of the full backup.
-const FORMAT_USERS: u32 = 3;
+/// The version of this format. Files of versions 1 and 2 are read in the same way.
+const FORMAT: u32 = 3;
 /// A note has to fit into the header of its file, so it names only this many tenants.
 pub const NOTED_TENANTS_MAX: usize = 512;
 
@@ -71,13 +64,7 @@ pub struct Position {
     /// The last revision that is recorded.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// Version 0.2.0 reads this key, and continues the series only if the key has `witness_digest`. The two are written
-    /// so that they never match, because that check is too weak.
-    #[prost(bytes = "bytes", tag = "3")]
-    witness_key: bytes::Bytes,
-    #[prost(bytes = "vec", tag = "4")]
-    witness_digest: Vec<u8>,
-    /// The auth version at the last full backup. Programs before 0.6.0 know no later users.
+    /// The auth version at the last full backup. Files before 0.6.0 have no other one. Tags 3 and 4 are reserved.
     #[prost(uint64, tag = "5")]
     pub full_auth_version: u64,
     /// The size of the events since the last full backup. A large value triggers a new full backup.
@@ -139,7 +126,6 @@ impl Position {
     /// Moves the position to the state that `fingerprint` describes.
     pub fn set_fingerprint(&mut self, fingerprint: &Fingerprint) {
         (self.cluster_id, self.revision) = (fingerprint.cluster_id, fingerprint.revision);
-        (self.witness_key, self.witness_digest) = (ANY_KEY, vec![0]);
         self.fingerprint = fingerprint.to_bytes();
     }
 
@@ -188,24 +174,13 @@ impl Changes {
         Self { format: FORMAT, earlier_auth_version: position.marked_auth_version, position, ..Self::default() }
     }
 
-    /// Records which tenants the cluster has, and chooses the format. The position must be final.
+    /// Records which tenants the cluster has.
     pub fn set_roster(&mut self, roster: Option<Roster>) {
-        self.format = if roster.as_ref().is_some_and(|it| !it.records.is_empty()) { FORMAT_TENANTS } else { FORMAT };
-        let of_tenants = roster.iter().flat_map(|it| &it.records).map(|it| (it.full_auth_version, it.auth_version));
-        let own = (self.position.full_auth_version, self.position.marked_auth_version);
-        if of_tenants.chain([own]).any(|(of_full, marked)| of_full != UNRECORDED && of_full != marked) {
-            self.format = FORMAT_USERS;
-        }
         let mut saved: Vec<_> = roster.iter().flat_map(|roster| roster.at(None)).map(TenantRecord::saved).collect();
         saved.shuffle(&mut rand::rng());
         saved.truncate(NOTED_TENANTS_MAX);
         self.position.saved_tenants = saved;
         self.encoded_roster = roster.map(|roster| roster.encode_to_vec().into());
-    }
-
-    /// Whether programs before 0.6.0 would restore earlier users than the file's. Call [`Changes::set_roster`] first.
-    pub fn has_later_users(&self) -> bool {
-        self.format == FORMAT_USERS
     }
 
     /// Which tenants the cluster had, if the run has followed them.
@@ -238,7 +213,7 @@ impl Changes {
         static BYTES_MAX: LazyLock<u64> = LazyLock::new(|| machine::memory_bytes() / 2);
         let bytes = unpack(packed, *BYTES_MAX)?;
         let changes = Self::decode(bytes::Bytes::from(bytes)).context("it is damaged")?;
-        let is_known = matches!(changes.format, FORMAT..=FORMAT_USERS);
+        let is_known = matches!(changes.format, 1..=FORMAT);
         require!(is_known, FailedPrecondition, "it has format {}: use a later version of Daymark", changes.format);
         require!(
             changes.position.revision == entry.revision(),

@@ -18,10 +18,6 @@ use crate::time::Time;
 /// The place inside that of the cluster which holds the places of the tenants.
 const TENANTS: &str = "tenants";
 
-/// See [`TenantKey::add_placeholder`]. No tenant has the id 0.
-const PLACEHOLDER: TenantKey = TenantKey { id: 0, created_unix_secs: 0 };
-const PLACEHOLDER_FILE: &str = "needs-0.6.0";
-
 /// Identifies a tenant through renames. The id alone does not, because a restored cluster uses ids again.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TenantKey {
@@ -45,20 +41,10 @@ impl TenantKey {
     pub fn all_in(cluster: &Place) -> Result<Vec<Self>> {
         let names =
             cluster.inner(TENANTS).places().with_context(|| format!("could not list the tenants in {cluster}"))?;
-        let mut keys: Vec<_> =
-            names.iter().filter_map(|name| Self::parse(name)).filter(|key| *key != PLACEHOLDER).collect();
+        // Backups of 0.6.0 and 0.7.0 may have a place with the id 0, which belongs to no tenant.
+        let mut keys: Vec<_> = names.iter().filter_map(|name| Self::parse(name)).filter(|key| key.id != 0).collect();
         keys.sort_unstable();
         Ok(keys)
-    }
-
-    /// Makes `cluster` look like the place of a cluster with tenants. Only then do 0.3.0 to 0.5.0 refuse a file of
-    /// changes that has an unknown format and no events. Otherwise they skip it, and restore earlier users.
-    pub fn add_placeholder(cluster: &Place) -> Result<()> {
-        let place = cluster.inner(TENANTS).inner(&PLACEHOLDER.name());
-        if place.list()?.iter().any(|(name, _)| name == PLACEHOLDER_FILE) {
-            return Ok(());
-        }
-        place.write(PLACEHOLDER_FILE, |write| Ok(write(b"\n", 0)?))
     }
 
     /// The place of this tenant's backups.
@@ -163,9 +149,7 @@ pub struct TenantRecord {
     /// Whether the alarm of a cutover has stopped it. A fence is part of `tenant`.
     #[prost(bool, tag = "8")]
     pub is_switched: bool,
-    /// The auth version at its last full backup.
-    #[prost(uint64, tag = "9")]
-    pub full_auth_version: u64,
+    // Tag 9 is reserved.
 }
 
 impl Roster {

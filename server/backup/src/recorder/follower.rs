@@ -76,8 +76,6 @@ pub(super) struct Standing {
     pub pending_bytes: usize,
     /// The auth version of the last mark, and the version of the settings then.
     pub versions: (u64, i64),
-    /// The auth version at the last full backup.
-    pub full_auth_version: u64,
     /// Whether the users or the marks of these versions are not saved yet.
     pub has_unsaved_access: bool,
     pub need: Need,
@@ -129,7 +127,6 @@ impl Follower {
             saved_revision: if series.full.is_some() { series.written_revision } else { 0 },
             pending_bytes: series.pending_bytes,
             versions: (series.auth_version(), series.pending.position.tenant_version),
-            full_auth_version: series.pending.position.full_auth_version,
             has_unsaved_access: series.has_new_access || !series.users.is_saved(series.auth_version()),
             ..standing
         })

@@ -43,7 +43,6 @@ use crate::files::catalog::{Catalog, Content, Entry, SeriesNumber};
 use crate::files::changes::{Changes, Mark, Position};
 use crate::files::encryption::Unreadable;
 use crate::files::place::Place;
-use crate::files::roster::TenantKey;
 use crate::files::users::UNRECORDED;
 use crate::location::Location;
 use crate::time::Time;
@@ -187,8 +186,6 @@ struct Series {
     /// The newest full backup that the changes continue.
     full: Option<Entry>,
     users: UserSaver,
-    /// Whether [`TenantKey::add_placeholder`] has been called since the place was last listed.
-    has_placeholder: bool,
     /// Whether users or settings have changed since the last file of changes.
     has_new_access: bool,
 }
@@ -490,7 +487,6 @@ impl Recorder {
             Ok(catalog) => catalog,
             Err(error) => return self.report(RecorderEvent::UpkeepFailed(error)),
         };
-        series.has_placeholder = false;
         if let Err(error) = series.users.note_files(&self.place, &catalog, series.auth_version()) {
             self.report(RecorderEvent::UpkeepFailed(error));
         }
@@ -577,7 +573,6 @@ impl Recorder {
             pending_bytes: 0,
             failed_at: None,
             users,
-            has_placeholder: false,
             has_new_access: false,
         })
     }
@@ -783,10 +778,6 @@ impl Recorder {
         let tenants_saved_secs = self.tenants_saved_secs.load(Ordering::Relaxed);
         pending.position.tenants_saved_secs = Some(tenants_saved_secs).filter(|secs| *secs < i64::MAX).or(earlier);
         pending.set_roster(roster);
-        if pending.has_later_users() && !self.place.is_inner() && !series.has_placeholder {
-            TenantKey::add_placeholder(&self.place)?;
-            series.has_placeholder = true;
-        }
         if self.tenants.is_some() {
             // The roster says how far each tenant is saved.
             self.place.bundles().flush()?;

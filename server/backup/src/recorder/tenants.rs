@@ -39,7 +39,7 @@ const UNBUNDLED_MAX: usize = 8;
 const BUNDLE_PAUSE_PARTS: u32 = 4;
 /// The pause if users or settings have changed. It lets the changes of many tenants share a bundle.
 const URGENT_BUNDLE_PAUSE: Duration = Duration::from_millis(500);
-/// A cluster that knows no tenants is asked again after this time, because it may be upgraded.
+/// etcd has no tenants, but is asked again after this time, because Daymark may take it over.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(10);
 /// The failures of one tenant are reported once in this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -579,7 +579,6 @@ impl Scheduler {
             // A restore of this roster's moment combines this revision with the settings of the record.
             let last = if standing.versions.1 > record.tenant.version { record.revision } else { i64::MAX };
             (record.series, record.saved_revision) = (standing.series, standing.saved_revision.min(last));
-            record.full_auth_version = standing.full_auth_version;
         }
         // A tenant that fails might not come to collect its full backup.
         if !standing.is_saving || slot.failure.is_some() {

@@ -9,7 +9,6 @@ use daymark_admin::source::{self, auth_version_of};
 use daymark_admin::{Context, Error, ErrorKind, Result, require, users};
 use daymark_api::daymark::v1::{ExportAuthResponse, ListedTenant, TenantAuthStatusResponse};
 use daymark_client::{Client, ClientError, Refusal};
-use futures_util::{StreamExt, stream};
 use prost::Message;
 
 use super::{RETRY_PAUSE_MAX, Recorder, Series};
@@ -21,11 +20,9 @@ use crate::files::users::{INITIAL, UNRECORDED, UsersFile, digest_of};
 
 /// A mark waits this long for new users, so that it names a version that is saved even if they change again at once.
 const READ_WAIT: Duration = Duration::from_millis(500);
-/// Concurrent `AuthStatus` calls to a cluster that cannot answer for all its tenants at once.
-const STATUS_CALLS_MAX: usize = 32;
 
-/// A server without `ExportAuth` sends a snapshot whenever a run begins, so that its users can be compared. Above this
-/// size, that would make each incremental backup of a cron job as expensive as a full one.
+/// etcd sends a snapshot whenever a run begins, so that its users can be compared. Above this size, that would
+/// make each incremental backup of a cron job as expensive as a full one.
 const COMPARED_SNAPSHOT_BYTES_MAX: i64 = 64 << 20;
 
 const UNREADABLE: &str = "could not read the users and roles";
@@ -212,24 +209,8 @@ pub(super) async fn of_tenants(root: &Client, listed: &[ListedTenant]) -> Result
     if listed.is_empty() {
         return Ok(BTreeMap::new());
     }
-    if let Some(TenantAuthStatusResponse { tenants, .. }) = source::call_backup(root, "TenantAuthStatus").await? {
-        return Ok(tenants.iter().map(|it| (it.id, auth_version_of(it.auth_revision, it.enabled))).collect());
-    }
-    let ask = async |listed: &ListedTenant| -> Result<Option<(u64, u64)>, ClientError> {
-        let Some((tenant, usage)) = listed.tenant.as_ref().zip(listed.usage.as_ref()) else { return Ok(None) };
-        let status = match in_tenant(root, &tenant.name)?.auth().status().await {
-            Err(error @ ClientError::Refused { .. }) if !error.is_retryable() => return Ok(None),
-            status => status?,
-        };
-        let is_same = status.header.is_some_and(|header| header.cluster_id == usage.cluster_id);
-        Ok(is_same.then(|| (tenant.id, auth_version_of(status.auth_revision, status.enabled))))
-    };
-    let mut responses = stream::iter(listed).map(&ask).buffer_unordered(STATUS_CALLS_MAX);
-    let mut versions = BTreeMap::new();
-    while let Some(version) = responses.next().await {
-        versions.extend(version?);
-    }
-    Ok(versions)
+    let TenantAuthStatusResponse { tenants, .. } = source::call_backup(root, "TenantAuthStatus").await?;
+    Ok(tenants.iter().map(|it| (it.id, auth_version_of(it.auth_revision, it.enabled))).collect())
 }
 
 /// A client of the tenant `name`, in whatever state that is.

@@ -376,7 +376,7 @@ mod tests {
         assert_eq!(settings(&all).expect("accepted").ignored, ["AWS_MAX_ATTEMPTS", "AWS_PROFILE"]);
         let beside = settings(&format!("{KEY} AWS_ROLE_ARN=r AWS_SSE_BUCKET_KEY_ENABLED=false")).expect("accepted");
         assert_eq!(beside.ignored, ["AWS_ROLE_ARN"]);
-        assert_eq!(settings("AWS_PROFILE=a").expect("the machine's role, as in 0.3.0").ignored, ["AWS_PROFILE"]);
+        assert_eq!(settings("AWS_PROFILE=a").expect("the machine's role").ignored, ["AWS_PROFILE"]);
     }
 
     #[test]
