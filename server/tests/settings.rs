@@ -1,17 +1,11 @@
-//! The settings of the releases are still taken, and a start logs every setting. `tests/fixtures/released` holds the
-//! recorded ones.
+//! The settings of the last release are still taken, and a start logs every setting. `tests/fixtures/released` holds
+//! the recorded ones.
 
 use std::ffi::OsString;
 
 use daymark_member::config::table::{self, Flag, Handling};
 use daymark_member::config::{self, env::environment_name, file, flags};
-use daymark_tests::cluster::Cluster;
-
-/// The file of this name from each release.
-fn fixtures(name: &str) -> [String; 4] {
-    let read = |release| std::fs::read_to_string(format!("../tests/fixtures/released/{release}/{name}"));
-    ["0.1.0", "0.2.0", "0.3.0", "0.4.0"].map(|release| read(release).expect("a fixture"))
-}
+use daymark_tests::{cluster::Cluster, released::LAST_RELEASE};
 
 /// Lines of a fixture, without comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
@@ -25,8 +19,20 @@ fn configured(given: &flags::RawSettings, line: &str) -> String {
 }
 
 #[test]
+fn released_flags_and_gates_keep_their_defaults() {
+    // The last release documents them as having no effect.
+    const DELETED: [&str; 1] = ["  --daymark-http2-server 'lean'"];
+    let released = LAST_RELEASE.fixture("help.txt");
+    let of_member = released.split("\n=== ").next().expect("the help of a member");
+    let settings = of_member.lines().filter(|line| line.starts_with("  --") || line.contains("=true|false"));
+    let current = flags::help();
+    let missing: Vec<_> = settings.filter(|setting| !current.lines().any(|line| line == *setting)).collect();
+    assert_eq!(missing, DELETED);
+}
+
+#[test]
 fn flags_and_variables_of_the_released_state_are_taken() {
-    let recorded = fixtures("flags.txt").join("\n");
+    let recorded = LAST_RELEASE.fixture("flags.txt");
     for line in lines(&recorded) {
         let flags::Parsed::Start(given) =
             flags::parse(line.split_whitespace().map(str::to_owned)).unwrap_or_else(|why| panic!("{line}: {why:?}"))
@@ -46,11 +52,9 @@ fn flags_and_variables_of_the_released_state_are_taken() {
 
 #[test]
 fn configuration_files_of_the_released_state_are_taken() {
-    for recorded in fixtures("config.yml") {
-        let (given, warnings) = file::parse(&recorded).expect("each value is one");
-        assert!(warnings.is_empty(), "{warnings:#?}");
-        configured(&given, "config.yml");
-    }
+    let (given, warnings) = file::parse(&LAST_RELEASE.fixture("config.yml")).expect("each value is one");
+    assert!(warnings.is_empty(), "{warnings:#?}");
+    configured(&given, "config.yml");
 }
 
 /// A new flag fails here until the start logs it.

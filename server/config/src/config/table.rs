@@ -276,7 +276,6 @@ const UNSAFE: &[Flag] = &[
 
 #[rustfmt::skip] // A table reads by its columns.
 const OURS: &[Flag] = &[
-    ignored("daymark-http2-server", Choice(&["lean", "h2"]), "lean", "which implementation serves HTTP/2", "there is only one"),
     used   ("listen-console-urls", Urls, "", "listeners for the console, a web page; https uses the certificates for clients"),
     used   ("console-allow-writes", Bool, "false", "let users of the console change keys and delete bookmarks"),
     used   ("daymark-memory-budget-bytes", Unsigned, "0", "target for the memory under ordinary load, most of it caches; 0: an eighth of the machine, or a quarter up to 400 MiB"),
