@@ -11,6 +11,7 @@ mod client;
 mod clusters;
 mod data_directory;
 mod fleet;
+mod headers;
 mod http;
 mod keys;
 mod manual;
