@@ -63,11 +63,12 @@ pub struct Admin {
 impl Admin {
     /// Answers a request of this service.
     pub(super) async fn answer(&self, context: &Context, request: Request) -> Result<Reply, Error> {
-        let actor = self.actor(context, self.zero.admit(context, &request).await?);
+        let (request, identity) = self.zero.admission.admit(context, Box::new(request)).await?.into_parts();
+        let actor = self.actor(context, identity);
         let header = || Some(self.zero.reader.full_header(0));
         let respond = |response| Box::new(v1::TenantResponse { header: header(), ..response });
         let change = async |change| self.propose(&actor, change).await.map(respond);
-        Ok(match request {
+        Ok(match *request {
             Request::TenantCreate(it) => Reply::TenantCreate(change(TenantChange::Create(*it)).await?),
             Request::TenantUpdate(it) => Reply::TenantUpdate(change(TenantChange::Update(*it)).await?),
             Request::TenantDelete(it) => Reply::TenantDelete(change(TenantChange::Delete(*it)).await?),
