@@ -29,14 +29,12 @@ fn delete(name: &str) -> Request {
     Request::BookmarkDelete(v1::DeleteRequest { name: name.into() })
 }
 
-/// A member of a version without bookmarks would stop at the command.
 #[test]
-fn nothing_is_proposed_before_the_first_bookmark() {
+fn a_missing_bookmark_cannot_be_advanced_or_deleted() {
     let member = TestMember::new();
     for request in [advance("unheard-of", 1), delete("unheard-of")] {
         assert_eq!(call(&member, request), Err(Error::BookmarkNotFound));
     }
-    assert!(!member.everything_written().windows(10).any(|bytes| bytes == b"unheard-of"));
     member.stop();
 }
 

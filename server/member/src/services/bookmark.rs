@@ -19,7 +19,7 @@ use daymark_raft::Handle;
 use daymark_state::apply::state::bookmarks::{live, rows};
 use daymark_state::auth::authorize;
 use daymark_state::published::Published;
-use daymark_storage::mvcc::layout::{FORMAT_BOOKMARK_ORIGIN, FORMAT_BOOKMARKS};
+use daymark_storage::mvcc::layout::FORMAT_BOOKMARK_ORIGIN;
 
 use crate::background::bookmark_ticks::listing;
 use crate::background::formats;
@@ -30,17 +30,14 @@ use crate::read::Reader;
 
 /// The maximum lag in bytes if the request gives none: an hour of events at 100 changes of 700 bytes per second.
 pub const LAG_BYTES_DEFAULT: i64 = 256 << 20;
-/// Ids are random, because a restore would reset a counter. They lie above those that earlier versions have counted,
+/// Ids are random, because a restore would reset a counter. They lie above the counted ones of data in format 2,
 /// and are exact as numbers of JavaScript.
 const IDS: Range<i64> = 1 << 52..1 << 53;
 
 /// Creates, advances, deletes and lists bookmarks. Each net thread (a thread that serves client connections) has its
 /// own instance.
 ///
-/// Each change of a bookmark is a command in the Raft log. Older versions of Daymark do not support bookmarks. A member
-/// that runs such a version stops at any bookmark command, even at a command that would fail. So this service proposes
-/// a command only if the cluster has already had a bookmark, or if all members have just confirmed that they support
-/// bookmarks.
+/// Each change of a bookmark is a command in the Raft log.
 ///
 /// The methods take the user whom the front end has authorized, in a parameter named `caller` or `identity`. That
 /// parameter is `None` while authentication is disabled.
@@ -54,8 +51,8 @@ pub struct Bookmarks {
 }
 
 impl Bookmarks {
-    /// Creates a bookmark, or updates the existing one of that name. The first bookmark of a cluster is refused unless
-    /// all members are running and support bookmarks.
+    /// Creates a bookmark, or updates the existing one of that name. Data in an earlier format gets a new bookmark only
+    /// while all members are running.
     pub async fn create(
         &self,
         context: &Context,
@@ -69,19 +66,13 @@ impl Bookmarks {
         // A command never has a start revision. The commands that follow it move the bookmark.
         let start_revision = std::mem::take(&mut request.start_revision);
         let needs_origin = start_revision != 0 || request.id != 0 || !request.owner.is_empty();
-        let mut has_origin = self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN;
+        let has_format = self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN;
         // A consumer that only resumes must not wait for a member that is down.
-        if !has_origin && (needs_origin || !self.is_live(context, &request.name).await?) {
-            let known = self.raise_format(context).await?;
-            if known < FORMAT_BOOKMARKS && !self.was_any_created(context).await? {
-                return Err(Error::BookmarksNotEverywhere);
-            }
-            has_origin = known >= FORMAT_BOOKMARK_ORIGIN;
+        if !has_format && !needs_origin && self.is_live(context, &request.name).await? {
+            return self.proposer.propose(context, Kind::BookmarkCreate, identity, &request).await;
         }
-        if needs_origin && !has_origin {
-            return Err(Error::BookmarkOriginNotEverywhere);
-        }
-        let has_random_id = has_origin && request.id == 0;
+        self.require_format(context).await?;
+        let has_random_id = request.id == 0;
         if has_random_id {
             request.id = rand::random_range(IDS);
             if request.owner.is_empty() {
@@ -170,14 +161,11 @@ impl Bookmarks {
         identity: Option<Identity>,
         request: &pb::AdvanceRequest,
     ) -> Result<Reply, Error> {
-        if !self.was_any_created(context).await? {
-            return Err(Error::BookmarkNotFound);
-        }
         match self.proposer.propose(context, Kind::BookmarkAdvance, identity.clone(), request).await? {
             Reply::BookmarkAdvance(pb::AdvanceResponse { bookmark: Some(bookmark), .. })
                 if bookmark.state() == State::New && request.revision > 0 =>
             {
-                self.require_origin(context).await?;
+                self.require_format(context).await?;
                 let pb::Bookmark { name, id, .. } =
                     self.rewind_from_history(context, bookmark, request.revision).await?;
                 let advance = pb::AdvanceRequest { name, id, revision: request.revision };
@@ -195,7 +183,7 @@ impl Bookmarks {
         if request.revision <= 0 || (request.last_revision == 0 && !request.events.is_empty()) {
             return Err(Error::BookmarkEventsInvalid);
         }
-        self.require_origin(context).await?;
+        self.require_format(context).await?;
         let (name, id) = (request.name.clone(), bookmark.id);
         let bookmark = if request.last_revision == 0 {
             let revision = request.revision.max(self.reader.keyspace().compact_revision());
@@ -215,9 +203,6 @@ impl Bookmarks {
         identity: Option<Identity>,
         request: &pb::DeleteRequest,
     ) -> Result<Reply, Error> {
-        if !self.was_any_created(context).await? {
-            return Err(Error::BookmarkNotFound);
-        }
         self.proposer.propose(context, Kind::BookmarkDelete, identity, request).await
     }
 
@@ -244,29 +229,16 @@ impl Bookmarks {
         Ok(read.await?.map(|(journal, record)| record.with_lag(journal.as_ref(), unix_secs() as i64)))
     }
 
-    /// Whether the cluster has ever had a bookmark. It waits for a read barrier before it says no, because this member
-    /// may not have applied the first bookmark yet.
-    async fn was_any_created(&self, context: &Context) -> Result<bool, Error> {
-        let has_id = || self.reader.rows(context, |keyspace| Ok(keyspace.meta(rows::LAST_ID)?.is_some()));
-        if has_id().await? {
-            return Ok(true);
+    /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`], which needs all members. The leader would do that only after
+    /// the first bookmark.
+    async fn require_format(&self, context: &Context) -> Result<(), Error> {
+        if self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN {
+            return Ok(());
         }
         self.reader.read_barrier(context).await?;
-        has_id().await
-    }
-
-    /// Raises the format to [`FORMAT_BOOKMARK_ORIGIN`] if all members know it. The leader would do that only after the
-    /// first bookmark. Returns the newest format that may be used.
-    async fn raise_format(&self, context: &Context) -> Result<u32, Error> {
-        self.reader.read_barrier(context).await?;
         let Self { published, raft, proposer, settings, .. } = self;
-        formats::raise_to(FORMAT_BOOKMARK_ORIGIN, published, raft, proposer, settings.election).await
-    }
-
-    /// Fails unless the format is, or can be made, one in which bookmarks move back.
-    async fn require_origin(&self, context: &Context) -> Result<(), Error> {
-        let has_origin = self.raise_format(context).await? >= FORMAT_BOOKMARK_ORIGIN;
-        if has_origin { Ok(()) } else { Err(Error::BookmarkOriginNotEverywhere) }
+        let known = formats::raise_to(FORMAT_BOOKMARK_ORIGIN, published, raft, proposer, settings.election).await?;
+        if known >= FORMAT_BOOKMARK_ORIGIN { Ok(()) } else { Err(Error::FormatNotEverywhere) }
     }
 
     /// Returns the bookmark that the request names. If the request has no name, returns all bookmarks that the caller
