@@ -24,11 +24,6 @@ pub fn oracle_or_skip(test: &str) -> Option<Program> {
     None
 }
 
-/// etcd 3.7, else 3.5, which knows less. `test` is reported as skipped when it gets the older one, or none.
-pub fn any_oracle_or_skip(test: &str) -> Option<Program> {
-    oracle_or_skip(&format!("{test} (against etcd 3.7)")).or_else(|| old_oracle_or_skip(test))
-}
-
 /// The etcd 3.5, or nothing after saying that `test` is skipped.
 pub fn old_oracle_or_skip(test: &str) -> Option<Program> {
     let binary = tools_directory().join("etcd-3.5/etcd");

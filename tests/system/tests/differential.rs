@@ -1,4 +1,4 @@
-//! The same requests to an etcd 3.7.1 and to Daymark get the same answers: generated sequences over the whole
+//! The same requests to an etcd 3.7 and to Daymark get the same answers: generated sequences over the whole
 //! key-value, lease and watch API, and a table of everything that must be refused.
 
 mod call;
@@ -11,8 +11,8 @@ mod side;
 use std::time::{Duration, Instant};
 
 use self::{
-    generate::{Repertoire, Request, generate},
-    refusals::{Expect, Row, Who},
+    generate::{Request, generate},
+    refusals::{Expect, Row},
     side::Side,
 };
 use daymark_api::etcdserverpb::{
@@ -41,12 +41,11 @@ struct Difference {
 
 #[test]
 fn generated_requests_get_the_same_answers() {
-    let Some(oracle) = etcd::any_oracle_or_skip("generated_requests_get_the_same_answers") else { return };
+    let Some(oracle) = etcd::oracle_or_skip("generated_requests_get_the_same_answers") else { return };
     let ours = Program::daymark();
     let seed = seed();
     let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000)).expect("fits");
-    let old = oracle.dialect == Dialect::Etcd35;
-    let requests = generate(seed, count, if old { Repertoire::Old } else { Repertoire::Full });
+    let requests = generate(seed, count);
     println!("seed {seed}: {count} requests (DAYMARK_SEED={seed} DAYMARK_DIFF_REQUESTS={count} repeats this)");
     let Some(first) = run(&oracle, &ours, &requests) else { return };
     println!("request {}: answers differ\n{}\nlooking for a smaller sequence", first.at, first.what);
@@ -67,7 +66,7 @@ fn generated_requests_get_the_same_answers_from_a_replica() {
     let seed = seed();
     let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000) / 8).expect("fits");
     let binary = daymark_tests::package().join("tools/through-replica.sh");
-    let mut requests = generate(seed, count, Repertoire::Full);
+    let mut requests = generate(seed, count);
     requests.retain(|request| !depends_on_role(request));
     let difference = run(&oracle, &Program { binary, ..Program::daymark() }, &requests);
     assert_eq!(difference.map(|first| format!("seed {seed}, request {}: {}", first.at, first.what)), None);
@@ -78,12 +77,12 @@ fn generated_requests_get_the_same_answers_in_a_tenant() {
     let Some(oracle) = etcd::oracle_or_skip("generated_requests_get_the_same_answers_in_a_tenant") else { return };
     let seed = seed();
     let count = usize::try_from(setting("DAYMARK_DIFF_REQUESTS", 20_000) / 4).expect("fits");
-    let mut requests = generate(seed, count, Repertoire::Full);
+    let mut requests = generate(seed, count);
     requests.retain(|request| !governs_the_cluster(request));
     let [theirs, ours] = [oracle, Program::daymark()].map(|program| Server::start(&program, &["--bcrypt-cost=4"]));
     runtime().block_on(async {
         let neighbours = Neighbours::around("compared", &[ours.endpoint()]).await;
-        if let Some(first) = compare(&theirs, &ours, Some("compared"), &requests, false).await {
+        if let Some(first) = compare(&theirs, &ours, Some("compared"), &requests).await {
             panic!("seed {seed}, request {}: {}", first.at, first.what);
         }
         println!("seed {seed}: {} requests, beside {} writes of neighbours", requests.len(), neighbours.writes());
@@ -105,7 +104,7 @@ fn a_key_that_a_transaction_recreates_survives_a_compaction_at_that_revision() {
     ];
     let server = Server::start(&Program::daymark(), &[]);
     let answers = runtime().block_on(async {
-        let (mut side, mut answers) = (Side::connect(&server.endpoint(), false).await, Vec::new());
+        let (mut side, mut answers) = (Side::connect(&server.endpoint()).await, Vec::new());
         for request in &requests {
             answers.push(side.ask(request).await);
         }
@@ -140,11 +139,10 @@ fn depends_on_role(request: &Request) -> bool {
 
 /// Sends the sequence to two fresh servers; the first difference.
 fn run(oracle: &Program, ours: &Program, requests: &[Request]) -> Option<Difference> {
-    let old = oracle.dialect == Dialect::Etcd35;
     // Passwords are hashed as cheaply as can be.
     let theirs = Server::start(oracle, &["--bcrypt-cost=4"]);
     let ours = Server::start(ours, &["--bcrypt-cost=4"]);
-    runtime().block_on(compare(&theirs, &ours, None, requests, old))
+    runtime().block_on(compare(&theirs, &ours, None, requests))
 }
 
 async fn compare(
@@ -152,10 +150,9 @@ async fn compare(
     ours: &Server,
     tenant: Option<&'static str>,
     requests: &[Request],
-    old: bool,
 ) -> Option<Difference> {
-    let mut left = Side::connect(&theirs.endpoint(), old).await;
-    let mut right = Side::connect_to(tenant, &ours.endpoint(), old).await;
+    let mut left = Side::connect(&theirs.endpoint()).await;
+    let mut right = Side::connect_to(tenant, &ours.endpoint()).await;
     // etcd brings watchers that start in the past up to date ten times a second: to compare what a compaction or a
     // cancel leaves of them, both must be given the time. A cancel also overtakes events that are on their way: etcd
     // puts watchers aside for a while when a stream has more than 128 answers to send.
@@ -236,13 +233,13 @@ fn shrink(oracle: &Program, ours: &Program, mut requests: Vec<Request>) -> Vec<R
 #[test]
 fn what_is_wrong_is_refused_with_the_documented_code_and_text() {
     let ours = Program::daymark();
-    if let Some(oracle) = etcd::any_oracle_or_skip("what_is_wrong_is_refused (the table against etcd)") {
+    if let Some(oracle) = etcd::oracle_or_skip("what_is_wrong_is_refused (the table against etcd)") {
         let theirs = Server::start(&oracle, &[]);
-        let failures = runtime().block_on(refusals::failures(&theirs.endpoint(), oracle.dialect.into()));
+        let failures = runtime().block_on(refusals::failures(&theirs.endpoint(), oracle.dialect));
         assert!(failures.is_empty(), "the table itself is wrong, etcd says:\n{}", failures.join("\n"));
     }
     let server = Server::start(&ours, &[]);
-    let failures = runtime().block_on(refusals::failures(&server.endpoint(), ours.dialect.into()));
+    let failures = runtime().block_on(refusals::failures(&server.endpoint(), ours.dialect));
     assert!(failures.is_empty(), "{} refusals are wrong:\n{}", failures.len(), failures.join("\n"));
     assert!(server.is_healthy(), "the server goes on");
 }
@@ -253,14 +250,14 @@ fn callers_without_rights_and_writes_under_an_alarm_are_refused() {
     let oracle = etcd::oracle_or_skip("callers_without_rights (the table against etcd)");
     for program in oracle.into_iter().chain([ours]) {
         let server = Server::start(&program, &["--bcrypt-cost=4"]);
-        let failures = runtime().block_on(refused_callers::failures(&server.endpoint(), program.dialect.into()));
+        let failures = runtime().block_on(refused_callers::failures(&server.endpoint()));
         assert!(failures.is_empty(), "{:?} says otherwise:\n{}", program.dialect, failures.join("\n"));
     }
 }
 
 #[test]
 fn a_lock_that_lost_its_place_is_told() {
-    let oracle = etcd::any_oracle_or_skip("a_lock_that_lost_its_place_is_told");
+    let oracle = etcd::oracle_or_skip("a_lock_that_lost_its_place_is_told");
     for program in oracle.into_iter().chain([Program::daymark()]) {
         let server = Server::start(&program, &[]);
         let told = runtime().block_on(refusals::lost_place_in_a_queue(&server.endpoint()));
@@ -408,14 +405,14 @@ fn table_text(line: &str) -> Option<String> {
 
 fn asserted(row: &Row) -> Option<String> {
     match &row.expect {
-        Expect::Text(_, text) if row.since.concerns(Who::Daymark) => Some(text.clone()),
+        Expect::Text(_, text) => Some(text.clone()),
         _ => None,
     }
 }
 
 #[test]
 fn refused_watchers_are_told_on_their_stream() {
-    let Some(oracle) = etcd::any_oracle_or_skip("refused_watchers_are_told_on_their_stream") else { return };
+    let Some(oracle) = etcd::oracle_or_skip("refused_watchers_are_told_on_their_stream") else { return };
     let theirs = Server::start(&oracle, &[]);
     let ours = Server::start(&Program::daymark(), &[]);
     let expected = runtime().block_on(refusals::watch_refusals(&theirs.endpoint()));

@@ -143,7 +143,7 @@ async fn writes_go_on_soon_after_a_leader_is_lost() {
     if !is_measured {
         return;
     }
-    let Some(oracle) = etcd::any_oracle_or_skip(TEST) else {
+    let Some(oracle) = etcd::oracle_or_skip(TEST) else {
         return;
     };
     let mut cluster = Cluster::builder(3).program(&oracle).relays().start();

@@ -185,7 +185,7 @@ fn a_read_only_directory_is_refused() {
 
 #[test]
 fn a_data_directory_of_etcd_is_refused() {
-    let Some(oracle) = etcd::any_oracle_or_skip("a_data_directory_of_etcd_is_refused") else { return };
+    let Some(oracle) = etcd::oracle_or_skip("a_data_directory_of_etcd_is_refused") else { return };
     let home = TempDir::new().expect("a directory");
     let dir = home.path().join("data");
     used_directory(&oracle, &dir);

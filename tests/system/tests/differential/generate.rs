@@ -20,15 +20,6 @@ const WATCHES_MAX: i64 = 60;
 const BULK_PUTS: usize = 60;
 const BULK_BYTES: usize = 20_000;
 
-/// What a sequence may hold.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Repertoire {
-    /// Keys, transactions, leases, watches: what etcd 3.5.1 answers as present etcd does.
-    Old,
-    /// Everything.
-    Full,
-}
-
 /// Who sends a request. The tokens are those of the last successful login.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Who {
@@ -135,15 +126,15 @@ fn resolve_txn(txn: &mut TxnRequest, current: i64) {
 }
 
 /// A sequence of requests.
-pub fn generate(seed: u64, count: usize, repertoire: Repertoire) -> Vec<Request> {
+pub fn generate(seed: u64, count: usize) -> Vec<Request> {
     let mut generator = Generator { rng: StdRng::seed_from_u64(seed), watches: 0, bulk: 0, users_count: false };
     let mut requests = Vec::with_capacity(count);
     while requests.len() < count {
         match generator.rng.random_range(0..2000) {
-            0 if repertoire == Repertoire::Full => generator.users(&mut requests),
-            1 if repertoire == Repertoire::Full => generator.alarm(&mut requests),
-            2 if repertoire == Repertoire::Full => requests.push(generator.bulk_puts()),
-            3..200 if repertoire == Repertoire::Full => requests.push(generator.newer()),
+            0 => generator.users(&mut requests),
+            1 => generator.alarm(&mut requests),
+            2 => requests.push(generator.bulk_puts()),
+            3..200 => requests.push(generator.newer()),
             _ => requests.push(generator.request()),
         }
     }
@@ -178,7 +169,7 @@ impl Generator {
         }
     }
 
-    /// What 3.5.1 answers differently, or not at all.
+    /// What etcd 3.5 answers differently, or not at all.
     fn newer(&mut self) -> Request {
         match self.rng.random_range(0..100) {
             0..40 => {
@@ -486,7 +477,7 @@ impl Generator {
         WatchCreateRequest {
             range_end: self.range_end(&key, true),
             key,
-            // Below zero 3.5.1 and present etcd differ; see the refusals.
+            // The refusals have a start below zero.
             start_revision: if self.one_in(2) { self.past().max(0) } else { 0 },
             prev_kv: self.one_in(2),
             filters: if self.one_in(4) { vec![self.rng.random_range(0..2)] } else { Vec::new() },

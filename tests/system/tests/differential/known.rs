@@ -9,7 +9,6 @@ use daymark_api::{
     mvccpb::KeyValue,
 };
 use prost::Message;
-use tonic::Status;
 
 use super::{
     call::{Shown, show},
@@ -89,26 +88,10 @@ pub fn streamable(range: RangeRequest) -> RangeRequest {
     RangeRequest { sort_target, ..range }
 }
 
-/// Only of etcd 3.5.1 (`old`): A transaction of which several steps are impossible: 3.5.1 looks at its puts first and
-/// at keys before leases, present etcd goes by the order of the steps and looks at leases first. One mistake at a time
-/// is in the refusals.
-pub fn error(request: &Request, status: &Status, old: bool) -> String {
-    const IMPOSSIBLE: [&str; 4] = [
-        "etcdserver: key not found",
-        "etcdserver: requested lease not found",
-        "etcdserver: mvcc: required revision has been compacted",
-        "etcdserver: mvcc: required revision is a future revision",
-    ];
-    if old && matches!(request, Request::Txn(_)) && IMPOSSIBLE.contains(&status.message()) {
-        return "a step is impossible".to_owned();
-    }
-    format!("{:?}: {}", status.code(), status.message())
-}
-
 /// Equal elements of a sorted answer come in any order, and a limit picks any of them. The leases of a keys-only range
-/// are compared only with the `old` etcd 3.5.1, because 3.7 omits them.
-pub fn range(request: &RangeRequest, answer: &mut RangeResponse, old: bool) {
-    if !old && request.keys_only {
+/// are not compared, because etcd omits them.
+pub fn range(request: &RangeRequest, answer: &mut RangeResponse) {
+    if request.keys_only {
         answer.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }
     let target = request.sort_target;
@@ -154,15 +137,15 @@ fn erase_identity(kv: &mut KeyValue, target: i32) {
     }
 }
 
-pub fn txn(request: &pb::TxnRequest, answer: &mut TxnResponse, old: bool) {
+pub fn txn(request: &pb::TxnRequest, answer: &mut TxnResponse) {
     let branch = if answer.succeeded { &request.success } else { &request.failure };
     for (op, response) in branch.iter().zip(&mut answer.responses) {
         match (&op.request, &mut response.response) {
             (Some(pb::request_op::Request::RequestRange(range)), Some(OpResponse::ResponseRange(answer))) => {
-                self::range(range, answer, old);
+                self::range(range, answer);
             }
             (Some(pb::request_op::Request::RequestTxn(txn)), Some(OpResponse::ResponseTxn(answer))) => {
-                self::txn(txn, answer, old);
+                self::txn(txn, answer);
             }
             _ => {}
         }

@@ -23,49 +23,6 @@ use prost::Message;
 
 use super::{generate::Request, side::Side};
 
-/// Who answers.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Who {
-    /// etcd 3.5.1, which refuses less.
-    Etcd35,
-    /// etcd 3.7: what is expected is what it does.
-    Etcd,
-    /// Daymark, which must do the same.
-    Daymark,
-}
-
-impl From<Dialect> for Who {
-    fn from(dialect: Dialect) -> Self {
-        match dialect {
-            Dialect::Daymark => Self::Daymark,
-            Dialect::Etcd => Self::Etcd,
-            Dialect::Etcd35 => Self::Etcd35,
-        }
-    }
-}
-
-/// Which of them refuse so.
-#[derive(Copy, Clone, PartialEq, Eq)]
-pub enum Since {
-    /// All.
-    Old,
-    /// All but 3.5.1.
-    Newer,
-    /// All but 3.7, which is more lenient; the row says why Daymark is not.
-    NotNewer,
-}
-
-impl Since {
-    /// Whether this one refuses so.
-    pub fn concerns(self, who: Who) -> bool {
-        match self {
-            Self::Old => true,
-            Self::Newer => who != Who::Etcd35,
-            Self::NotNewer => who != Who::Etcd,
-        }
-    }
-}
-
 /// What must come back.
 pub enum Expect {
     /// This code and exactly this text.
@@ -83,7 +40,8 @@ pub struct Row {
     pub name: &'static str,
     pub call: Call,
     pub expect: Expect,
-    pub since: Since,
+    /// etcd accepts the call. The row says why Daymark does not.
+    pub is_stricter: bool,
 }
 
 pub const UNKNOWN: u16 = 2;
@@ -103,11 +61,11 @@ const REQUEST_BYTES_MAX: usize = 1_572_864;
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
 
 /// Asks a server every row; what was not as expected.
-pub async fn failures(endpoint: &str, who: Who) -> Vec<String> {
+pub async fn failures(endpoint: &str, dialect: Dialect) -> Vec<String> {
     prepare(endpoint).await;
     let mut failures = Vec::new();
     for row in rows() {
-        if !row.since.concerns(who) {
+        if row.is_stricter && dialect != Dialect::Daymark {
             continue;
         }
         let outcome = wire::call(endpoint, &row.call).await;
@@ -124,7 +82,7 @@ pub async fn failures(endpoint: &str, who: Who) -> Vec<String> {
 
 /// Keys `a` and `b`, history up to revision 5 compacted at 4, lease 7.
 async fn prepare(endpoint: &str) {
-    let mut side = Side::connect(endpoint, false).await;
+    let mut side = Side::connect(endpoint).await;
     for request in [
         Request::Put(put("a", "1")),
         Request::Put(put("a", "2")),
@@ -193,18 +151,18 @@ fn keys() -> Vec<Row> {
             INVALID,
             "lease is provided",
         ),
-        newer(row(
+        row(
             "range in an unknown order",
             Call::new("KV.Range", &RangeRequest { sort_order: 99, ..range("a") }),
             INVALID,
             "invalid sort option",
-        )),
-        newer(row(
+        ),
+        row(
             "range sorted by something unknown",
             Call::new("KV.Range", &RangeRequest { sort_target: 99, ..range("a") }),
             INVALID,
             "invalid sort option",
-        )),
+        ),
     ]
 }
 
@@ -297,22 +255,20 @@ fn streams() -> Vec<Row> {
         ("RangeStream does not support custom sort orders", "RangeStream does not support revision filters");
     let (past, future) = ("mvcc: required revision has been compacted", "mvcc: required revision is a future revision");
     let descending = || RangeRequest { sort_order: 2, ..all() };
-    let raw = |name, request, text: &str| {
-        newer(Row {
-            name,
-            call: stream(request),
-            expect: Expect::Text(UNIMPLEMENTED, text.to_owned()),
-            since: Since::Old,
-        })
+    let raw = |name, request, text: &str| Row {
+        name,
+        call: stream(request),
+        expect: Expect::Text(UNIMPLEMENTED, text.to_owned()),
+        is_stricter: false,
     };
     vec![
-        newer(row("stream without a key", stream(range("")), INVALID, "key is not provided")),
-        newer(row(
+        row("stream without a key", stream(range("")), INVALID, "key is not provided"),
+        row(
             "stream in an unknown order",
             stream(RangeRequest { sort_order: 9, ..all() }),
             INVALID,
             "invalid sort option",
-        )),
+        ),
         raw("descending stream", descending(), order),
         raw("stream sorted by value", RangeRequest { sort_order: 1, sort_target: 4, ..all() }, order),
         raw("stream from a modification on", RangeRequest { min_mod_revision: 1, ..all() }, bounds),
@@ -320,8 +276,8 @@ fn streams() -> Vec<Row> {
         raw("stream from a creation on", RangeRequest { min_create_revision: 1, ..all() }, bounds),
         raw("stream up to a creation", RangeRequest { max_create_revision: 1, ..all() }, bounds),
         raw("descending stream with bounds", RangeRequest { min_mod_revision: 1, ..descending() }, order),
-        newer(row("stream of the past", stream(RangeRequest { revision: 3, ..all() }), OUT_OF_RANGE, past)),
-        newer(row("stream of the future", stream(RangeRequest { revision: 1_000_000, ..all() }), OUT_OF_RANGE, future)),
+        row("stream of the past", stream(RangeRequest { revision: 3, ..all() }), OUT_OF_RANGE, past),
+        row("stream of the future", stream(RangeRequest { revision: 1_000_000, ..all() }), OUT_OF_RANGE, future),
     ]
 }
 
@@ -330,7 +286,7 @@ fn concurrency() -> Vec<Row> {
     let lock = |method: &str, message: &[u8]| Call::at(&format!("v3lockpb.Lock.{method}"), message.to_vec());
     let election = |method: &str, message: Vec<u8>| Call::at(&format!("v3electionpb.Election.{method}"), message);
     let raw =
-        |name, call, text: &str| Row { name, call, expect: Expect::Text(UNKNOWN, text.to_owned()), since: Since::Old };
+        |name, call, text: &str| Row { name, call, expect: Expect::Text(UNKNOWN, text.to_owned()), is_stricter: false };
     let name = || Bytes::from_static(b"nobody");
     let candidate = CampaignRequest { name: name(), lease: 99, value: Bytes::new() };
     let stale = LeaderKey { name: name(), key: "nobody/63".into(), rev: 1, lease: 99 };
@@ -429,9 +385,9 @@ fn maintenance() -> Vec<Row> {
         ),
         row("downgrade to a version that is none", downgrade(0, "abc"), INVALID, format),
         row("downgrade to a major version", downgrade(1, "3"), INVALID, format),
-        newer(row("downgrade by two", downgrade(0, "3.5"), INVALID, target)),
-        newer(row("downgrade to the same", downgrade(1, "3.7.0"), INVALID, target)),
-        newer(row("downgrade to a newer version", downgrade(1, "3.8"), INVALID, target)),
+        row("downgrade by two", downgrade(0, "3.5"), INVALID, target),
+        row("downgrade to the same", downgrade(1, "3.7.0"), INVALID, target),
+        row("downgrade to a newer version", downgrade(1, "3.8"), INVALID, target),
         row("unknown action of a downgrade", downgrade(7, "3.6"), UNKNOWN, "unknown method"),
     ]
 }
@@ -454,7 +410,7 @@ fn sizes() -> Vec<Row> {
             name: "message over the limit",
             call: message(MESSAGE_BYTES_MAX + 1),
             expect: Expect::Text(EXHAUSTED, refused),
-            since: Since::Old,
+            is_stricter: false,
         },
     ]
 }
@@ -464,16 +420,16 @@ fn transport() -> Vec<Row> {
     let garbage = "grpc: error unmarshalling request: ";
     let at = |path: &str| Call { path: path.to_owned(), ..get.clone() };
     let text =
-        |name, call, code, text: &str| Row { name, call, expect: Expect::Text(code, text.into()), since: Since::Old };
-    let begins = |name, call, code, text| Row { name, call, expect: Expect::Begins(code, text), since: Since::Old };
-    let refused = |name, call| Row { name, call, expect: Expect::Refused, since: Since::Old };
-    let http = |name, call, status| Row { name, call, expect: Expect::Http(status), since: Since::Old };
+        |name, call, code, text: &str| Row { name, call, expect: Expect::Text(code, text.into()), is_stricter: false };
+    let begins = |name, call, code, text| Row { name, call, expect: Expect::Begins(code, text), is_stricter: false };
+    let refused = |name, call| Row { name, call, expect: Expect::Refused, is_stricter: false };
+    let http = |name, call, status| Row { name, call, expect: Expect::Http(status), is_stricter: false };
     vec![
         begins("length beyond the message", Call::raw("KV.Put", &b"\x0a\x64a"[..]), INTERNAL, garbage),
         begins("unknown wire type", Call::raw("KV.Put", &b"\x0f\x01"[..]), INTERNAL, garbage),
         // 3.7 takes such a field for one that it does not know, and would put what the caller did not mean.
         Row {
-            since: Since::NotNewer,
+            is_stricter: true,
             ..begins("wrong wire type of a known field", Call::raw("KV.Put", &b"\x08\x01"[..]), INTERNAL, garbage)
         },
         begins("field number zero", Call::raw("KV.Put", &b"\x02\x01a"[..]), INTERNAL, garbage),
@@ -485,7 +441,7 @@ fn transport() -> Vec<Row> {
             "unknown method Nothing for service etcdserverpb.KV",
         ),
         text("unknown service", at("/nobody.Knows/It"), UNIMPLEMENTED, "unknown service nobody.Knows"),
-        newer(text("path without a method", at("/nothing"), UNIMPLEMENTED, "malformed method name: \"/nothing\"")),
+        text("path without a method", at("/nothing"), UNIMPLEMENTED, "malformed method name: \"/nothing\""),
         text(
             "unknown compression",
             get.clone().header("grpc-encoding", "zip").body(frame(1, b"abc")),
@@ -501,19 +457,19 @@ fn transport() -> Vec<Row> {
         refused("body that ends inside the frame", get.clone().body(&b"\0\0\0\0\x64abc"[..])),
         refused("no message at all", get.clone().body(Bytes::new())),
         http("wrong content type", get.clone().header("content-type", "text/plain"), 415),
-        newer(row(
+        row(
             "client version that is no text",
             get.header("client-api-version", &b"\xff\xfe"[..]),
             INVALID,
             "invalid client api version",
-        )),
+        ),
     ]
 }
 
 /// Problems of one watcher are told on the stream, which lives on; what such a stream says, in order.
 pub async fn watch_refusals(endpoint: &str) -> Vec<String> {
     prepare(endpoint).await;
-    let mut side = Side::connect(endpoint, false).await;
+    let mut side = Side::connect(endpoint).await;
     let create = |watch_id, key: &'static str, end: &'static str, start_revision| {
         let (key, range_end) = (key.into(), end.into());
         Request::WatchCreate(WatchCreateRequest { key, range_end, start_revision, watch_id, ..Default::default() })
@@ -562,9 +518,9 @@ pub async fn lost_place_in_a_queue(endpoint: &str) -> Outcome {
     futures_util::future::join(wire::call(endpoint, &waiting), lose_and_free).await.0
 }
 
-/// What a watcher is told that starts before everything. Present etcd refuses it; 3.5.1 creates it and then cancels it.
+/// What a watcher is told that starts before everything.
 pub async fn watch_from_below_zero(endpoint: &str) -> Vec<String> {
-    let mut side = Side::connect(endpoint, false).await;
+    let mut side = Side::connect(endpoint).await;
     let create = WatchCreateRequest { key: "a".into(), start_revision: -1, ..Default::default() };
     side.ask(&Request::WatchCreate(create)).await;
     side.told().await
@@ -572,11 +528,7 @@ pub async fn watch_from_below_zero(endpoint: &str) -> Vec<String> {
 
 /// A row with one of etcd's own texts.
 pub fn row(name: &'static str, call: Call, code: u16, text: &str) -> Row {
-    Row { name, call, expect: Expect::Text(code, format!("etcdserver: {text}")), since: Since::Old }
-}
-
-fn newer(row: Row) -> Row {
-    Row { since: Since::Newer, ..row }
+    Row { name, call, expect: Expect::Text(code, format!("etcdserver: {text}")), is_stricter: false }
 }
 
 fn call(txn: TxnRequest) -> Call {

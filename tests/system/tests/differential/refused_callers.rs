@@ -17,22 +17,22 @@ use daymark_tests::wire::{self, Call};
 use tonic::transport::{Channel, Endpoint};
 
 use super::refusals::{
-    DATA_LOSS, DENIED, EXHAUSTED, Expect, INVALID, PRECONDITION, Row, Since, UNAUTHENTICATED, UNKNOWN, Who, mismatch,
-    put, range, row,
+    DATA_LOSS, DENIED, EXHAUSTED, Expect, INVALID, PRECONDITION, Row, UNAUTHENTICATED, UNKNOWN, mismatch, put, range,
+    row,
 };
 
 /// Asks a fresh server; what was not as expected.
-pub async fn failures(endpoint: &str, who: Who) -> Vec<String> {
+pub async fn failures(endpoint: &str) -> Vec<String> {
     let channel = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address").connect().await;
     let channel = channel.expect("the server is up");
-    let mut failures = ask(endpoint, who, while_nobody_counts()).await;
+    let mut failures = ask(endpoint, while_nobody_counts()).await;
     let root = login(&channel, "root", "of root").await;
     let alice = login(&channel, "alice", "of alice").await;
-    failures.extend(ask(endpoint, who, while_users_count(&root, &alice)).await);
+    failures.extend(ask(endpoint, while_users_count(&root, &alice)).await);
     let members = ClusterClient::new(channel).member_list(MemberListRequest { linearizable: false }).await;
     let member = members.expect("a member list").into_inner().members.remove(0);
-    failures.extend(ask(endpoint, who, alarms(member.id)).await);
-    failures.extend(ask(endpoint, who, changes_of(&member)).await);
+    failures.extend(ask(endpoint, alarms(member.id)).await);
+    failures.extend(ask(endpoint, changes_of(&member)).await);
     failures
 }
 
@@ -42,13 +42,10 @@ pub fn rows() -> Vec<Row> {
     [while_nobody_counts(), while_users_count("", ""), alarms(0), members].into_iter().flatten().collect()
 }
 
-async fn ask(endpoint: &str, who: Who, rows: Vec<Row>) -> Vec<String> {
+async fn ask(endpoint: &str, rows: Vec<Row>) -> Vec<String> {
     let mut failures = Vec::new();
     for row in rows {
         let outcome = wire::call(endpoint, &row.call).await;
-        if !row.since.concerns(who) {
-            continue;
-        }
         if let Some(expected) = mismatch(&row.expect, &outcome) {
             failures.push(format!("{}: {outcome:?} instead of {expected}", row.name));
         }
@@ -62,11 +59,11 @@ async fn login(channel: &Channel, name: &str, password: &str) -> String {
 }
 
 fn done(name: &'static str, call: Call) -> Row {
-    Row { name, call, expect: Expect::Text(0, String::new()), since: Since::Old }
+    Row { name, call, expect: Expect::Text(0, String::new()), is_stricter: false }
 }
 
 fn raw(name: &'static str, call: Call, code: u16, text: &str) -> Row {
-    Row { name, call, expect: Expect::Text(code, text.to_owned()), since: Since::Old }
+    Row { name, call, expect: Expect::Text(code, text.to_owned()), is_stricter: false }
 }
 
 fn user_add(name: &str, password: &str, no_password: bool) -> Call {
@@ -223,10 +220,7 @@ fn while_users_count(root: &str, alice: &str) -> Vec<Row> {
             denied,
         ),
         row("keys of a lease of others", by_alice(Call::new("Lease.LeaseTimeToLive", &keys_of_lease)), DENIED, denied),
-        Row {
-            since: Since::Newer,
-            ..row("all leases", by_alice(Call::new("Lease.LeaseLeases", &LeaseLeasesRequest {})), DENIED, denied)
-        },
+        row("all leases", by_alice(Call::new("Lease.LeaseLeases", &LeaseLeasesRequest {})), DENIED, denied),
         row("users shown to a user", by_alice(Call::new("Auth.UserList", &AuthUserListRequest {})), DENIED, denied),
         row("user added by a user", by_alice(user_add("x", "x", false)), DENIED, denied),
         row(

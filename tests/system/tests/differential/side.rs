@@ -2,7 +2,7 @@
 //! differ is taken out by `known.rs`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -13,7 +13,6 @@ use daymark_api::{
         ResponseHeader, WatchCancelRequest, WatchRequest, WatchResponse, auth_client::AuthClient, kv_client::KvClient,
         lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
-    mvccpb,
     v3electionpb::{self, CampaignRequest, LeaderKey, ProclaimRequest, ResignRequest},
     v3lockpb::{self, LockRequest, UnlockRequest},
 };
@@ -47,20 +46,11 @@ const QUIET_LIVE: Duration = Duration::from_millis(20);
 /// What the watchers of a stream were told, by id.
 #[derive(Default)]
 struct Watched {
-    by_id: BTreeMap<i64, Vec<Line>>,
-    /// Revisions that were compacted at, if that makes a difference.
-    compacted: BTreeSet<i64>,
+    by_id: BTreeMap<i64, Vec<String>>,
     created: usize,
     canceled: usize,
     last: Option<Instant>,
     ended: Option<String>,
-}
-
-/// What a watcher was told, and the revision if it is a delete.
-#[derive(Clone, Debug, PartialEq)]
-struct Line {
-    text: String,
-    deleted_at: Option<i64>,
 }
 
 /// Adds the token of whoever asks at the moment, and the name of the tenant.
@@ -89,8 +79,6 @@ pub struct Side {
     watch: mpsc::Sender<WatchRequest>,
     watched: Arc<Mutex<Watched>>,
     revision: i64,
-    /// The server is an etcd 3.5.1, or compared with one.
-    old: bool,
     caller: Caller,
     tokens: BTreeMap<Who, String>,
     /// What the last campaign of each lease was answered with.
@@ -102,12 +90,12 @@ pub struct Side {
 
 impl Side {
     /// Connects and opens the watch stream.
-    pub async fn connect(endpoint: &str, old: bool) -> Self {
-        Self::connect_to(None, endpoint, old).await
+    pub async fn connect(endpoint: &str) -> Self {
+        Self::connect_to(None, endpoint).await
     }
 
     /// The same in a tenant, or outside the tenants.
-    pub async fn connect_to(tenant: Option<&'static str>, endpoint: &str, old: bool) -> Self {
+    pub async fn connect_to(tenant: Option<&'static str>, endpoint: &str) -> Self {
         let channel = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address").connect().await;
         let channel = channel.expect("the server is up");
         let limit = usize::try_from(i32::MAX).expect("fits");
@@ -125,7 +113,7 @@ impl Side {
         let (tokens, leaders, names) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
         let member_id = 0;
         let mut this =
-            Self { service, kv, lease, watch, watched, revision: 1, old, caller, tokens, leaders, member_id, names };
+            Self { service, kv, lease, watch, watched, revision: 1, caller, tokens, leaders, member_id, names };
         this.learn_names(endpoint).await;
         this
     }
@@ -160,7 +148,7 @@ impl Side {
         *self.caller.0.lock().expect("no panic while held") = token;
         let answer = match timeout(ANSWER_MAX, self.answer(request.clone())).await {
             Ok(Ok(text)) => known::text(&text, &self.names),
-            Ok(Err(status)) => known::error(request, &status, self.old),
+            Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
             Err(_) => format!("no answer within {ANSWER_MAX:?}"),
         };
         *self.caller.0.lock().expect("no panic while held") = None;
@@ -172,7 +160,7 @@ impl Side {
             Request::Range(range) => {
                 let mut answer = self.kv.range(range.clone()).await?.into_inner();
                 self.level(&mut answer.header);
-                known::range(&range, &mut answer, self.old);
+                known::range(&range, &mut answer);
                 format!("{answer:?}")
             }
             Request::Put(put) => {
@@ -188,15 +176,11 @@ impl Side {
             Request::Txn(txn) => {
                 let mut answer = self.kv.txn(txn.clone()).await?.into_inner();
                 self.level(&mut answer.header);
-                known::txn(&txn, &mut answer, self.old);
+                known::txn(&txn, &mut answer);
                 format!("{answer:?}")
             }
             Request::Compact(compaction) => {
-                let revision = compaction.revision;
                 let mut answer = self.kv.compact(compaction).await?.into_inner();
-                if self.old {
-                    self.watched.lock().expect("no panic while held").compacted.insert(revision);
-                }
                 self.level(&mut answer.header);
                 format!("{answer:?}")
             }
@@ -244,7 +228,7 @@ impl Side {
             whole.count += chunk.count;
             whole.header = chunk.header.or(whole.header);
         }
-        known::range(&range, &mut whole, self.old);
+        known::range(&range, &mut whole);
         self.level(&mut whole.header);
         let last_only = headers.iter().rposition(|has| !has).is_none_or(|at| at + 2 == headers.len());
         Ok(format!("header in the last chunk only: {last_only} {whole:?}"))
@@ -378,7 +362,7 @@ impl Side {
             sleep(Duration::from_millis(5)).await;
         }
         let watched = self.watched.lock().expect("no panic while held");
-        watched.by_id.iter().flat_map(|(id, log)| log.iter().map(move |line| format!("{id}: {}", line.text))).collect()
+        watched.by_id.iter().flat_map(|(id, log)| log.iter().map(move |line| format!("{id}: {line}"))).collect()
     }
 
     async fn say(&self, request: RequestUnion) {
@@ -419,28 +403,19 @@ impl Watched {
         if answer.created || answer.canceled {
             let WatchResponse { created, canceled, compact_revision, cancel_reason, .. } = &answer;
             let text = format!("created {created} canceled {canceled} at {compact_revision}: {cancel_reason}");
-            log.push(Line { text, deleted_at: None });
+            log.push(text);
         }
-        log.extend(answer.events.iter().map(|event| {
-            let is_delete = event.r#type() == mvccpb::event::EventType::Delete;
-            let deleted_at = event.kv.as_ref().filter(|_| is_delete).map(|kv| kv.mod_revision);
-            Line { text: format!("{event:?}"), deleted_at }
-        }));
+        log.extend(answer.events.iter().map(|event| format!("{event:?}")));
     }
 
-    /// What is compared of a watcher. 3.5.1 forgets a delete at the very revision that is compacted at; present etcd
-    /// keeps it, so that a watch which starts there still sees it.
-    fn comparable(&self, id: i64) -> Vec<&str> {
-        let lines = self.by_id.get(&id).into_iter().flatten();
-        let kept = lines.filter(|line| line.deleted_at.is_none_or(|at| !self.compacted.contains(&at)));
-        kept.map(|line| line.text.as_str()).collect()
+    fn lines(&self, id: i64) -> &[String] {
+        self.by_id.get(&id).map_or(&[], Vec::as_slice)
     }
 
     /// Whether a watcher was created and has not been cancelled since.
     fn stands(&self, id: i64) -> bool {
-        let lines = self.by_id.get(&id).into_iter().flatten();
-        let mut told = lines.filter_map(|line| {
-            let said = line.text.strip_prefix("created ")?;
+        let mut told = self.lines(id).iter().filter_map(|line| {
+            let said = line.strip_prefix("created ")?;
             Some(said.starts_with("true canceled false"))
         });
         told.next_back() == Some(true)
@@ -480,9 +455,9 @@ pub async fn settled(left: &Side, right: &Side, behind: bool) -> Result<(), Stri
 fn first_difference(a: &Watched, b: &Watched) -> Option<String> {
     let ids = a.by_id.keys().chain(b.by_id.keys());
     for id in ids {
-        let (a, b) = (a.comparable(*id), b.comparable(*id));
+        let (a, b) = (a.lines(*id), b.lines(*id));
         if a != b {
-            let at = a.iter().zip(&b).position(|(a, b)| a != b).unwrap_or(a.len().min(b.len()));
+            let at = a.iter().zip(b).position(|(a, b)| a != b).unwrap_or(a.len().min(b.len()));
             let (a, b) = (a.get(at), b.get(at));
             return Some(format!("watcher {id}, message {at}:\n  etcd:    {a:?}\n  daymark: {b:?}"));
         }
