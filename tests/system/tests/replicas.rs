@@ -14,7 +14,7 @@ use daymark_tests::{
     command::{Run, daymark},
     etcd,
     links::Cut,
-    process::{Program, http_get},
+    process::http_get,
     registers::Registers,
     wait::{WAIT_MAX, eventually_async},
 };
