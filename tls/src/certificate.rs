@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use encoding_rs::UTF_16BE;
+
 use crate::Error;
 use crate::constraints::Constraints;
 use crate::der::{self, Reader};
@@ -215,17 +217,11 @@ fn text(element: der::Element<'_>) -> Option<String> {
         0x14 => Some(element.value.iter().map(|byte| char::from(*byte)).collect()),
         // IA5String.
         0x16 => ascii(u8::is_ascii),
-        // BMPString: two bytes a character, perhaps with a zero character at the end.
+        // BMPString: UTF-16 without surrogates and noncharacters, perhaps with a zero character at the end.
         0x1e => {
-            let (pairs, []) = element.value.as_chunks::<2>() else { return None };
-            let pairs = pairs.strip_suffix(&[[0, 0]]).unwrap_or(pairs);
-            let is_character = |pair: u16| !matches!(pair, 0xfffe | 0xffff | 0xfdd0..=0xfdef);
-            let character = |pair: &[u8; 2]| {
-                Some(u16::from_be_bytes(*pair))
-                    .filter(|pair| is_character(*pair))
-                    .and_then(|c| char::from_u32(c.into()))
-            };
-            pairs.iter().map(character).collect()
+            let text = UTF_16BE.decode_without_bom_handling_and_without_replacement(element.value)?;
+            let is_refused = |character| matches!(character, '\u{fdd0}'..='\u{fdef}' | '\u{fffe}'..);
+            (!text.contains(is_refused)).then(|| text.strip_suffix('\0').unwrap_or(&text).to_owned())
         }
         _ => None,
     }
@@ -333,4 +329,19 @@ impl<'a> Names<'a> {
 pub(crate) fn ascii(bytes: &[u8]) -> Result<&str, Error> {
     let text = str::from_utf8(bytes).ok().filter(|text| text.is_ascii());
     text.ok_or(Error::Malformed("a name that is not in ASCII"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bmp_string_has_only_characters_of_two_bytes() {
+        let bmp = |value: &[u8]| text(der::Element { tag: 0x1e, value, whole: &[] });
+        assert_eq!(bmp(b"\0Z\0o\0\xeb\0\0").as_deref(), Some("Zoë"));
+        assert_eq!(bmp(b"\xfe\xff\0a").as_deref(), Some("\u{feff}a"));
+        for refused in [&b"\0a\0"[..], b"\xd8\x3d", b"\xd8\x3d\xdd\x11", b"\xfd\xd0", b"\xff\xfe"] {
+            assert_eq!(bmp(refused), None, "{refused:?}");
+        }
+    }
 }

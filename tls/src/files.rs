@@ -6,6 +6,7 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use encoding_rs::Encoding;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 
@@ -101,7 +102,7 @@ pub fn public_key_of(pem: &[u8]) -> Option<PublicKey> {
 
 /// Drops the byte order mark that some editors write. It would hide the first block of the file.
 fn unmarked(pem: &[u8]) -> &[u8] {
-    pem.strip_prefix(b"\xef\xbb\xbf").unwrap_or(pem)
+    Encoding::for_bom(pem).map_or(pem, |(_, mark_len)| &pem[mark_len..])
 }
 
 fn contains(text: &[u8], word: &[u8]) -> bool {
