@@ -68,7 +68,7 @@ impl Bookmarks {
         let needs_origin = start_revision != 0 || request.id != 0 || !request.owner.is_empty();
         let has_format = self.reader.keyspace().format() >= FORMAT_BOOKMARK_ORIGIN;
         // A consumer that only resumes must not wait for a member that is down.
-        if !has_format && !needs_origin && self.is_live(context, &request.name).await? {
+        if !has_format && !needs_origin && self.reader.is_bookmark_live(context, &request.name).await? {
             return self.proposer.propose(context, Kind::BookmarkCreate, identity, &request).await;
         }
         self.require_format(context).await?;
@@ -204,12 +204,6 @@ impl Bookmarks {
         request: &pb::DeleteRequest,
     ) -> Result<Reply, Error> {
         self.proposer.propose(context, Kind::BookmarkDelete, identity, request).await
-    }
-
-    /// Whether a bookmark with this name exists and is not lost. The read is linearizable.
-    pub async fn is_live(&self, context: &Context, name: &str) -> Result<bool, Error> {
-        self.reader.read_barrier(context).await?;
-        Ok(live(self.record(context, name).await?.as_ref(), 0).is_ok())
     }
 
     pub(super) async fn record(&self, context: &Context, name: &str) -> Result<Option<rows::Record>, Error> {
