@@ -1,10 +1,12 @@
 //! Decodes a text file as editors and shells save it, also on Windows.
 //!
-//! A file may be in UTF-8 or UTF-16. Without a byte order mark, UTF-16 has to begin with an ASCII character. No error
-//! shows any of the content, which may be a secret.
+//! The text is in UTF-8, unless it begins with the byte order mark of UTF-16. No error shows any of the content, which
+//! may be a secret.
 
 use std::io::{self, BufRead, Read};
 use std::path::Path;
+
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
 
 /// The byte order mark.
 pub const MARK: &str = "\u{feff}";
@@ -22,52 +24,68 @@ pub fn read(input: impl Read, mib_max: u64) -> io::Result<String> {
     if bytes.len() as u64 > mib_max << 20 {
         return Err(invalid(format!("the file exceeds {mib_max} MiB")));
     }
-    decode(bytes)
+    let text: String = Lines::new(&bytes[..]).collect::<io::Result<_>>()?;
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Returns the lines of `input` as they arrive, for standard input. In UTF-8, what follows a line stays unread.
-pub fn lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
-    let mut decoded = Vec::new().into_iter();
-    let mut next = move || -> io::Result<Option<String>> {
-        // In UTF-16 a byte of 10 does not end a line, so that is decoded as a whole.
-        if decoded.len() == 0 && utf16_unit(input.fill_buf()?).is_some() {
-            let mut bytes = Vec::new();
-            input.read_to_end(&mut bytes)?;
-            decoded = Vec::from_iter(decode(bytes)?.lines().map(str::to_owned)).into_iter();
-        }
-        let line = decoded.next().map(Ok).or_else(|| input.by_ref().lines().next()).transpose()?;
-        Ok(line.map(|line| line.trim_start_matches(MARK).to_owned()))
-    };
-    std::iter::from_fn(move || next().transpose())
+pub fn lines(input: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
+    Lines::new(input).map(|line| Ok(line?.lines().collect()))
 }
 
-/// The byte order, if `bytes` begin like UTF-16.
-fn utf16_unit(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match bytes {
-        [0xff, 0xfe, ..] | [1..0x80, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..0x80, ..] => Some(u16::from_be_bytes),
-        _ => None,
+/// The decoded lines of an input, each with its line end. There are none after an error.
+struct Lines<R> {
+    input: R,
+    decoder: Decoder,
+    /// What is decoded, and has not been returned yet.
+    text: String,
+    /// The number of the line with which `text` begins.
+    number: usize,
+    has_ended: bool,
+}
+
+impl<R: BufRead> Lines<R> {
+    fn new(input: R) -> Self {
+        Self { input, decoder: UTF_8.new_decoder(), text: String::new(), number: 1, has_ended: false }
+    }
+
+    /// Decodes the input up to its next byte 10. In UTF-16, that may be half of any character.
+    fn decode_more(&mut self) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        self.input.read_until(b'\n', &mut bytes)?;
+        self.has_ended = !bytes.ends_with(b"\n");
+        let room = self.decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+        self.text.reserve(room.ok_or(io::ErrorKind::OutOfMemory)?);
+        let (result, _) = self.decoder.decode_to_string_without_replacement(&bytes, &mut self.text, self.has_ended);
+        if result != DecoderResult::InputEmpty {
+            let line = self.number + self.text.matches('\n').count();
+            let encoding = self.decoder.encoding().name();
+            return Err(invalid(format!("line {line} is not valid {encoding}; save the file as UTF-8")));
+        }
+        // UTF-16 without a byte order mark, UTF-32 and binary data would otherwise pass.
+        if self.text.contains('\0') {
+            return Err(invalid("it contains a NUL byte; save the file as UTF-8, or as UTF-16 with a byte order mark"));
+        }
+        Ok(())
     }
 }
 
-fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let text = match utf16_unit(&bytes) {
-        Some(unit) => {
-            let (pairs, rest) = bytes.as_chunks();
-            let text = char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok();
-            text.filter(|_| rest.is_empty()).ok_or_else(|| invalid("it is not valid UTF-16; save the file as UTF-8"))?
+impl<R: BufRead> Iterator for Lines<R> {
+    type Item = io::Result<String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.has_ended && !self.text.contains('\n') {
+            if let Err(error) = self.decode_more() {
+                self.has_ended = true;
+                self.text.clear();
+                return Some(Err(error));
+            }
         }
-        None => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = valid.split(|byte| *byte == b'\n').count();
-            invalid(format!("line {line} is not UTF-8; save the file as UTF-8"))
-        })?,
-    };
-    // UTF-32 and binary data would otherwise pass.
-    if text.contains('\0') {
-        return Err(invalid("it contains a NUL byte; save the file as UTF-8"));
+        let line = self.text.split_inclusive('\n').next()?.to_owned();
+        self.text.drain(..line.len());
+        self.number += 1;
+        Some(Ok(line))
     }
-    Ok(text.trim_start_matches(MARK).replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 fn invalid(why: impl Into<String>) -> io::Error {
@@ -85,9 +103,10 @@ mod tests {
 
     #[test]
     fn each_encoding_and_line_end_gives_the_same_text() {
-        for (mark, end) in ["", MARK].into_iter().flat_map(|mark| ["\n", "\r\n", "\r"].map(|end| (mark, end))) {
-            for bytes in encodings(&format!("{mark}# Zoë 🔑{end}{end}key {end}")) {
-                assert_eq!(read(&bytes[..], 1).expect("text"), "# Zoë 🔑\n\nkey \n", "{bytes:?}");
+        for end in ["\n", "\r\n", "\r"] {
+            let text = format!("# Zoë 🔑\u{a0a}\u{fffd}{end}{end}key {end}");
+            for bytes in encodings(&format!("{MARK}{text}")).into_iter().chain([text.into_bytes()]) {
+                assert_eq!(read(&bytes[..], 1).expect("text"), "# Zoë 🔑\u{a0a}\u{fffd}\n\nkey \n", "{bytes:?}");
             }
         }
         assert_eq!(read(io::empty(), 1).expect("text"), "");
@@ -106,13 +125,18 @@ mod tests {
     #[test]
     fn other_bytes_are_refused() {
         for (bytes, words) in [
-            (&b"a\nZo\xeb"[..], "line 2 is not UTF-8"),
-            (b"\xff\xfea\0b", "not valid UTF-16"),
-            (b"\xff\xfe\0\xd8", "not valid UTF-16"),
+            (&b"a\nZo\xeb"[..], "line 2 is not valid UTF-8"),
+            (b"\xef\xbb", "line 1 is not valid UTF-8"),
+            (b"\xff\xfea\0\n\0b", "line 2 is not valid UTF-16LE"),
+            (b"\xfe\xff\xd8\0\0\n", "line 1 is not valid UTF-16BE"),
+            (b"a\0\n\0", "UTF-16 with a byte order mark"),
+            (b"\0a\0\n", "UTF-16 with a byte order mark"),
             (b"\xff\xfe\0\0a\0\0\0", "NUL"),
-            (b"ab\0", "NUL"),
         ] {
-            assert!(read(bytes, 1).expect_err(words).to_string().contains(words), "{bytes:?}");
+            let last_line = lines(bytes).last().expect("an error");
+            for result in [read(bytes, 1), last_line] {
+                assert!(result.expect_err(words).to_string().contains(words), "{bytes:?}");
+            }
         }
         assert!(read(io::repeat(b'\n'), 1).expect_err("endless").to_string().contains("exceeds 1 MiB"));
     }

@@ -73,7 +73,6 @@ impl Value {
 /// Parses `text`, and passes its document to `interpret`. An error of either step also names the first character that
 /// only resembles a space, quote or dash, because such characters from web pages are a likely cause.
 pub fn read<T>(text: &str, interpret: impl FnOnce(Document) -> Result<T, String>) -> Result<T, String> {
-    let text = text.trim_start_matches(super::text::MARK);
     let yaml = json_as_yaml(text);
     let mut events = Events { parser: Parser::new_from_str(&yaml), line: 1 };
     events.document().and_then(interpret).map_err(|why| why + &lookalikes(text))

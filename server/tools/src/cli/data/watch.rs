@@ -100,7 +100,7 @@ fn lines_of_stdin() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {
         saved::text::lines(std::io::stdin().lock())
-            .map_while(Result::ok)
+            .map_while(|line| line.inspect_err(|error| errln!("Cannot read standard input: {error}")).ok())
             .try_for_each(|line| sender.blocking_send(line))
     });
     lines
