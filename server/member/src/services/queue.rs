@@ -20,6 +20,7 @@ use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_api::etcdserverpb::response_op::Response;
 use daymark_api::etcdserverpb::watch_create_request::FilterType;
 use daymark_api::mvccpb;
+use daymark_core::any_request::AnyRequest;
 use daymark_core::error::Error;
 use daymark_core::memory::Use;
 use daymark_core::request::{Caller, Context, Reply, Request};
@@ -348,12 +349,12 @@ impl Queues {
         value: Option<Bytes>,
     ) -> Result<Entered, Error> {
         let queue = Request::Range(all(&candidate.prefix));
-        let caller = match self.access.admit(context, &queue).await {
+        let caller = match self.access.authorize(context, AnyRequest::Unary(&queue)).await {
             Ok(caller) => caller,
             Err(_) => {
                 // The permission may have been granted through another member.
                 self.reader.read_barrier(context).await?;
-                self.access.admit(context, &queue).await?
+                self.access.authorize(context, AnyRequest::Unary(&queue)).await?
             }
         };
         let user = context_of_user(context, caller.as_ref());

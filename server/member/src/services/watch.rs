@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::watch_request::RequestUnion;
-use daymark_core::error::Error;
 use daymark_core::request::{Context, RequestStream, Sink};
 use daymark_state::watch::{Engine, StreamId};
 use futures_util::StreamExt;
@@ -125,7 +124,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use daymark_core::error::Code;
+    use daymark_core::error::{Code, Error};
     use daymark_core::request::NextMessage;
     use daymark_state::published::headers::Responder;
     use daymark_state::published::mailbox::Mailbox;
