@@ -16,7 +16,7 @@ use daymark_proxy::directory::Contents;
 use daymark_state::published::tenancy;
 use prost::Message;
 
-use super::checks::{check_protection, shared_names};
+use super::checks::shared_names;
 use crate::{Context, Error, ErrorKind, Progress, Result, server_error};
 
 /// The tenants that a cluster is to have.
@@ -244,11 +244,11 @@ impl Plan {
     /// Returns the tenant that `step` has created or updated.
     async fn take(&self, writer: &mut ConditionalWriter<'_>, step: &Step) -> Result<Option<Tenant>> {
         let tenants = writer.root.tenants();
-        let (tenant, asked) = match step {
+        let tenant = match step {
             Step::Defaults(old, new) => return writer.set_defaults(old, new).await.map(|()| None),
             Step::Delete(tenant) => return writer.delete(tenant).await.map(|()| None),
             Step::Leave(..) => return Ok(None),
-            Step::Update(tenant, new) => (writer.update(tenant, |old| old.clone_from(new)).await?, new),
+            Step::Update(tenant, new) => writer.update(tenant, |old| old.clone_from(new)).await?,
             Step::Create(name, new) => {
                 let request = CreateTenantRequest {
                     name: name.clone(),
@@ -256,10 +256,10 @@ impl Plan {
                     allow_unprotected: self.options.allow_unprotected,
                     ..Default::default()
                 };
-                (tenants.create_with(request).await?, new)
+                tenants.create_with(request).await?
             }
         };
-        check_protection(&tenant, asked).map(|()| Some(tenant))
+        Ok(Some(tenant))
     }
 }
 
