@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "daymark/v1/history.proto",
     "daymark/v1/load.proto",
     "daymark/v1/replicas.proto",
+    "daymark/v1/status.proto",
     "daymark/v1/tenants.proto",
     "etcdserverpb/rpc.proto",
     "grpc/health/v1/health.proto",

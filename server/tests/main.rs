@@ -12,3 +12,4 @@ mod quota;
 mod reference;
 mod root_password;
 mod settings;
+mod status;

@@ -288,8 +288,7 @@ pub struct CreateRequest {
     #[prost(message, optional, tag = "6")]
     pub max_lag: ::core::option::Option<Lag>,
     /// Unless it is 0, the first revision that the consumer needs. The bookmark is advanced to the revision before it,
-    /// also if it exists. The call fails if the events from there on cannot be kept. Daymark 0.2.0 ignores this and the
-    /// following fields, so check the returned bookmark.
+    /// also if it exists. The call fails if the events from there on cannot be kept.
     #[prost(int64, tag = "7")]
     pub start_revision: i64,
     /// The owner, if that is not the caller. Only root may set it. A bookmark that has an owner keeps it.
@@ -461,7 +460,7 @@ pub mod check_position_response {
     )]
     #[repr(i32)]
     pub enum Verdict {
-        /// The member has no record of the last acknowledged event, for example because an older version has dropped it.
+        /// The stored bookmark does not say which event was acknowledged last.
         Unknown = 0,
         /// The bookmark holds all of them.
         Complete = 1,
@@ -504,7 +503,7 @@ pub struct ListConsumersResponse {
     pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
     #[prost(message, repeated, tag = "2")]
     pub consumers: ::prost::alloc::vec::Vec<Consumer>,
-    /// The names of the members whose consumers are missing, because they are down or run an older version.
+    /// The names of the members whose consumers are missing, because they did not answer.
     #[prost(string, repeated, tag = "3")]
     pub members_missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -761,7 +760,7 @@ pub mod consumers_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What the cluster knows about the consumers of bookmarks. Daymark 0.6.0 does not have this service.
+    /// What the cluster knows about the consumers of bookmarks.
     #[derive(Debug, Clone)]
     pub struct ConsumersClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1128,10 +1127,10 @@ pub struct TopResponse {
     #[prost(bool, tag = "11")]
     pub restricted: bool,
     /// The calls for keys and leases that went wrong in the last 5 seconds, the most frequent first. These are exact
-    /// counts. Members before 0.4.0 report none.
+    /// counts.
     #[prost(message, repeated, tag = "12")]
     pub troubles: ::prost::alloc::vec::Vec<Trouble>,
-    /// `TopRequest.tenant`. A member before 0.4.0 ignores that field, and leaves this one empty.
+    /// `TopRequest.tenant`.
     #[prost(string, tag = "13")]
     pub tenant: ::prost::alloc::string::String,
 }
@@ -1321,7 +1320,7 @@ pub mod top_member {
         Counted = 0,
         /// It did not answer in time.
         Unreachable = 1,
-        /// It runs a version before 0.3.0, which counts nothing.
+        /// Not used.
         Unsupported = 2,
     }
     impl State {
@@ -1639,6 +1638,463 @@ pub mod replicas_client {
             let path = http::uri::PathAndQuery::from_static("/daymark.v1.Replicas/List");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("daymark.v1.Replicas", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// The request of MemberStatus.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberStatusRequest {}
+/// The response of MemberStatus.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberStatusResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::super::etcdserverpb::ResponseHeader>,
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<MemberStatus>,
+}
+/// The state of one member. `GET /metrics?format=status` returns it without a login, so it must not contain secrets or
+/// the names of tenants. While authentication is enabled, only other members receive addresses.
+/// The default of each field means that nothing is wrong, or that the fact is unknown.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberStatus {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The version of Daymark.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The version of etcd whose API it serves.
+    #[prost(string, tag = "5")]
+    pub api_version: ::prost::alloc::string::String,
+    /// The time by its clock.
+    #[prost(uint64, tag = "6")]
+    pub now_unix_seconds: u64,
+    #[prost(double, optional, tag = "7")]
+    pub start_unix_seconds: ::core::option::Option<f64>,
+    /// Whether it still waits for its cluster, and does not serve clients yet.
+    #[prost(bool, tag = "8")]
+    pub is_waiting: bool,
+    /// Set if the member comes from etcd.
+    #[prost(message, optional, tag = "9")]
+    pub take_over: ::core::option::Option<member_status::TakeOver>,
+    #[prost(bool, tag = "10")]
+    pub has_leader: bool,
+    #[prost(bool, tag = "11")]
+    pub is_leader: bool,
+    #[prost(uint64, tag = "12")]
+    pub leader_id: u64,
+    #[prost(uint64, tag = "13")]
+    pub term: u64,
+    #[prost(uint64, optional, tag = "14")]
+    pub committed_index: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "15")]
+    pub applied_index: ::core::option::Option<u64>,
+    #[prost(bool, tag = "16")]
+    pub is_installing_snapshot: bool,
+    /// The new leaders that it has seen in the last 15 minutes.
+    #[prost(uint64, tag = "17")]
+    pub recent_elections: u64,
+    /// Set on a replica: how long ago it was last known to be current.
+    #[prost(double, optional, tag = "18")]
+    pub replica_lag_seconds: ::core::option::Option<f64>,
+    /// All members, including this one.
+    #[prost(message, repeated, tag = "19")]
+    pub members: ::prost::alloc::vec::Vec<member_status::KnownMember>,
+    #[prost(message, repeated, tag = "20")]
+    pub peers: ::prost::alloc::vec::Vec<member_status::Peer>,
+    #[prost(message, repeated, tag = "21")]
+    pub unreachable: ::prost::alloc::vec::Vec<member_status::Unreachable>,
+    #[prost(message, optional, tag = "22")]
+    pub too_far: ::core::option::Option<member_status::TooFar>,
+    /// How long processes that are not members have kept asking for the member list.
+    #[prost(uint64, tag = "23")]
+    pub strangers_asking_seconds: u64,
+    /// Set on a lone member: whether it does not listen at its listed peer URLs.
+    #[prost(bool, optional, tag = "24")]
+    pub is_peer_url_unserved: ::core::option::Option<bool>,
+    #[prost(uint64, optional, tag = "25")]
+    pub revision: ::core::option::Option<u64>,
+    #[prost(int64, tag = "26")]
+    pub compact_revision: i64,
+    /// Missing until the keys have been counted after a start.
+    #[prost(uint64, optional, tag = "27")]
+    pub keys: ::core::option::Option<u64>,
+    /// The size that counts against the quota.
+    #[prost(uint64, optional, tag = "28")]
+    pub data_bytes: ::core::option::Option<u64>,
+    /// Not positive if there is no quota.
+    #[prost(int64, optional, tag = "29")]
+    pub quota_bytes: ::core::option::Option<i64>,
+    /// The size of the database's files.
+    #[prost(uint64, optional, tag = "30")]
+    pub file_bytes: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "31")]
+    pub alarms: ::prost::alloc::vec::Vec<super::super::etcdserverpb::AlarmMember>,
+    /// Missing if the file system does not report it.
+    #[prost(uint64, optional, tag = "32")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The free space below which the member refuses writes.
+    #[prost(uint64, tag = "33")]
+    pub disk_reserve_bytes: u64,
+    #[prost(bool, tag = "34")]
+    pub is_disk_full: bool,
+    /// Whether it refuses requests because a disk hangs, or has not caught up since.
+    #[prost(bool, tag = "35")]
+    pub is_blocked_by_disk: bool,
+    /// Whether the disk has no space for the next segment of the log.
+    #[prost(bool, tag = "36")]
+    pub is_log_full: bool,
+    /// Entries and votes that are not durable yet.
+    #[prost(uint64, tag = "37")]
+    pub log_unsynced_entries: u64,
+    /// How long these have waited while none became durable.
+    #[prost(double, tag = "38")]
+    pub log_stalled_seconds: f64,
+    /// The mean duration of the syncs of the log in 5 recent seconds.
+    #[prost(double, tag = "39")]
+    pub log_sync_seconds: f64,
+    /// When it last replaced its damaged database.
+    #[prost(uint64, tag = "40")]
+    pub last_repair_unix_seconds: u64,
+    #[prost(message, repeated, tag = "41")]
+    pub certificates: ::prost::alloc::vec::Vec<member_status::Certificate>,
+    /// Whether it has a root password although authentication is disabled.
+    #[prost(bool, tag = "42")]
+    pub is_root_password_ignored: bool,
+    #[prost(message, optional, tag = "43")]
+    pub memory: ::core::option::Option<member_status::Memory>,
+    #[prost(uint64, optional, tag = "44")]
+    pub resident_bytes: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "45")]
+    pub admission: ::core::option::Option<member_status::Admission>,
+    #[prost(message, repeated, tag = "46")]
+    pub troubled_calls: ::prost::alloc::vec::Vec<member_status::TroubledCalls>,
+    /// The watchers of all stores, and those that are behind.
+    #[prost(uint64, tag = "47")]
+    pub watchers: u64,
+    #[prost(uint64, tag = "48")]
+    pub slow_watchers: u64,
+    #[prost(message, optional, tag = "49")]
+    pub bookmarks: ::core::option::Option<member_status::BookmarkTotals>,
+    #[prost(message, optional, tag = "50")]
+    pub tenants: ::core::option::Option<member_status::TenantTotals>,
+}
+/// Nested message and enum types in `MemberStatus`.
+pub mod member_status {
+    /// A member of the cluster, as this one knows it.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct KnownMember {
+        #[prost(uint64, tag = "1")]
+        pub id: u64,
+        #[prost(string, tag = "2")]
+        pub name: ::prost::alloc::string::String,
+        /// Also set for a replica.
+        #[prost(bool, tag = "3")]
+        pub is_learner: bool,
+        #[prost(bool, tag = "4")]
+        pub is_replica: bool,
+        /// Whether it has ever served clients in this cluster.
+        #[prost(bool, tag = "5")]
+        pub has_served: bool,
+        #[prost(string, repeated, tag = "6")]
+        pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+    /// The connections with another member.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Peer {
+        #[prost(uint64, tag = "1")]
+        pub id: u64,
+        #[prost(bool, tag = "2")]
+        pub is_connected: bool,
+    }
+    /// A member that this one has failed to reach.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Unreachable {
+        #[prost(uint64, tag = "1")]
+        pub id: u64,
+        #[prost(enumeration = "unreachable::Kind", tag = "2")]
+        pub kind: i32,
+        /// May be empty, because cause and remedy contain addresses.
+        #[prost(string, tag = "3")]
+        pub cause: ::prost::alloc::string::String,
+        #[prost(string, tag = "4")]
+        pub remedy: ::prost::alloc::string::String,
+    }
+    /// Nested message and enum types in `Unreachable`.
+    pub mod unreachable {
+        #[derive(
+            Clone,
+            Copy,
+            Debug,
+            PartialEq,
+            Eq,
+            Hash,
+            PartialOrd,
+            Ord,
+            ::prost::Enumeration
+        )]
+        #[repr(i32)]
+        pub enum Kind {
+            NoConnection = 0,
+            /// The two work together only over connections that the other member opens.
+            OneWay = 1,
+            /// It belongs to another cluster.
+            OtherCluster = 2,
+        }
+        impl Kind {
+            /// String value of the enum field names used in the ProtoBuf definition.
+            ///
+            /// The values are not transformed in any way and thus are considered stable
+            /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+            pub fn as_str_name(&self) -> &'static str {
+                match self {
+                    Self::NoConnection => "NO_CONNECTION",
+                    Self::OneWay => "ONE_WAY",
+                    Self::OtherCluster => "OTHER_CLUSTER",
+                }
+            }
+            /// Creates an enum from field names used in the ProtoBuf definition.
+            pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+                match value {
+                    "NO_CONNECTION" => Some(Self::NoConnection),
+                    "ONE_WAY" => Some(Self::OneWay),
+                    "OTHER_CLUSTER" => Some(Self::OtherCluster),
+                    _ => None,
+                }
+            }
+        }
+    }
+    /// A round trip to a quorum that is too long for the election timeout.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct TooFar {
+        #[prost(double, tag = "1")]
+        pub round_trip_seconds: f64,
+        #[prost(string, tag = "2")]
+        pub cause: ::prost::alloc::string::String,
+        #[prost(string, tag = "3")]
+        pub remedy: ::prost::alloc::string::String,
+    }
+    /// The conversion of etcd's data directory.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct TakeOver {
+        #[prost(bool, tag = "1")]
+        pub is_under_way: bool,
+        /// What the member does or waits for meanwhile.
+        #[prost(string, tag = "2")]
+        pub activity: ::prost::alloc::string::String,
+    }
+    /// One of the member's own certificates.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Certificate {
+        /// As the label `use` of the metrics, such as `server` or `peer`.
+        #[prost(string, tag = "1")]
+        pub usage: ::prost::alloc::string::String,
+        #[prost(int64, tag = "2")]
+        pub expires_unix_seconds: i64,
+        /// Why the other members refuse it, if they do.
+        #[prost(string, tag = "3")]
+        pub refusal: ::prost::alloc::string::String,
+    }
+    /// The memory of the process, and the calls that wait for it.
+    #[derive(Clone, Copy, PartialEq, ::prost::Message)]
+    pub struct Memory {
+        #[prost(uint64, tag = "1")]
+        pub limit_bytes: u64,
+        #[prost(uint64, optional, tag = "2")]
+        pub used_bytes: ::core::option::Option<u64>,
+        /// How long calls have been waiting without a break.
+        #[prost(double, tag = "3")]
+        pub waiting_seconds: f64,
+        #[prost(uint64, tag = "4")]
+        pub waiting_requests: u64,
+        #[prost(uint64, tag = "5")]
+        pub waiting_responses: u64,
+        #[prost(uint64, tag = "6")]
+        pub waiting_deletes: u64,
+    }
+    /// The clients that keep being rejected at one stage.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rejections {
+        #[prost(uint64, tag = "1")]
+        pub attempts: u64,
+        /// The part of the attempts that comes from programs which seem to be locked out.
+        #[prost(uint64, tag = "2")]
+        pub locked_out_attempts: u64,
+    }
+    /// The connection limit, and the clients that cannot get in.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Admission {
+        #[prost(uint64, tag = "1")]
+        pub connections_limit: u64,
+        #[prost(uint64, tag = "2")]
+        pub connections_available: u64,
+        #[prost(message, optional, tag = "3")]
+        pub connections: ::core::option::Option<Rejections>,
+        #[prost(message, optional, tag = "4")]
+        pub handshakes: ::core::option::Option<Rejections>,
+        #[prost(message, optional, tag = "5")]
+        pub logins: ::core::option::Option<Rejections>,
+    }
+    /// The calls for keys and leases with one outcome in the last 5 seconds.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct TroubledCalls {
+        #[prost(enumeration = "super::trouble::Outcome", tag = "1")]
+        pub outcome: i32,
+        #[prost(bool, tag = "2")]
+        pub is_in_tenants: bool,
+        #[prost(uint64, tag = "3")]
+        pub calls: u64,
+    }
+    /// The bookmarks outside the tenants.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct BookmarkTotals {
+        #[prost(uint64, tag = "1")]
+        pub count: u64,
+        #[prost(uint64, tag = "2")]
+        pub lost: u64,
+        /// Only the names and lags of the 100 that hold the most events and are not lost.
+        #[prost(message, repeated, tag = "3")]
+        pub lagging: ::prost::alloc::vec::Vec<super::Bookmark>,
+    }
+    /// Sums and counts over all tenants.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct TenantTotals {
+        /// All tenants, also those that are suspended or being filled.
+        #[prost(uint64, tag = "1")]
+        pub count: u64,
+        #[prost(uint64, tag = "2")]
+        pub suspended: u64,
+        /// Tenants that have the alarm NOSPACE.
+        #[prost(uint64, tag = "3")]
+        pub at_quota: u64,
+        /// Tenants that have the alarm CORRUPT, other than by the switch of a migration.
+        #[prost(uint64, tag = "4")]
+        pub corrupt: u64,
+        #[prost(uint64, tag = "5")]
+        pub lost_bookmarks: u64,
+        /// Tenants that are near their quota, and have no alarm NOSPACE.
+        #[prost(uint64, tag = "6")]
+        pub near_quota: u64,
+        #[prost(uint64, tag = "7")]
+        pub bytes: u64,
+        /// A tenant without a quota counts with its bytes.
+        #[prost(uint64, tag = "8")]
+        pub quota_bytes: u64,
+        /// The age of the oldest tenant that is being filled.
+        #[prost(uint64, tag = "9")]
+        pub fill_seconds: u64,
+    }
+}
+/// Generated client implementations.
+pub mod diagnostics_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The facts on which `daymark status` and the console base their findings.
+    #[derive(Debug, Clone)]
+    pub struct DiagnosticsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> DiagnosticsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DiagnosticsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DiagnosticsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the status of the member that is called, from its own state. It needs no leader, and learners answer, too.
+        /// Any user outside the tenants may call it.
+        pub async fn member_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MemberStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MemberStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/daymark.v1.Diagnostics/MemberStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("daymark.v1.Diagnostics", "MemberStatus"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2282,7 +2738,7 @@ pub struct TenantResponse {
     /// The tenant.
     #[prost(message, optional, tag = "2")]
     pub tenant: ::core::option::Option<Tenant>,
-    /// Its revision after the call. It is 0 while it is being filled, and from members of Daymark 0.3.0.
+    /// Its revision after the call. It is 0 while it is being filled.
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }

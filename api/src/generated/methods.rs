@@ -56,6 +56,7 @@ methods! {
     "/daymark.v1.Replicas/Add" crate::daymark::v1::AddReplicaRequest => crate::daymark::v1::ReplicasResponse,
     "/daymark.v1.Replicas/Demote" crate::daymark::v1::DemoteRequest => crate::daymark::v1::ReplicasResponse,
     "/daymark.v1.Replicas/List" crate::daymark::v1::ListReplicasRequest => crate::daymark::v1::ReplicasResponse,
+    "/daymark.v1.Diagnostics/MemberStatus" crate::daymark::v1::MemberStatusRequest => crate::daymark::v1::MemberStatusResponse,
     "/daymark.v1.Tenants/Create" crate::daymark::v1::CreateTenantRequest => crate::daymark::v1::TenantResponse,
     "/daymark.v1.Tenants/Update" crate::daymark::v1::UpdateTenantRequest => crate::daymark::v1::TenantResponse,
     "/daymark.v1.Tenants/Delete" crate::daymark::v1::DeleteTenantRequest => crate::daymark::v1::TenantResponse,

@@ -32,6 +32,7 @@ pub mod request;
 #[allow(clippy::disallowed_methods, reason = "it waits for clients")]
 pub mod response;
 pub mod rpc;
+pub mod status;
 pub mod subject;
 pub mod tenant_settings;
 pub mod text;

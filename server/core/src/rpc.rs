@@ -302,6 +302,8 @@ rpcs! {
         Times "daymark.v1.History" "Times" [Store ByRequest Nothing] (v1::TimesRequest) -> v1::TimesResponse;
         ExportAuth "daymark.v1.Backup" "ExportAuth" [Store Always Nothing] (v1::ExportAuthRequest) -> Box<v1::ExportAuthResponse>;
         TenantAuthStatus "daymark.v1.Backup" "TenantAuthStatus" [Tenants Always Nothing] (v1::TenantAuthStatusRequest) -> v1::TenantAuthStatusResponse;
+        MemberStatus "daymark.v1.Diagnostics" "MemberStatus" [Cluster Never Nothing]
+            (v1::MemberStatusRequest) -> Box<v1::MemberStatusResponse>;
     }
     others {
         RangeStream ServerStream "etcdserverpb.KV" "RangeStream" [Store ByRequest Nothing Finite];

@@ -4,21 +4,20 @@
 
 use std::time::{Duration, Instant};
 
-use daymark_api::daymark::v1::TopResponse;
+use daymark_api::daymark::v1::member_status::{Unreachable, unreachable::Kind};
+use daymark_api::daymark::v1::{MemberStatus, TopResponse};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::metrics::admission::{Admission, Stage};
-use daymark_core::metrics::exposition::Exposition;
 use daymark_diagnostics::health::finding::{Finding, Severity};
-use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
 use daymark_diagnostics::health::{admission, calls, peers, space};
 
-/// Members with the ids 1, 2, ... and these metrics.
-fn survey(pages: &[&str]) -> Survey {
-    let member = |(id, page)| {
-        let page = format!("etcd_server_id{{server_id=\"{id}\"}} 1\netcd_server_has_leader 1\n{page}");
-        let report = Some(Report { metrics: Metrics::parse(&page), ..Report::default() });
+/// Members with the ids 1, 2, ..., a leader and these facts.
+fn survey<const N: usize>(facts: [MemberStatus; N]) -> Survey {
+    let member = |(id, facts): (u64, MemberStatus)| {
+        let facts = MemberStatus { member_id: id, has_leader: true, ..facts };
+        let report = Some(Report { facts, ..Report::default() });
         Member {
             listed: pb::Member { id, ..Default::default() },
             has_served: true,
@@ -26,13 +25,11 @@ fn survey(pages: &[&str]) -> Survey {
             peer_certificate_expiry: None,
         }
     };
-    Survey { cluster_id: None, members: (1..).zip(pages).map(member).collect(), strays: Vec::new() }
+    Survey { cluster_id: None, members: (1..).zip(facts).map(member).collect(), strays: Vec::new() }
 }
 
 fn finding(admission: &Admission, now: Instant) -> Option<Finding> {
-    let mut page = Exposition::default();
-    admission.expose(now, &mut page);
-    let survey = survey(&[&page.finish()]);
+    let survey = survey([MemberStatus { admission: Some(admission.status(now)), ..Default::default() }]);
     let top = TopResponse { troubles: admission.troubles(1, now), ..Default::default() };
     assert_eq!(calls::troubles(&survey, Some(&top), None), [], "a rejection is not also a failed call");
     admission::findings(&survey, Some(&top), None).pop()
@@ -90,8 +87,9 @@ fn the_host_with_most_connections_is_named_before_the_limit() {
 #[test]
 fn a_firewall_is_not_blamed_while_dns_may_be_stale() {
     let blamed = |url: &str, now_secs| {
-        let mut survey =
-            survey(&[r#"daymark_peer_unreachable{id="2",kind="one-way"} 1"#, "process_start_time_seconds 0"]);
+        let unreachable = vec![Unreachable { id: 2, kind: Kind::OneWay.into(), ..Default::default() }];
+        let started = MemberStatus { start_unix_seconds: Some(0.0), ..Default::default() };
+        let mut survey = survey([MemberStatus { unreachable, ..Default::default() }, started]);
         survey.members[1].listed.peer_ur_ls = vec![url.into()];
         let remedy = peers::findings(&survey, false, now_secs).remove(0).remedy;
         ["DNS", "firewall"].map(|word| remedy.contains(word))
@@ -103,7 +101,8 @@ fn a_firewall_is_not_blamed_while_dns_may_be_stale() {
 
 #[test]
 fn the_disk_that_blocks_a_member_is_named() {
-    let pages = ["", "daymark_blocked_by_disk 1\n", "daymark_blocked_by_disk 1\ndaymark_log_stalled_seconds 9\n"];
-    let kinds: Vec<_> = space::findings(&survey(&pages)).into_iter().map(|finding| finding.kind).collect();
+    let blocked = MemberStatus { is_blocked_by_disk: true, ..Default::default() };
+    let facts = [MemberStatus::default(), blocked.clone(), MemberStatus { log_stalled_seconds: 9.0, ..blocked }];
+    let kinds: Vec<_> = space::findings(&survey(facts)).into_iter().map(|finding| finding.kind).collect();
     assert_eq!(kinds, ["data-hangs", "log-hangs"]);
 }

@@ -5,39 +5,36 @@
 
 use std::time::{Duration, Instant};
 
+use daymark_api::daymark::v1::MemberStatus;
+use daymark_api::daymark::v1::member_status::Memory;
 use daymark_api::etcdserverpb as pb;
 use daymark_core::memory::{Need, WaitingCall};
-use daymark_core::metrics::exposition::Exposition;
-use daymark_core::metrics::memory::{LIMIT_BYTES, USED_BYTES, WAITING_SECS, expose, time_waits};
+use daymark_core::metrics::memory::{status, time_waits};
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::memory;
-use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
 use tokio::time::sleep;
 
-fn finding(page: &str) -> Option<Finding> {
-    let metrics = Metrics::parse(&format!("etcd_server_id{{server_id=\"1\"}} 1\n{page}"));
-    let report = Some(Report { metrics, ..Report::default() });
+fn finding(memory: Memory) -> Option<Finding> {
+    let facts = MemberStatus { member_id: 1, memory: Some(memory), ..Default::default() };
+    let report = Some(Report { facts, ..Report::default() });
     let listed = pb::Member { id: 1, name: "a".into(), ..Default::default() };
     let member = Member { listed, has_served: true, report, peer_certificate_expiry: None };
     memory::findings(&Survey { cluster_id: None, members: vec![member], strays: Vec::new() }).pop()
 }
 
 fn own_finding() -> Option<Finding> {
-    let mut page = Exposition::default();
-    expose(&mut page);
-    finding(&page.finish())
+    finding(status())
 }
 
 #[test]
 fn a_member_close_to_its_limit_gets_a_warning() {
-    let using = |bytes: u64| finding(&format!("{LIMIT_BYTES} 1000\n{USED_BYTES} {bytes}\n{WAITING_SECS} 0"));
+    let using = |bytes| finding(Memory { limit_bytes: 1000, used_bytes: Some(bytes), ..Default::default() });
     assert!(using(849).is_none());
     let found = using(850).expect("a finding");
     assert!(found.severity == Severity::Warning);
     assert_eq!([found.summary, found.cause], ["a is close to its memory limit.", "It uses 850 B of 1000 B."]);
-    assert!(finding("process_resident_memory_bytes 1e12").is_none(), "an older member");
 }
 
 async fn until(condition: impl Fn() -> bool) {

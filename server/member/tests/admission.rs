@@ -21,7 +21,8 @@ use futures_util::{StreamExt, stream};
 use crate::member::TestMember;
 
 /// A learner serves these whatever their request is.
-const FOR_LEARNERS: [Rpc; 4] = [Rpc::Status, Rpc::Snapshot, Rpc::ReflectionV1, Rpc::ReflectionV1Alpha];
+const FOR_LEARNERS: [Rpc; 5] =
+    [Rpc::Status, Rpc::MemberStatus, Rpc::Snapshot, Rpc::ReflectionV1, Rpc::ReflectionV1Alpha];
 
 /// Runs `test` with the router of a member that has a tenant, and a context for each of the two stores.
 fn with_router(test: impl AsyncFnOnce(&Rc<Router>, [Context; 2])) {

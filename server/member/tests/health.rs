@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use daymark_api::daymark::v1::{Bookmark, Lag, ListedTenant, Tenant, bookmark::State};
+use daymark_api::daymark::v1::member_status::TakeOver;
+use daymark_api::daymark::v1::{Bookmark, Lag, ListedTenant, MemberStatus, Tenant, bookmark::State};
 use daymark_api::etcdserverpb as pb;
 use daymark_core::go_duration::parse_nanos;
 use daymark_core::metrics::admission::CONNECTIONS_PERCENT_MAX;
 use daymark_core::text::is_hidden;
-use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
 use daymark_diagnostics::health::{self, Evidence, certificates, consumers, memory, peers, remedies, space, tenants};
@@ -44,7 +44,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     assert_eq!(secs(consumers::LAG_TIME_TEXT), consumers::LAG_TIME.as_secs());
     let certificate = remedies::certificate("the {{ $labels.use }} certificate", member);
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
-    let (reserves, assumed_mib) = (space::FREE_RESERVES_MIN, space::RESERVE_BYTES_ASSUMED >> 20);
+    let reserves = space::FREE_RESERVES_MIN;
     let lag_mib = (LAG_BYTES_DEFAULT * consumers::LAG_PERCENT_MAX / 100) >> 20;
     let expected: [(&str, &str, String); _] = [
         ("MemberDown", "member-down", remedies::MEMBER_DOWN.into()),
@@ -82,7 +82,6 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     ];
     let thresholds = [
         ("DiskNearlyFull", format!("< {reserves} * daymark_disk_reserve_bytes ")),
-        ("DiskNearlyFull", format!("< {reserves} * {assumed_mib} * 2^20 ")),
         ("ReplicaBehind", format!("> {} ", health::survey::REPLICA_LAG_SECS_MAX)),
         ("CallsSlow", format!(">= {} ", health::calls::SLOW_PERCENT_MIN as f64 / 100.0)),
         ("ConnectionLimitNear", format!(">= {} ", CONNECTIONS_PERCENT_MAX as f64 / 100.0)),
@@ -116,8 +115,8 @@ fn names_are_escaped_and_quoted_in_findings() {
         let listed = pb::Member { id, name: name.into(), ..Default::default() };
         Member { listed, has_served: report.is_some(), report, peer_certificate_expiry: None }
     };
-    let page = "etcd_server_id{server_id=\"1\"} 1\netcd_server_has_leader 1\ndaymark_disk_writes_refused 1\n";
-    let full = Report { metrics: Metrics::parse(page), ..Report::default() };
+    let facts = MemberStatus { member_id: 1, has_leader: true, is_disk_full: true, ..Default::default() };
+    let full = Report { facts, ..Report::default() };
     let members = vec![member(1, "a\x1b[2J\n", Some(full)), member(2, "b; echo", None)];
     let lag = Some(Lag { revisions: 1, bytes: 1, seconds: 30 });
     let bookmarks = [
@@ -158,11 +157,9 @@ fn only_a_member_that_is_known_as_damaged_is_to_be_deleted() {
         (1, 1, "keep the data directory", false),
     ] {
         let member = |id| {
-            let page = format!(
-                "etcd_server_id{{server_id=\"{id}\"}} 1\netcd_server_has_leader 1\n\
-                 etcd_debugging_server_alarms{{alarm_type=\"CORRUPT\",server_id=\"{damaged}\"}} 1\n"
-            );
-            let report = Some(Report { metrics: Metrics::parse(&page), ..Report::default() });
+            let alarms = vec![pb::AlarmMember { member_id: damaged, alarm: pb::AlarmType::Corrupt.into() }];
+            let facts = MemberStatus { member_id: id, has_leader: true, alarms, ..Default::default() };
+            let report = Some(Report { facts, ..Report::default() });
             let listed = pb::Member { id, name: format!("m{id}"), ..Default::default() };
             Member { listed, has_served: true, report, peer_certificate_expiry: None }
         };
@@ -188,11 +185,12 @@ fn a_fill_is_reported_after_an_hour() {
 
 #[test]
 fn resting_members_must_have_one_revision() {
-    ["go_info", "of_daymark"].into_iter().for_each(compare_resting_members);
+    // etcd has no version of Daymark.
+    ["", "0.8.0"].into_iter().for_each(compare_resting_members);
 }
 
-fn compare_resting_members(metric: &str) {
-    // Each member has an applied index, a revision in its metrics, and a later one in its status.
+fn compare_resting_members(version: &str) {
+    // Each member has an applied index, a revision in its facts, and a later one in its status.
     for (positions, is_reported) in [
         ([(9, 5, 5), (9, 5, 5)], false),
         ([(9, 5, 5), (9, 2, 2)], true),
@@ -200,9 +198,13 @@ fn compare_resting_members(metric: &str) {
         ([(9, 5, 5), (9, 3, 4)], false),
     ] {
         let member = |(id, (index, earlier, revision)): (u64, (u64, i64, i64))| {
-            let metrics = Metrics::parse(&format!(
-                "{metric} 1\netcd_server_proposals_applied_total {index}\netcd_debugging_mvcc_current_revision {earlier}"
-            ));
+            let facts = MemberStatus {
+                member_id: id,
+                version: version.into(),
+                applied_index: Some(index),
+                revision: Some(earlier as u64),
+                ..Default::default()
+            };
             let header = Some(pb::ResponseHeader { member_id: id, revision, ..Default::default() });
             let status = pb::StatusResponse {
                 header,
@@ -211,7 +213,7 @@ fn compare_resting_members(metric: &str) {
                 raft_applied_index: index,
                 ..Default::default()
             };
-            let report = Some(Report { metrics, status: Some(status), ..Report::default() });
+            let report = Some(Report { facts, status: Some(status), ..Report::default() });
             let listed = pb::Member { id, name: id.to_string(), ..Default::default() };
             Member { listed, has_served: true, report, peer_certificate_expiry: None }
         };
@@ -224,13 +226,17 @@ fn compare_resting_members(metric: &str) {
 
 #[test]
 fn a_take_over_is_not_mistaken_for_a_network_fault() {
-    let waits = Some("daymark_taking_over{activity=\"waiting\"} 1");
-    let serves = Some("daymark_taking_over 0\netcd_server_has_leader 1");
-    let has_no_leader = Some("daymark_taking_over 0");
-    let founder = Some("etcd_server_has_leader 1");
-    let etcd = Some("go_info 1\netcd_server_has_leader 1");
-    let lone_etcd = Some("go_info 1");
-    for (pages, expected, last_state) in [
+    let facts = |version: &str, has_leader, is_under_way: Option<bool>| {
+        let take_over = is_under_way.map(|is_under_way| TakeOver { is_under_way, ..Default::default() });
+        MemberStatus { version: version.into(), has_leader, take_over, ..Default::default() }
+    };
+    let waits = Some(&facts("0.8.0", false, Some(true)));
+    let serves = Some(&facts("0.8.0", true, Some(false)));
+    let has_no_leader = Some(&facts("0.8.0", false, Some(false)));
+    let founder = Some(&facts("0.8.0", true, None));
+    let etcd = Some(&facts("", true, None));
+    let lone_etcd = Some(&facts("", false, None));
+    for (answers, expected, last_state) in [
         ([etcd, etcd, waits], "taking-over", "taking over"),
         ([waits, None, None], "taking-over", "not asked"),
         ([waits, waits, lone_etcd], "taking-over taking-over not-taken-over", "not taken over"),
@@ -240,14 +246,14 @@ fn a_take_over_is_not_mistaken_for_a_network_fault() {
         ([founder, founder, None], "never-started", "not joined"),
         ([etcd, etcd, lone_etcd], "cut-off", "no leader"),
     ] {
-        let member = |(id, page): (u64, Option<&str>)| {
-            let metrics = page.map(|page| Metrics::parse(&format!("etcd_server_id{{server_id=\"{id}\"}} 1\n{page}")));
-            let report = metrics.map(|metrics| Report { metrics, ..Report::default() });
+        let member = |(id, facts): (u64, Option<&MemberStatus>)| {
+            let facts = facts.map(|facts| MemberStatus { member_id: id, ..facts.clone() });
+            let report = facts.map(|facts| Report { facts, ..Report::default() });
             let listed = pb::Member { id, name: id.to_string(), ..Default::default() };
             Member { listed, has_served: report.is_some(), report, peer_certificate_expiry: None }
         };
-        let survey = Survey { cluster_id: None, members: (1..).zip(pages).map(member).collect(), strays: Vec::new() };
+        let survey = Survey { cluster_id: None, members: (1..).zip(answers).map(member).collect(), strays: Vec::new() };
         let kinds: Vec<_> = peers::findings(&survey, false, 0).iter().map(|finding| finding.kind).collect();
-        assert_eq!((kinds.join(" ").as_str(), survey.state(&survey.members[2])), (expected, last_state), "{pages:?}");
+        assert_eq!((kinds.join(" ").as_str(), survey.state(&survey.members[2])), (expected, last_state), "{answers:?}");
     }
 }

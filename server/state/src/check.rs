@@ -88,10 +88,11 @@ fn writes(request: &Request) -> bool {
 }
 
 /// Whether a learner may answer the request. As in etcd, it answers only `Status`, `Snapshot` and serializable `Range`
-/// requests. It also describes its API.
+/// requests. It also answers `MemberStatus`, and describes its API.
 pub fn is_for_learners(request: AnyRequest<'_>) -> bool {
     match request {
-        AnyRequest::Unary(Request::Status(_)) | AnyRequest::ServerStream(StreamRequest::Snapshot(_)) => true,
+        AnyRequest::Unary(Request::Status(_) | Request::MemberStatus(_)) => true,
+        AnyRequest::ServerStream(StreamRequest::Snapshot(_)) => true,
         AnyRequest::Unary(Request::Range(range)) => range.serializable,
         AnyRequest::Method(rpc) => matches!(rpc, Rpc::ReflectionV1 | Rpc::ReflectionV1Alpha),
         _ => false,

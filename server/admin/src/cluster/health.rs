@@ -2,8 +2,6 @@
 
 use daymark_api::etcdserverpb as pb;
 use daymark_client::dial::{Dialer, Stream};
-use daymark_core::metrics::admission::STATUS_MARK;
-use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::Report;
 use futures_util::future::select_ok;
 use serde_json::Value;
@@ -32,13 +30,12 @@ pub async fn locate(connection: &Connection, member: &pb::Member) -> Result<Stri
     fail!(NotFound, "another member answers at its client URL, and none of the endpoints leads to it")
 }
 
-/// The id of the member at `endpoint`. The metrics come first, because a login needs a quorum.
+/// The id of the member at `endpoint`. Its facts come first, because a login needs a quorum.
 async fn identify(connection: &Connection, endpoint: &str) -> Result<u64> {
     let asking = async {
         let dialer = connection.dialer(endpoint)?;
-        let page = http::get(&dialer, connect(&dialer).await?, "/metrics", STATUS_MARK).await;
-        let metrics = page.map(|(_, page)| Metrics::parse(&page)).unwrap_or_default();
-        let mut report = Report { metrics, ..Report::default() };
+        let facts = http::facts(&dialer, connect(&dialer).await?, dialer.scheme() == "https").await;
+        let mut report = Report { facts, ..Report::default() };
         if report.id().is_none() {
             report.status = Some(connection.client(endpoint)?.maintenance().status(endpoint).await?);
         }

@@ -4,12 +4,16 @@
 use std::io;
 
 use bytes::Bytes;
+use daymark_api::daymark::v1::MemberStatus;
 use daymark_client::dial::{Dialer, Stream};
 use daymark_core::metrics::admission::{OPERATOR_MARK, STATUS_MARK};
-use http::{Request, StatusCode, header};
+use daymark_core::status;
+use daymark_diagnostics::health::from_metrics;
+use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
 
 /// The largest page that is read. Even with `--metrics=extensive`, the metrics of a member are below 1 MiB.
 const PAGE_BYTES_MAX: usize = 16 << 20;
@@ -20,17 +24,28 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// `daymark status` identifies itself in the handshake, by an ALPN protocol name.
 pub async fn get(dialer: &Dialer, stream: Stream, path: &str, agent: &str) -> io::Result<(StatusCode, String)> {
     // With TLS, the handshake has negotiated HTTP/2. Without TLS, etcd treats all HTTP/2 as gRPC, so use HTTP/1.
-    exchange(dialer, stream, dialer.scheme() == "https", path, agent).await.map_err(io::Error::other)
+    let response = exchange(dialer, stream, dialer.scheme() == "https", path, agent).await.map_err(io::Error::other)?;
+    Ok((response.status(), String::from_utf8_lossy(response.body()).into_owned()))
 }
 
-/// As [`get`], with the given version of HTTP.
-pub(super) async fn exchange(
+/// Reads what a member tells without a login. The result is empty if that fails, as on a port that serves only gRPC.
+pub(super) async fn facts(dialer: &Dialer, stream: Stream, is_http2: bool) -> MemberStatus {
+    let Ok(response) = exchange(dialer, stream, is_http2, status::PAGE, STATUS_MARK).await else {
+        return MemberStatus::default();
+    };
+    match response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == status::CONTENT_TYPE) {
+        true => MemberStatus::decode(response.into_body()).unwrap_or_default(),
+        false => from_metrics::status(&String::from_utf8_lossy(response.body())),
+    }
+}
+
+async fn exchange(
     dialer: &Dialer,
     stream: Stream,
     is_http2: bool,
     path: &str,
     agent: &str,
-) -> Result<(StatusCode, String), Box<dyn std::error::Error + Send + Sync>> {
+) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
     let stream = TokioIo::new(stream);
     let response = if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -47,7 +62,6 @@ pub(super) async fn exchange(
         let request = Request::get(path).header(header::HOST, dialer.authority()).header(header::USER_AGENT, agent);
         sender.send_request(request.body(Empty::<Bytes>::new())?).await?
     };
-    let status = response.status();
-    let body = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await?;
-    Ok((status, String::from_utf8_lossy(&body.to_bytes()).into_owned()))
+    let (head, body) = response.into_parts();
+    Ok(Response::from_parts(head, Limited::new(body, PAGE_BYTES_MAX).collect().await?.to_bytes()))
 }

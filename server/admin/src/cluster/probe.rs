@@ -1,17 +1,18 @@
 //! Queries one endpoint, of Daymark or etcd, for `daymark status` and `daymark restart`. The result is a [`Report`].
 //!
-//! [`report`] reads the `/metrics` page first. The page needs no login, so it is readable even without a quorum, when
-//! logins fail. Then the function makes the gRPC calls `MemberList` and `Status`.
+//! [`report`] reads the member's facts over plain HTTP first. That needs no login, so it works even without a quorum,
+//! when logins fail. Then the function makes the gRPC calls `MemberList` and `Status`.
 
 use std::io::ErrorKind;
 
+use daymark_api::Method;
+use daymark_api::daymark::v1::{MemberStatus, MemberStatusRequest, MemberStatusResponse};
 use daymark_client::dial::Dialer;
 use daymark_client::{Client, ClientError};
 use daymark_core::error::Error;
-use daymark_core::metrics::admission::STATUS_MARK;
-use daymark_diagnostics::health::metrics::Metrics;
 use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_tls::Time;
+use prost::Message;
 use tokio::time::timeout;
 
 use super::{Connection, handshake, http};
@@ -20,7 +21,7 @@ use crate::server_error;
 /// Queries `endpoint`. This takes at most three times `connection.timeout`. An error is recorded in `failure`.
 pub async fn report(connection: &Connection, endpoint: &str) -> Report {
     let mut report = Report { endpoint: endpoint.to_owned(), ..Report::default() };
-    let mut outcome = timeout(connection.timeout, read_metrics(&mut report, connection)).await;
+    let mut outcome = timeout(connection.timeout, read_facts(&mut report, connection)).await;
     if outcome == Ok(Ok(())) {
         outcome = timeout(connection.timeout, call(&mut report, connection)).await;
     }
@@ -33,7 +34,7 @@ pub async fn report(connection: &Connection, endpoint: &str) -> Report {
     report
 }
 
-async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
+async fn read_facts(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
     let dialer = connection.dialer(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
     let (opened, outcome) = match handshake::open(&dialer, connection.tls()).await {
         Ok(opened) => (opened, Ok(())),
@@ -47,21 +48,14 @@ async fn read_metrics(report: &mut Report, connection: &Connection) -> Result<()
         Err(error) => return Err(down(&error.to_string())),
     };
     (report.is_listening, report.certificate_expiry) = (true, opened.certificate_expiry);
-    // A port may serve gRPC only.
-    if let Ok((_, page)) = http::exchange(&dialer, opened.stream, opened.is_http2, "/metrics", STATUS_MARK).await {
-        report.metrics = Metrics::parse(&page);
-    }
-    if report.metrics.value("daymark_member_serving") == Some(0.0) {
-        outcome.and(Err(Failure::Waiting))
-    } else {
-        outcome
-    }
+    report.facts = http::facts(&dialer, opened.stream, opened.is_http2).await;
+    if report.facts.is_waiting { outcome.and(Err(Failure::Waiting)) } else { outcome }
 }
 
 async fn call(report: &mut Report, connection: &Connection) -> Result<(), Failure> {
     let client = connection.anonymous(&report.endpoint).map_err(|error| Failure::Tls(error.to_string()))?;
     match call_with(report, &client, false).await.map_err(failure) {
-        Err(Failure::Login(_)) if report.metrics.value("etcd_server_has_leader") == Some(0.0) => {
+        Err(Failure::Login(_)) if report.id().is_some() && !report.has_leader() => {
             Err(Failure::Login("a login needs a leader".into()))
         }
         Err(Failure::Login(_)) => {
@@ -86,7 +80,7 @@ async fn call_with(report: &mut Report, client: &Client, names_tenant: bool) -> 
     let status = client.maintenance().status(&report.endpoint).await;
     report.is_tenant_suspended = status.as_ref().is_err_and(daymark_client::tenant::is_suspended);
     let status = status?;
-    // The size and the alarms of a tenant must not pass for those of the cluster. Only the metrics tell these.
+    // The size and the alarms of a tenant must not pass for those of the cluster. Only the facts tell these.
     let ids = report.cluster_id().zip(status.header.map(|header| header.cluster_id));
     if names_tenant || ids.is_some_and(|(of_cluster, of_store)| of_cluster != of_store) {
         report.in_tenant = Some(status.clone());
@@ -94,14 +88,25 @@ async fn call_with(report: &mut Report, client: &Client, names_tenant: bool) -> 
     if report.in_tenant.is_none() || report.id().is_none() {
         report.status = Some(status);
     }
+    // A port may serve gRPC only.
+    if report.facts.member_id == 0
+        && let Some(facts) = facts_by_grpc(client).await
+    {
+        report.facts = facts;
+    }
     Ok(())
 }
 
-/// Reads the metrics of a member again. It keeps the earlier ones if that fails.
-pub async fn renew_metrics(report: &mut Report, connection: &Connection) {
+async fn facts_by_grpc(client: &Client) -> Option<MemberStatus> {
+    let response = client.raw().read(MemberStatusRequest::PATH, Default::default()).await.ok()?;
+    MemberStatusResponse::decode(response).ok()?.status
+}
+
+/// Reads the facts of a member again. It keeps the earlier ones if that fails.
+pub async fn renew_facts(report: &mut Report, connection: &Connection) {
     let mut again = Report { endpoint: report.endpoint.clone(), ..Report::default() };
-    if timeout(connection.timeout, read_metrics(&mut again, connection)).await.is_ok() && again.id().is_some() {
-        report.metrics = again.metrics;
+    if timeout(connection.timeout, read_facts(&mut again, connection)).await.is_ok() && again.id().is_some() {
+        report.facts = again.facts;
     }
 }
 
@@ -128,7 +133,7 @@ fn down(cause: &str) -> Failure {
 }
 
 /// Connects to the peer URL `url` and returns the expiry time of the certificate presented there. This is needed for
-/// members whose metrics lack that time. `None` if the URL has no TLS or the handshake fails.
+/// members that do not report that time. `None` if the URL has no TLS or the handshake fails.
 pub async fn peer_certificate_expiry(connection: &Connection, url: &str) -> Option<Time> {
     let tls = handshake::unverified(connection.tls());
     let dialer = Dialer::new(url, Some(&tls)).ok().filter(|dialer| dialer.scheme() == "https")?;

@@ -219,11 +219,10 @@ fn is_leader(member: &Member) -> bool {
     member.answer().is_some_and(Report::is_leader)
 }
 
-/// When the member's process started, in seconds since 1970. `None` if the metric is missing, or if a load balancer has
-/// sent the request for metrics and the status call to different members.
+/// When the member's process started, in seconds since 1970. `None` if it does not say, or if a load balancer has sent
+/// the request for its facts and the status call to different members.
 fn start_time(report: &Report) -> Option<f64> {
-    let of_metrics = report.metrics.series("etcd_server_id").next()?.id("server_id");
-    report.metrics.value("process_start_time_seconds").filter(|_| of_metrics == report.id())
+    report.facts.start_unix_seconds.filter(|_| Some(report.facts.member_id) == report.id())
 }
 
 /// Fails if the serving voters other than `member` are fewer than a quorum.

@@ -2,7 +2,7 @@
 //!
 //! [`take`] queries the given endpoints, learns the member list from their answers, and then queries the
 //! remaining members at their client URLs. Each query yields a `Report`, which holds the endpoint's gRPC status and
-//! metrics as far as they could be read, and any failure. The callers decide what the reports mean.
+//! facts as far as they could be read, and any failure. The callers decide what the reports mean.
 
 use daymark_api::etcdserverpb as pb;
 use daymark_diagnostics::health::report::{Failure, Report};

@@ -206,14 +206,12 @@ pub(super) async fn footprints(site: &Site) -> Vec<Footprint> {
     let connection = site.connection(RESPONSE_TIMEOUT);
     let reports = join_all(connection.endpoints().iter().map(|endpoint| probe::report(&connection, endpoint))).await;
     let footprints = reports.into_iter().map(|report| {
-        let metric = |name| report.metrics.value(name).map(|value| value as u64);
         let status = report.in_tenant.as_ref().or(report.status.as_ref());
         Footprint {
             endpoint: report.endpoint.clone(),
             data_bytes: status.map(|status| status.db_size_in_use.unsigned_abs()),
-            // Only etcd's size is that of a file.
-            file_bytes: metric("daymark_state_files_bytes").or(metric("etcd_mvcc_db_total_size_in_bytes")),
-            memory_bytes: metric("process_resident_memory_bytes"),
+            file_bytes: report.facts.file_bytes,
+            memory_bytes: report.facts.resident_bytes,
         }
     });
     footprints.collect()

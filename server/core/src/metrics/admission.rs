@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::{self, member_status};
 use parking_lot::Mutex;
 
 use super::exposition::Exposition;
@@ -69,6 +69,11 @@ impl Stage {
             Self::Handshake => "handshake",
             Self::Login => "login",
         }
+    }
+
+    /// The rejections at this stage, from a member's status.
+    pub fn rejections(self, status: &member_status::Admission) -> member_status::Rejections {
+        [status.connections, status.handshakes, status.logins][self as usize].unwrap_or_default()
     }
 
     /// What a row of `Top` has in the place of a method.
@@ -186,31 +191,37 @@ impl Admission {
         rows
     }
 
+    /// The counts for the member's status.
+    pub fn status(&self, now: Instant) -> member_status::Admission {
+        let [connections, handshakes, logins] = Stage::ALL.map(|stage| {
+            let mut sum = member_status::Rejections::default();
+            for (client, attempts) in self.stages.lock()[stage as usize].ongoing(stage, now) {
+                sum.attempts += attempts.count;
+                if stage == Stage::Connection || (attempts.count >= LOCKED_OUT_ATTEMPTS && client.is_own(stage)) {
+                    sum.locked_out_attempts += attempts.count;
+                }
+            }
+            Some(sum)
+        });
+        let connections_limit = self.limit();
+        let connections_available = connections_limit.saturating_sub(self.open_count());
+        member_status::Admission { connections_limit, connections_available, connections, handshakes, logins }
+    }
+
     /// Writes the metrics.
     pub fn expose(&self, now: Instant, out: &mut Exposition) {
-        let limit = self.limit();
-        out.gauge(CONNECTIONS_LIMIT, "the most client connections", limit);
-        out.gauge(
-            CONNECTIONS_AVAILABLE,
-            "further connections within the limit",
-            limit.saturating_sub(self.open_count()),
-        );
-        let stages = self.stages.lock();
+        let status = self.status(now);
+        out.gauge(CONNECTIONS_LIMIT, "the most client connections", status.connections_limit);
+        out.gauge(CONNECTIONS_AVAILABLE, "further connections within the limit", status.connections_available);
         let mut totals = out.counters("daymark_rejections_total", "rejected connections, TLS handshakes and logins");
         for stage in Stage::ALL {
-            totals.row(&[("stage", &stage.label())], stages[stage as usize].total);
+            totals.row(&[("stage", &stage.label())], self.stages.lock()[stage as usize].total);
         }
         let mut ongoing = out.gauges(ONGOING, "attempts of the clients that are still being rejected");
         for stage in Stage::ALL {
-            let mut counts = [0; 2];
-            for (client, attempts) in stages[stage as usize].ongoing(stage, now) {
-                let is_locked_out =
-                    stage == Stage::Connection || (attempts.count >= LOCKED_OUT_ATTEMPTS && client.is_own(stage));
-                counts[usize::from(is_locked_out)] += attempts.count;
-            }
-            for (is_locked_out, count) in [false, true].into_iter().zip(counts) {
-                ongoing.row(&[("locked_out", &is_locked_out), ("stage", &stage.label())], count);
-            }
+            let member_status::Rejections { attempts, locked_out_attempts } = stage.rejections(&status);
+            ongoing.row(&[("locked_out", &false), ("stage", &stage.label())], attempts - locked_out_attempts);
+            ongoing.row(&[("locked_out", &true), ("stage", &stage.label())], locked_out_attempts);
         }
     }
 }

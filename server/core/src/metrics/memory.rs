@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use daymark_api::daymark::v1::member_status::Memory;
+
 use super::exposition::Exposition;
 use crate::memory::{self, Need, WaitingCall};
 
@@ -14,14 +16,13 @@ pub const USED_BYTES: &str = "daymark_memory_used_bytes";
 pub const WAITING_CALLS: &str = "daymark_memory_waiting_calls";
 pub const WAITING_SECS: &str = "daymark_memory_waiting_seconds";
 
-const NEEDS: [(Need, &str); 3] = [(Need::Request, "request"), (Need::Response, "response"), (Need::Delete, "delete")];
 /// The time between samples while calls wait. It is short, so that brief waits are not mistaken for a long one.
 const WAITING_INTERVAL: Duration = Duration::from_millis(50);
 
 static WAITING_MILLIS: AtomicU64 = AtomicU64::new(0);
 
 fn is_any_waiting() -> bool {
-    NEEDS.iter().any(|(need, _)| WaitingCall::count(*need) > 0)
+    [Need::Request, Need::Response, Need::Delete].into_iter().any(|need| WaitingCall::count(need) > 0)
 }
 
 /// Keeps [`WAITING_SECS`] current. Never returns.
@@ -40,16 +41,32 @@ pub async fn time_waits() {
     }
 }
 
-/// Writes the metrics. The use is omitted if this process does not measure it.
-pub fn expose(out: &mut Exposition) {
-    out.gauge(LIMIT_BYTES, "memory of the container, service or machine", memory::limit_bytes());
-    if let Some(bytes) = memory::used_bytes() {
+/// The figures for the member's status. The use is missing if this process does not measure it.
+pub fn status() -> Memory {
+    Memory {
+        limit_bytes: memory::limit_bytes(),
+        used_bytes: memory::used_bytes().map(|bytes| bytes as u64),
+        waiting_seconds: Duration::from_millis(WAITING_MILLIS.load(Ordering::Relaxed)).as_secs_f64(),
+        waiting_requests: WaitingCall::count(Need::Request) as u64,
+        waiting_responses: WaitingCall::count(Need::Response) as u64,
+        waiting_deletes: WaitingCall::count(Need::Delete) as u64,
+    }
+}
+
+/// The numbers of waiting calls, each with what they need the memory for.
+pub fn waiting_calls(memory: &Memory) -> [(&'static str, u64); 3] {
+    [("request", memory.waiting_requests), ("response", memory.waiting_responses), ("delete", memory.waiting_deletes)]
+}
+
+/// Writes the metrics.
+pub fn expose(memory: &Memory, out: &mut Exposition) {
+    out.gauge(LIMIT_BYTES, "memory of the container, service or machine", memory.limit_bytes);
+    if let Some(bytes) = memory.used_bytes {
         out.gauge(USED_BYTES, "anonymous resident memory", bytes);
     }
     let mut calls = out.gauges(WAITING_CALLS, "calls that wait for memory, by what they need it for");
-    for (need, label) in NEEDS {
-        calls.row(&[("need", &label)], WaitingCall::count(need));
+    for (need, count) in waiting_calls(memory) {
+        calls.row(&[("need", &need)], count);
     }
-    let waited = Duration::from_millis(WAITING_MILLIS.load(Ordering::Relaxed));
-    out.gauge(WAITING_SECS, "how long calls have been waiting for memory without a break", waited.as_secs_f64());
+    out.gauge(WAITING_SECS, "how long calls have been waiting for memory without a break", memory.waiting_seconds);
 }

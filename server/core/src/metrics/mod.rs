@@ -64,6 +64,8 @@ pub type MemberMetrics = Arc<dyn Fn(&Metrics, &mut Exposition) + Send + Sync>;
 pub struct Metrics {
     /// Rejected clients and open connections. The [`MemberMetrics`] have to expose them.
     pub admission: Arc<Admission>,
+    /// The source of the typed form of `/metrics`. Only a member has one.
+    pub status: Option<Arc<crate::status::Source>>,
     net: Vec<Arc<NetCounters>>,
     member: MemberMetrics,
     /// `livez` and `readyz`, by the order of [`CHECKS`].
@@ -75,18 +77,19 @@ impl Metrics {
     /// Creates the metrics of a member with `net_threads` net threads. With `is_extensive` (`--metrics=extensive`),
     /// each gRPC method also gets a histogram of its call durations.
     pub fn new(net_threads: usize, is_extensive: bool, member: MemberMetrics) -> Arc<Self> {
-        Self::with_admission(net_threads, is_extensive, member, Arc::default())
+        Self::of_member(net_threads, is_extensive, member, Arc::default(), None)
     }
 
-    /// As [`Metrics::new`], for a server that also rejects clients outside the network layer.
-    pub fn with_admission(
+    /// As [`Metrics::new`], for a server that has a status and also rejects clients outside the network layer.
+    pub fn of_member(
         net_threads: usize,
         is_extensive: bool,
         member: MemberMetrics,
         admission: Arc<Admission>,
+        status: Option<Arc<crate::status::Source>>,
     ) -> Arc<Self> {
         let net = (0..net_threads).map(|_| NetCounters::new(is_extensive)).collect();
-        Arc::new(Self { admission, net, member, checks: Default::default(), start: SystemTime::now() })
+        Arc::new(Self { admission, status, net, member, checks: Default::default(), start: SystemTime::now() })
     }
 
     /// Returns the counters of the net thread with this number, counted from 0.

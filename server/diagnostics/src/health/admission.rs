@@ -1,18 +1,15 @@
 //! The part of the health rules that looks for clients that cannot get in: at the connection limit, in the TLS handshake
-//! or at the login. The metrics say whether there are any, and the answer of `Top` names them.
+//! or at the login. The members' facts say whether there are any, and the answer of `Top` names them.
 
 use std::collections::BTreeSet;
 
 use daymark_api::daymark::v1::{TopResponse, Trouble};
-use daymark_core::metrics::admission::{
-    BUSIEST_HOST, CONNECTIONS_AVAILABLE, CONNECTIONS_LIMIT, CONNECTIONS_PERCENT_MAX, ONGOING, Stage,
-};
+use daymark_core::metrics::admission::{BUSIEST_HOST, CONNECTIONS_PERCENT_MAX, Stage};
 use daymark_core::text;
 
 use super::calls::{caller, tenant_of};
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, count, listing};
-use super::metrics::Series;
 use super::remedies;
 use super::report::Report;
 use super::survey::{Member, Survey};
@@ -39,14 +36,11 @@ pub fn findings(survey: &Survey, top: Option<&TopResponse>, tenant: Option<&str>
     findings
 }
 
-fn ongoing(report: &Report, stage: Stage) -> impl Iterator<Item = &Series> {
-    report.metrics.series(ONGOING).filter(move |series| series.label("stage") == stage.label() && series.value > 0.0)
-}
-
 fn of_limit(member: &Member, report: &Report, rows: &[Trouble]) -> Option<Finding> {
-    let limit = report.metrics.value(CONNECTIONS_LIMIT).filter(|limit| *limit > 0.0)? as u64;
-    let open = limit.saturating_sub(report.metrics.value(CONNECTIONS_AVAILABLE)? as u64);
-    let rejected: u64 = ongoing(report, Stage::Connection).map(|series| series.value as u64).sum();
+    let admission = report.facts.admission.filter(|it| it.connections_limit > 0)?;
+    let limit = admission.connections_limit;
+    let open = limit.saturating_sub(admission.connections_available);
+    let rejected = Stage::Connection.rejections(&admission).attempts;
     if open * 100 < limit * CONNECTIONS_PERCENT_MAX {
         return None;
     }
@@ -71,10 +65,10 @@ fn of_limit(member: &Member, report: &Report, rows: &[Trouble]) -> Option<Findin
 
 /// One finding for the whole cluster, because a client usually tries every member.
 fn of_stage(survey: &Survey, stage: Stage, rows: &[Trouble]) -> Option<Finding> {
-    let members: Vec<_> = survey.answers().filter(|(_, report)| ongoing(report, stage).next().is_some()).collect();
-    let series = || members.iter().flat_map(|(_, report)| ongoing(report, stage));
-    let attempts = series().map(|series| series.value as u64).reduce(u64::saturating_add)?;
-    let severity = if series().any(|series| series.label("locked_out") == "true") { Problem } else { Warning };
+    let members = survey.answers().filter_map(|(member, it)| Some((member, stage.rejections(&it.facts.admission?))));
+    let members: Vec<_> = members.filter(|(_, it)| it.attempts > 0).collect();
+    let attempts = members.iter().map(|(_, it)| it.attempts).reduce(u64::saturating_add)?;
+    let severity = if members.iter().any(|(_, it)| it.locked_out_attempts > 0) { Problem } else { Warning };
     let (kind, what, remedy) = match stage {
         Stage::Handshake => ("handshakes-rejected", "the TLS handshake", remedies::HANDSHAKES_REJECTED),
         _ => ("logins-rejected", "authentication", remedies::LOGINS_REJECTED),

@@ -15,7 +15,7 @@ use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, count, listing, millis};
 use super::survey::Survey;
 use super::{admission, remedies, space};
-use crate::load::troubles::{OUTCOMES, RECENT, STORES, WINDOW};
+use crate::load::troubles::{OUTCOMES, WINDOW};
 
 /// Fewer failed calls are no finding. A client may give up for reasons of its own.
 const FAILED_MIN: u64 = 3;
@@ -41,16 +41,16 @@ pub(super) const STOPS: [&str; 9] = [
     "tenant-quota-reached",
 ];
 
-/// Whether the metrics show calls that have gone wrong.
+/// Whether a member reports calls that have gone wrong.
 pub fn any_go_wrong(survey: &Survey) -> bool {
-    survey.answers().any(|(_, report)| report.metrics.series(RECENT).any(|series| series.value > 0.0))
+    survey.answers().any(|(_, report)| !report.facts.troubled_calls.is_empty())
 }
 
 /// The recent calls that have gone wrong, of `tenant` or of all stores. Without `top` they name no client.
 pub fn troubles(survey: &Survey, top: Option<&TopResponse>, tenant: Option<&str>) -> Vec<Trouble> {
     let mut troubles = match top.filter(|top| !top.restricted) {
         Some(top) => top.troubles.iter().filter(|trouble| !admission::is_its_row(trouble)).cloned().collect(),
-        None => of_metrics(survey),
+        None => of_facts(survey),
     };
     troubles.retain(|trouble| match tenant {
         Some(_) => tenant_of(trouble) == tenant,
@@ -60,21 +60,13 @@ pub fn troubles(survey: &Survey, top: Option<&TopResponse>, tenant: Option<&str>
     troubles
 }
 
-fn of_metrics(survey: &Survey) -> Vec<Trouble> {
+fn of_facts(survey: &Survey) -> Vec<Trouble> {
     let mut troubles = Vec::new();
     for (member, report) in survey.answers() {
-        for series in report.metrics.series(RECENT).filter(|series| series.value > 0.0) {
-            let Some((outcome, _)) = OUTCOMES.iter().find(|(_, label)| *label == series.label("outcome")) else {
-                continue;
-            };
-            let user = if series.label("store") == STORES[0] { "" } else { TENANT_PREFIX }.to_owned();
+        for row in &report.facts.troubled_calls {
+            let user = if row.is_in_tenants { TENANT_PREFIX } else { "" }.to_owned();
             let origin = Some(Origin { member_id: member.listed.id, user, ..Origin::default() });
-            troubles.push(Trouble {
-                origin,
-                outcome: (*outcome).into(),
-                calls: series.value as u64,
-                ..Trouble::default()
-            });
+            troubles.push(Trouble { origin, outcome: row.outcome, calls: row.calls, ..Trouble::default() });
         }
     }
     troubles

@@ -11,10 +11,6 @@ use super::survey::Survey;
 
 /// How long before its expiry a certificate causes a warning. A member's log warns equally early.
 pub const NOTICE_SECS: i64 = 30 * 24 * 3600;
-/// The metric in which a Daymark member reports when its certificates expire.
-pub const EXPIRY: &str = "daymark_certificate_expiry_timestamp_seconds";
-/// The metric in which a Daymark member reports the certificates that its peers refuse.
-pub const REFUSED: &str = "daymark_certificate_refused";
 
 /// Returns the findings about certificates: a problem for each that has expired, and a warning for each that expires
 /// soon.
@@ -46,10 +42,11 @@ pub fn findings(survey: &Survey, now_secs: i64) -> Vec<Finding> {
 pub fn refusals(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     for member in &survey.members {
-        for series in member.report.iter().flat_map(|report| report.metrics.series(REFUSED)) {
-            let flag = if series.label("use") == "peer" { "--peer-cert-file" } else { "--peer-client-cert-file" };
+        let certificates = member.report.iter().flat_map(|report| &report.facts.certificates);
+        for certificate in certificates.filter(|it| !it.refusal.is_empty()) {
+            let flag = if certificate.usage == "peer" { "--peer-cert-file" } else { "--peer-client-cert-file" };
             let summary = format!("The other members will refuse the peer certificate of {}.", member.label());
-            let reason = series.label("reason");
+            let reason = &certificate.refusal;
             let cause = format!("Its {flag} is invalid: {reason}. Open connections stay, but new ones fail.");
             let finding = Problem.of("certificate-refused", summary, cause, remedies::CERTIFICATE_REFUSED);
             findings.push(Finding { member_id: Some(member.listed.id), ..finding });
@@ -58,9 +55,9 @@ pub fn refusals(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// The expiry times of a member's certificates, each with its `use` label, such as `server` or `peer`.
+/// The expiry times of a member's certificates, each with its usage, such as `server` or `peer`.
 fn ends_of(report: &Report) -> Vec<(&str, Time)> {
-    let told = report.metrics.series(EXPIRY).map(|series| (series.label("use"), Time(series.value as i64)));
+    let told = report.facts.certificates.iter().map(|it| (it.usage.as_str(), Time(it.expires_unix_seconds)));
     let unseen = told.filter(|(usage, _)| *usage != "server" || report.certificate_expiry.is_none());
     report.certificate_expiry.map(|end| ("server", end)).into_iter().chain(unseen).collect()
 }

@@ -9,8 +9,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use daymark_api::daymark::v1::Bookmark;
 use daymark_api::daymark::v1::bookmark::State;
-use daymark_api::daymark::v1::{Bookmark, Lag};
 use daymark_core::text;
 
 use super::finding::Severity::{Problem, Warning};
@@ -28,22 +28,12 @@ pub const LAG_PERCENT_MAX: i64 = 50;
 /// The maximum number of bookmarks that get a finding of their own. One further finding counts the rest.
 const NAMED_MAX: usize = 10;
 
-/// Adds the bookmarks that the metrics of `report` name and `bookmarks` lacks. The metrics name no lost bookmark.
-pub fn add_from_metrics(bookmarks: &mut Vec<Bookmark>, report: &Report) {
-    for series in report.metrics.series("daymark_bookmark_lag_revisions") {
-        let name = series.label("name");
-        let figure = |metric| {
-            report
-                .metrics
-                .series(metric)
-                .find(|other| other.label("name") == name)
-                .map_or(0, |other| other.value as i64)
-        };
-        // A label may have its hidden characters escaped.
-        if bookmarks.iter().all(|known| text::lines(&known.name) != text::lines(name)) {
-            let (bytes, seconds) = (figure("daymark_bookmark_lag_bytes"), figure("daymark_bookmark_lag_seconds"));
-            let lag = Some(Lag { revisions: series.value as i64, bytes, seconds });
-            bookmarks.push(Bookmark { name: name.to_owned(), lag, ..Bookmark::default() });
+/// Adds the bookmarks that the facts of `report` name and `bookmarks` lacks. The facts name no lost bookmark.
+pub fn add_from_facts(bookmarks: &mut Vec<Bookmark>, report: &Report) {
+    for named in report.facts.bookmarks.iter().flat_map(|totals| &totals.lagging) {
+        // A name that comes from the metrics has its hidden characters escaped.
+        if bookmarks.iter().all(|known| text::lines(&known.name) != text::lines(&named.name)) {
+            bookmarks.push(named.clone());
         }
     }
 }
@@ -74,8 +64,7 @@ pub fn lags(bookmark: &Bookmark, lag_max: Duration) -> bool {
 /// surveys show slow watchers on the same member, because every new watcher is slow while it catches up.
 pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark], lag_max: Duration) -> Vec<Finding> {
     let mut findings: Vec<_> = bookmarks.iter().filter_map(|bookmark| of_bookmark(bookmark, None, lag_max)).collect();
-    let states = survey.answers().flat_map(|(_, report)| report.metrics.series("daymark_bookmarks"));
-    let lost = states.filter(|series| series.label("state") == "lost").map(|series| series.value as usize).min();
+    let lost = survey.answers().filter_map(|(_, report)| Some(report.facts.bookmarks.as_ref()?.lost as usize)).min();
     let named_lost = bookmarks.iter().filter(|bookmark| bookmark.state() == State::Lost).count();
     let more = findings.len().saturating_sub(NAMED_MAX) + lost.unwrap_or(0).saturating_sub(named_lost);
     findings.truncate(NAMED_MAX);
@@ -86,7 +75,7 @@ pub fn findings(survey: &Survey, earlier: Option<&Survey>, bookmarks: &[Bookmark
     }
     for (member, report) in survey.answers() {
         let before = earlier.and_then(|earlier| earlier.answers().find(|(same, _)| same.listed.id == member.listed.id));
-        let slow = report.slow_watchers().min(before.map_or(0, |(_, report)| report.slow_watchers()));
+        let slow = report.facts.slow_watchers.min(before.map_or(0, |(_, report)| report.facts.slow_watchers));
         if slow > 0 {
             findings.push(Warning.of(
                 "slow-watchers",

@@ -1,5 +1,4 @@
-//! A small parser for Prometheus' text format. `daymark status` uses it to read the `/metrics` page of a member and to
-//! look up values by metric name. The callers know what the metrics mean.
+//! A small parser for Prometheus' text format. The callers know what the metrics mean.
 
 /// All series of one `/metrics` page.
 #[derive(Default)]
@@ -16,12 +15,6 @@ impl Metrics {
     /// Parses a page. Comments and lines that cannot be parsed are skipped.
     pub fn parse(page: &str) -> Self {
         Self(page.lines().filter(|line| !line.starts_with('#')).filter_map(Series::parse).collect())
-    }
-
-    /// Adds a series.
-    pub fn add(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
-        let labels = labels.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())).collect();
-        self.0.push(Series { name: name.to_owned(), labels, value });
     }
 
     /// Returns all series of the metric `name`, one for each combination of labels.

@@ -3,13 +3,16 @@
 //! `monitoring/alerts.yml` state the same rules for Prometheus; `server/member/tests/health.rs` checks their
 //! thresholds and [`remedies`].
 //!
+//! The rules read each member's `MemberStatus` by field. [`from_metrics`] makes one for a server that sends none.
 //! Nothing here makes a call or reads a clock. Names in a finding are escaped, and quoted within a command.
 
 pub mod admission;
 pub mod calls;
 pub mod certificates;
 pub mod consumers;
+pub mod exposition;
 pub mod finding;
+pub mod from_metrics;
 pub mod memory;
 pub mod metrics;
 pub mod peers;
@@ -82,7 +85,7 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
         findings.extend(consumers::findings_of_tenants(&[(name.to_owned(), bookmarks.to_vec())], 0, lag_time));
     } else {
         findings.extend(consumers::findings(survey, earlier, bookmarks, lag_time));
-        let lost = tenants::Totals::known(survey, tenants, now_secs).map_or(0, |totals| totals.lost_bookmarks);
+        let lost = tenants::known_totals(survey, tenants, now_secs).map_or(0, |totals| totals.lost_bookmarks);
         findings.extend(consumers::findings_of_tenants(bookmarks_of_tenants, lost, lag_time));
         findings.extend(tenants::findings(survey, tenants, now_secs));
     }

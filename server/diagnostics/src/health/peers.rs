@@ -1,14 +1,15 @@
 //! The part of the health rules that looks for problems between members. It reports members that belong to different
 //! clusters, a missing leader or quorum, and members that are down, cut off from the leader or far behind the leader.
-//! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status and metrics.
+//! This module makes no calls itself. It evaluates a [`Survey`], which holds each member's status.
 
 use std::net::IpAddr;
 
+use daymark_api::daymark::v1::member_status::unreachable::Kind;
+use daymark_api::daymark::v1::member_status::{TooFar, Unreachable};
 use daymark_core::values::parse_url;
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, argument, listing, size, span};
-use super::metrics::Series;
 use super::remedies;
 use super::report::{Failure, Report};
 use super::survey::{Member, Pending, REPLICA_LAG_SECS_MAX, Survey};
@@ -19,16 +20,11 @@ use super::take_over;
 pub const LAG_ENTRIES_MAX: u64 = 5000;
 /// If unknown members keep calling a member for this long, they belong to another cluster. A shorter time proves
 /// nothing, because a new member calls its peers for up to 5 s when it starts.
-const ASKING_SECS_MAX: f64 = 8.0;
-/// The metric in which a member reports the peers that it cannot reach, with cause and remedy as labels.
-const UNREACHABLE: &str = "daymark_peer_unreachable";
-/// The metric with the elections that a member has seen within [`ELECTIONS_SECS`].
-pub const RECENT_ELECTIONS: &str = "daymark_recent_elections";
+const ASKING_SECS_MAX: u64 = 8;
+/// A member counts the elections that it has seen within this time.
 pub const ELECTIONS_SECS: u64 = 15 * 60;
 /// More elections than this are reported.
 pub const ELECTIONS_MAX: u64 = 4;
-/// The metric in which a lone member reports that it does not listen at its peer URLs.
-pub const PEER_URL_UNSERVED: &str = "daymark_peer_url_unserved";
 /// For this long after a member's start, DNS caches may still have its old address. Kubernetes has up to two in a row,
 /// with 30 s each.
 const DNS_CACHE_SECS: f64 = 120.0;
@@ -94,16 +90,14 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut explained = Vec::new();
     for (reporter, report) in survey.answers() {
-        let refusals = report.metrics.series(UNREACHABLE).filter(|series| series.label("kind") == "other-cluster");
-        let mut others: Vec<(&Member, &Series)> = refusals
-            .filter_map(|series| {
-                Some((survey.members.iter().find(|other| Some(other.listed.id) == series.id("id"))?, series))
-            })
+        let refusals = report.facts.unreachable.iter().filter(|it| it.kind() == Kind::OtherCluster);
+        let mut others: Vec<_> = refusals
+            .filter_map(|refusal| Some((survey.members.iter().find(|other| other.listed.id == refusal.id)?, refusal)))
             // A follower does not retry a failed connection, so the reason that it reports may be outdated.
             .filter(|(other, _)| !survey.runs(other) && !explained.contains(&other.listed.id))
             .collect();
-        others.sort_by_key(|(other, series)| (series.label("cause").is_empty(), other.label()));
-        let Some((_, series)) = others.first().filter(|_| report.is_leader() || survey.leader().is_none()) else {
+        others.sort_by_key(|(other, refusal)| (refusal.cause.is_empty(), other.label()));
+        let Some((_, refusal)) = others.first().filter(|_| report.is_leader() || survey.leader().is_none()) else {
             continue;
         };
         explained.extend(others.iter().map(|(other, _)| other.listed.id));
@@ -113,11 +107,11 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
             "Compare the flags of {name} with those of {them}. Stop the member whose flags are wrong. Unless \
              clients have written to it, remove its data directory, and start it with {SAME_FLAGS}."
         );
-        if !series.label("cause").is_empty() {
+        if !refusal.cause.is_empty() {
             // The member has written this for its own log.
-            let seen = series.label("cause").replace(" here", &format!(" on {name}"));
+            let seen = refusal.cause.replace(" here", &format!(" on {name}"));
             cause += &format!(" {name} reports: {seen}.");
-            remedy = sentence(&series.label("remedy").replace("this member", &name));
+            remedy = sentence(&refusal.remedy.replace("this member", &name));
         }
         let summary = format!("Wrong --initial-cluster: {name} is in another cluster than {them}.");
         let summary = match report.has_leader() {
@@ -143,8 +137,7 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
         ));
     }
     if let [only] = &survey.members[..]
-        && only.answer().and_then(|report| report.metrics.value("daymark_peer_strangers_asking_seconds"))
-            >= Some(ASKING_SECS_MAX)
+        && only.answer().is_some_and(|report| report.facts.strangers_asking_seconds >= ASKING_SECS_MAX)
     {
         let name = only.label();
         findings.push(Problem.of(
@@ -165,10 +158,8 @@ fn other_clusters(survey: &Survey) -> Vec<Finding> {
 
 /// Reports members that are too far from each other for their election timeout.
 fn too_far(survey: &Survey) -> Option<Finding> {
-    let (member, series) = survey
-        .answers()
-        .find_map(|(member, report)| Some((member, report.metrics.series("daymark_quorum_too_far_seconds").next()?)))?;
-    let (cause, remedy) = series.label("cause").split_once(": ")?;
+    let (member, TooFar { cause, remedy, .. }) =
+        survey.answers().find_map(|(member, report)| Some((member, report.facts.too_far.as_ref()?)))?;
     let summary = "The members are too far apart for their election timeout.".to_owned();
     let cause =
         format!("{} reports: {cause}. A leader loses its quorum again and again, and writes wait.", member.label());
@@ -177,18 +168,17 @@ fn too_far(survey: &Survey) -> Option<Finding> {
 
 /// Reports a member that works with others only because it connects to them.
 fn one_way(survey: &Survey, member: &Member, now_secs: i64) -> Option<Finding> {
-    let is_it = |series: &&Series| series.label("kind") == "one-way" && series.id("id") == Some(member.listed.id);
-    let (reporter, series) = survey
+    let is_it = |it: &&Unreachable| it.kind() == Kind::OneWay && it.id == member.listed.id;
+    let (reporter, peer) = survey
         .answers()
-        .find_map(|(reporter, report)| Some((reporter, report.metrics.series(UNREACHABLE).find(is_it)?)))?;
+        .find_map(|(reporter, report)| Some((reporter, report.facts.unreachable.iter().find(is_it)?)))?;
     let (name, other) = (member.label(), reporter.label());
-    let why =
-        Some(series.label("cause")).filter(|why| !why.is_empty()).map(|why| format!(" ({why})")).unwrap_or_default();
+    let why = if peer.cause.is_empty() { String::new() } else { format!(" ({})", peer.cause) };
     let is_name = |host: &str| host.parse::<IpAddr>().is_err();
     let has_name = |url: &String| parse_url(url).is_ok_and(|url| url.host_and_port().is_some_and(|it| is_name(it.0)));
     // Without a login, the peer URLs are unknown.
     let may_use_dns = member.listed.peer_ur_ls.is_empty() || member.listed.peer_ur_ls.iter().any(has_name);
-    let started = member.answer().and_then(|report| report.metrics.value("process_start_time_seconds"));
+    let started = member.answer().and_then(|report| report.facts.start_unix_seconds);
     let has_just_started = started.is_some_and(|started| now_secs as f64 - started < DNS_CACHE_SECS);
     let remedy = match (may_use_dns, has_just_started) {
         (true, true) => format!(
@@ -209,7 +199,7 @@ fn one_way(survey: &Survey, member: &Member, now_secs: i64) -> Option<Finding> {
 
 /// Reports a lone member that a new member could not reach.
 fn unserved_peer_url(survey: &Survey) -> Option<Finding> {
-    let (member, _) = survey.answers().find(|(_, report)| report.metrics.value(PEER_URL_UNSERVED) == Some(1.0))?;
+    let (member, _) = survey.answers().find(|(_, report)| report.facts.is_peer_url_unserved())?;
     let urls: String = member.listed.peer_ur_ls.iter().map(|url| format!(" {url}")).collect();
     let finding = Warning.of(
         "wrong-peer-url",
@@ -226,8 +216,7 @@ fn unserved_peer_url(survey: &Survey) -> Option<Finding> {
 
 /// Reports many changes of leader. Members that have restarted know only of the latest ones.
 fn frequent_elections(survey: &Survey) -> Option<Finding> {
-    let seen =
-        survey.answers().filter_map(|(member, report)| Some((report.metrics.value(RECENT_ELECTIONS)? as u64, member)));
+    let seen = survey.answers().map(|(member, report)| (report.facts.recent_elections, member));
     let (elections, member) = seen.max_by_key(|(elections, _)| *elections).filter(|(most, _)| *most > ELECTIONS_MAX)?;
     let cause = format!(
         "{} has seen {elections} elections in the last {}. Writes wait during each.",
@@ -243,7 +232,7 @@ fn quorum_without_disks(survey: &Survey) -> Option<Finding> {
     let lacking = survey.quorum().checked_sub(able.len()).filter(|lacking| *lacking > 0)?;
     unable.iter().find(|member| survey.runs(member))?;
     let explain = |member: &&Member| match (member.label(), member.answer().filter(|_| survey.runs(member))) {
-        (name, Some(report)) if report.is_log_full() => (
+        (name, Some(report)) if report.facts.is_log_full => (
             format!("the disk of {name} is full"),
             format!("delete other files on the volume of {name}, or enlarge it"),
         ),
@@ -349,7 +338,7 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         return Some(finding);
     }
     // A member that cannot store the log falls behind, and loses its leader. Its disk has the finding.
-    if (report.does_log_hang() || report.is_log_full()) && report.failure.is_none() {
+    if (report.does_log_hang() || report.facts.is_log_full) && report.failure.is_none() {
         return None;
     }
     if survey.has_leader() && !report.has_leader() {
@@ -393,7 +382,7 @@ fn wrong_port(report: &Report) -> Option<Finding> {
 /// Returns the finding for a replica that serves. Without a leader in the cluster, its lag is only a consequence.
 fn of_replica(survey: &Survey, name: &str, report: &Report, why: &str) -> Option<Finding> {
     let lag_secs =
-        report.replica_lag_secs().filter(|_| survey.has_leader() && report.failure != Some(Failure::Waiting))?;
+        report.facts.replica_lag_seconds.filter(|_| survey.has_leader() && report.failure != Some(Failure::Waiting))?;
     if !report.has_leader() || lag_secs > REPLICA_LAG_SECS_MAX {
         let state = if report.has_leader() { "behind" } else { "cut off" };
         let entries = survey.lag(report).map(|lag| format!(" It lacks {lag} log entries.")).unwrap_or_default();
@@ -468,8 +457,7 @@ fn why_unreachable(survey: &Survey, member: &Member) -> Option<String> {
     // A follower does not retry a failed connection, so the reason that it reports may be outdated.
     let mut reporters = survey.answers().filter(|(_, report)| report.is_leader() || !report.has_leader());
     reporters.find_map(|(reporter, report)| {
-        let series = report.metrics.series(UNREACHABLE).find(|series| series.id("id") == Some(member.listed.id))?;
-        let why = Some(series.label("cause")).filter(|why| !why.is_empty())?;
+        let why = &report.facts.unreachable.iter().find(|it| it.id == member.listed.id && !it.cause.is_empty())?.cause;
         Some(format!(" {} cannot reach {}: {why}.", reporter.label(), member.label()))
     })
 }

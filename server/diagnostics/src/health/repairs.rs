@@ -5,8 +5,6 @@ use super::finding::Severity::Warning;
 use super::finding::{Finding, span};
 use super::survey::Survey;
 
-/// The metric with the time of a member's last repair.
-pub const LAST_REPAIR: &str = "daymark_last_repair_timestamp_seconds";
 /// For how long a repair is reported, and counts against [`REPAIRS_MAX`].
 pub const REPAIRS_PERIOD_SECS: u64 = 24 * 3600;
 /// The most repairs within that period. A disk that needs more has to be replaced.
@@ -15,7 +13,7 @@ pub const REPAIRS_MAX: usize = 3;
 /// Returns a warning for each member with a recent repair.
 pub fn findings(survey: &Survey, now_secs: i64) -> Vec<Finding> {
     let recent = survey.answers().filter_map(|(member, report)| {
-        let ago = now_secs.abs_diff(report.metrics.value(LAST_REPAIR).filter(|at| *at > 0.0)? as i64);
+        let ago = now_secs.abs_diff(Some(report.facts.last_repair_unix_seconds).filter(|at| *at > 0)? as i64);
         let name = member.label();
         let finding = Warning.of(
             "member-repaired",

@@ -6,12 +6,9 @@ use super::finding::{Finding, listing};
 use super::remedies;
 use super::survey::Survey;
 
-/// The metric that is 1 while a member has a root password, and authentication is disabled.
-pub const IGNORED: &str = "daymark_root_password_ignored";
-
-/// Returns one finding for all such members. Members before 0.7.0 lack the metric.
+/// Returns one finding for all such members.
 pub fn finding(survey: &Survey) -> Option<Finding> {
-    let members = survey.answers().filter(|(_, report)| report.metrics.value(IGNORED) == Some(1.0));
+    let members = survey.answers().filter(|(_, report)| report.facts.is_root_password_ignored);
     let names = listing(members.map(|(member, _)| member.label()));
     (!names.is_empty()).then(|| {
         Warning.of(

@@ -1,6 +1,6 @@
 //! The part of the health rules that looks for problems with storage: a disk that is full, slow or hangs, data at or
 //! near its quota, the alarm CORRUPT, and other errors in a member's status. This module makes no calls itself. It
-//! evaluates a [`Survey`], which holds each member's status and metrics.
+//! evaluates a [`Survey`], which holds each member's status.
 
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, size, span};
@@ -12,8 +12,6 @@ use super::survey::{Member, Survey};
 
 /// A disk is nearly full if its free space is less than this many times its reserve, at which writes are refused.
 pub const FREE_RESERVES_MIN: u64 = 2;
-/// The reserve of a member that does not report one.
-pub const RESERVE_BYTES_ASSUMED: u64 = 512 << 20;
 /// Data that fills at least this percentage of the quota causes a warning.
 pub const QUOTA_PERCENT_MAX: u64 = 80;
 
@@ -45,7 +43,7 @@ pub fn of_store(survey: &Survey) -> Vec<Finding> {
 
 /// The members that follow the log, if any does. The others may show an alarm that has been disarmed since.
 fn current(survey: &Survey) -> impl Iterator<Item = (&Member, &Report)> {
-    let follows = |report: &Report| report.has_leader() && !report.does_log_hang() && !report.is_log_full();
+    let follows = |report: &Report| report.has_leader() && !report.does_log_hang() && !report.facts.is_log_full;
     let any_follows = survey.answers().any(|(_, report)| follows(report));
     survey.answers().filter(move |(_, report)| !any_follows || follows(report))
 }
@@ -53,7 +51,7 @@ fn current(survey: &Survey) -> impl Iterator<Item = (&Member, &Report)> {
 /// Returns a warning for each member whose disk is slow. That matters only while calls suffer.
 pub fn slow_disks(survey: &Survey) -> Vec<Finding> {
     let of_member = |(member, report): (&Member, &Report)| {
-        let secs = report.metrics.value("daymark_log_recent_sync_seconds").filter(|secs| *secs >= SYNC_SECS_MAX)?;
+        let secs = Some(report.facts.log_sync_seconds).filter(|secs| *secs >= SYNC_SECS_MAX)?;
         let (name, millis) = (member.label(), (secs * 1000.0) as u64);
         let cause = format!("A sync of its log takes {millis} ms. A write waits for the syncs of a quorum.");
         let remedy = format!("Stop other programs that load the disk of {name}, or give it a faster one.");
@@ -63,36 +61,38 @@ pub fn slow_disks(survey: &Survey) -> Vec<Finding> {
 }
 
 fn disk(survey: &Survey, name: &str, report: &Report) -> Option<Finding> {
-    let free = report.free_bytes().map(|bytes| format!("Its data directory has {} of free space. ", size(bytes)));
+    let free =
+        report.facts.disk_free_bytes.map(|bytes| format!("Its data directory has {} of free space. ", size(bytes)));
     let free = free.unwrap_or_default();
+    let reserve = report.facts.disk_reserve_bytes;
     if report.is_disk_full() {
-        let reserve = report.reserve_bytes().unwrap_or(RESERVE_BYTES_ASSUMED);
         // A compaction needs a commit, and gives up the history. It is not worth that for a small store.
-        let may_compact = !survey.is_stopped() && !report.is_log_full() && report.size_bytes() > Some(reserve / 4);
-        let effect = match report.is_log_full() {
-            true => "It cannot extend its log, so it will stop counting towards the quorum.".to_owned(),
-            false => format!("It keeps {} free to merge its files.", size(reserve)),
+        let may_compact = !survey.is_stopped() && !report.facts.is_log_full && report.size_bytes() > Some(reserve / 4);
+        let effect = match report.facts.is_log_full {
+            true => "It cannot extend its log, so it will stop counting towards the quorum. ".to_owned(),
+            false if reserve == 0 => String::new(),
+            false => format!("It keeps {} free to merge its files. ", size(reserve)),
         };
         return Some(Problem.of(
             "disk-full",
             format!("The disk of {name} is full. {name} refuses writes."),
-            format!("{free}{effect} It answers writes with `database space exceeded`."),
+            format!("{free}{effect}It answers writes with `database space exceeded`."),
             if may_compact { remedies::disk_full(name) } else { remedies::disk_low(name) },
         ));
     }
     if report.does_log_hang() {
-        let time = span(report.log_stalled_secs() as u64);
+        let time = span(report.facts.log_stalled_seconds as u64);
         let cause = format!("Its log has made no entry durable for {time}, so it does not count towards the quorum.");
         return Some(Problem.of("log-hangs", format!("The disk of {name} hangs."), cause, remedies::log_hangs(name)));
     }
-    if report.is_blocked_by_disk() {
+    if report.facts.is_blocked_by_disk {
         let summary = format!("{name} refuses requests because of its disk.");
         let cause = "Its log works, but the disk of its data hangs, or it is still catching up after a hang.";
         return Some(Problem.of("data-hangs", summary, cause, remedies::log_hangs(name)));
     }
     let (summary, cause) =
         (format!("The disk of {name} is nearly full."), format!("{free}It will soon refuse writes."));
-    let is_low = report.free_bytes()? / FREE_RESERVES_MIN < report.reserve_bytes().unwrap_or(RESERVE_BYTES_ASSUMED);
+    let is_low = report.facts.disk_free_bytes? / FREE_RESERVES_MIN < reserve;
     is_low.then(|| Warning.of("disk-low", summary, cause, remedies::disk_low(name)))
 }
 
@@ -104,7 +104,7 @@ fn quota(survey: &Survey) -> Option<Finding> {
     let figures = fullest.map(|(_, member, bytes, quota)| {
         format!("{} has {} of data, and --quota-backend-bytes allows {}.", member.label(), size(bytes), size(quota))
     });
-    if current(survey).any(|(_, report)| report.has_alarm("NOSPACE")) {
+    if current(survey).any(|(_, report)| report.has_no_space_alarm()) {
         let has_hung_disk = survey.answers().any(|(_, report)| report.does_log_hang());
         return Some(Problem.of(
             "quota-reached",

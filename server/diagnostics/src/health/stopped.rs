@@ -41,14 +41,8 @@ impl Stop {
 
     /// Why the store that has answered with `report` is stopped, if it is.
     pub fn of_report(report: &Report) -> Option<Self> {
-        let of_status = report.errors().filter_map(|error| match error {
-            StatusError::Alarm { member_id, name: "CORRUPT" } => Some(member_id),
-            _ => None,
-        });
-        let series = report.metrics.series("etcd_debugging_server_alarms").filter(|series| series.value > 0.0);
-        let of_metrics = series.filter(|it| it.label("alarm_type") == "CORRUPT").filter_map(|it| it.id("server_id"));
-        let ids = if report.status.is_some() { of_status.collect() } else { of_metrics.collect() };
-        Self::of_hand_over(report.errors()).or(report.has_alarm("CORRUPT").then(|| Self::of_alarms(ids)))
+        let ids: BTreeSet<_> = report.alarms().filter(|(_, name)| *name == "CORRUPT").map(|(id, _)| id).collect();
+        Self::of_hand_over(report.errors()).or((!ids.is_empty()).then(|| Self::of_alarms(ids)))
     }
 
     fn of_alarms(member_ids: BTreeSet<u64>) -> Self {

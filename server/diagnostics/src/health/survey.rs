@@ -10,8 +10,6 @@ use super::report::{Failure, Report};
 
 /// A replica that is further behind is reported. With the default timeouts, its linearizable reads then fail.
 pub const REPLICA_LAG_SECS_MAX: f64 = 7.0;
-/// 1 while a member takes over etcd's data, with the label `activity`, and 0 ever after. Other members lack the metric.
-pub const TAKING_OVER: &str = "daymark_taking_over";
 
 /// The members of a cluster and their answers at one moment.
 pub struct Survey {
@@ -32,7 +30,7 @@ pub struct Member {
     pub has_served: bool,
     /// The result of the query, which may be a failure. `None` if the member's client URL is unknown.
     pub report: Option<Report>,
-    /// When the certificate at its peer URL expires, if the metrics do not say so and somebody has looked.
+    /// When the certificate at its peer URL expires, if the member does not say so and somebody has looked.
     pub peer_certificate_expiry: Option<Time>,
 }
 
@@ -48,7 +46,7 @@ impl Member {
     }
 
     /// The member's report, or `None` if the member has not answered. A gRPC status counts as an answer, and so do
-    /// metrics alone.
+    /// its facts alone.
     pub fn answer(&self) -> Option<&Report> {
         self.report.as_ref().filter(|report| report.id().is_some())
     }
@@ -64,7 +62,7 @@ impl Survey {
     /// lead, this returns the one with the highest term.
     pub fn leader(&self) -> Option<(&Member, &Report)> {
         let leaders = self.answers().filter(|(_, report)| report.is_leader());
-        leaders.max_by_key(|(_, report)| report.status.as_ref().map(|status| status.raft_term))
+        leaders.max_by_key(|(_, report)| report.status.as_ref().map_or(report.facts.term, |it| it.raft_term))
     }
 
     /// Whether any member that has answered knows a leader. The leader itself need not have answered.
@@ -72,11 +70,10 @@ impl Survey {
         self.answers().any(|(_, report)| report.has_leader())
     }
 
-    /// Whether a member is a replica. etcd's list shows it as a learner, so only the metrics tell.
+    /// Whether a member is a replica. etcd's list shows it as a learner, so only the facts tell.
     pub fn is_replica(&self, member: &Member) -> bool {
-        let mut listed = self.answers().flat_map(|(_, report)| report.metrics.series("daymark_cluster_member"));
-        member.listed.is_learner
-            && listed.any(|series| series.id("id") == Some(member.listed.id) && series.label("role") == "replica")
+        let mut known = self.answers().flat_map(|(_, report)| &report.facts.members);
+        member.listed.is_learner && known.any(|it| it.id == member.listed.id && it.is_replica)
     }
 
     /// `replica`, `learner`, `leader`, `follower`, or `voter` if it is not known which of the last two.
@@ -126,10 +123,10 @@ impl Survey {
             Some(Failure::ExpiredCertificate) => "certificate expired",
             Some(Failure::Tls(_)) => "TLS fails",
             _ if !report.has_leader() => "no leader",
-            _ if report.replica_lag_secs() > Some(REPLICA_LAG_SECS_MAX) => "behind",
+            _ if report.facts.replica_lag_seconds > Some(REPLICA_LAG_SECS_MAX) => "behind",
             _ if report.is_disk_full() => "disk full",
-            _ if report.does_log_hang() || report.is_blocked_by_disk() => "disk hangs",
-            _ if report.has_alarm("") => "alarm",
+            _ if report.does_log_hang() || report.facts.is_blocked_by_disk => "disk hangs",
+            _ if report.alarms().next().is_some() => "alarm",
             _ if report.trial.as_ref().is_some_and(|it| it.commit.is_err() || it.read.is_err()) => "calls fail",
             _ => "ok",
         }
@@ -137,7 +134,7 @@ impl Survey {
 
     /// Whether `member` counts towards a quorum: it runs, and can store the log.
     pub fn stores_log(&self, member: &Member) -> bool {
-        self.runs(member) && member.answer().is_none_or(|report| !report.is_log_full() && !report.does_log_hang())
+        self.runs(member) && member.answer().is_none_or(|report| !report.facts.is_log_full && !report.does_log_hang())
     }
 
     /// Whether the cluster is known to commit nothing: it has no leader, or each commit that was tried has failed.
@@ -178,13 +175,13 @@ pub(super) enum Pending<'a> {
 
 impl<'a> Pending<'a> {
     pub fn of(survey: &Survey, member: &'a Member) -> Option<Self> {
-        let progress = survey.answers().filter_map(|(_, report)| report.metrics.value(TAKING_OVER));
-        let has_any_finished = progress.reduce(f64::min)? == 0.0;
+        let take_overs = survey.answers().filter_map(|(_, report)| report.facts.take_over.as_ref());
+        let has_any_finished = !take_overs.map(|it| it.is_under_way).min()?;
         match member.answer() {
             Some(report) if report.is_etcd() => (!report.has_leader()).then_some(Self::RunsEtcd),
             Some(report) => {
-                let series = report.metrics.series(TAKING_OVER).find(|series| series.value > 0.0)?;
-                Some(Self::UnderWay(series.label("activity")))
+                let take_over = report.facts.take_over.as_ref().filter(|it| it.is_under_way)?;
+                Some(Self::UnderWay(&take_over.activity))
             }
             // A member that was added later has no name until it starts.
             None if member.has_served || member.listed.name.is_empty() || survey.is_connected(member) => None,

@@ -5,7 +5,7 @@
 use super::finding::Severity::Problem;
 use super::finding::{Finding, argument, listing};
 use super::report::Report;
-use super::survey::{Member, Pending, Survey, TAKING_OVER};
+use super::survey::{Member, Pending, Survey};
 
 /// The finding for a member that has not finished its take-over.
 pub(super) fn finding(pending: Pending<'_>, member: &Member) -> Option<Finding> {
@@ -42,7 +42,7 @@ pub(super) fn finding(pending: Pending<'_>, member: &Member) -> Option<Finding> 
 
 /// Whether a member is taking over. That explains a missing leader.
 pub(super) fn is_under_way(survey: &Survey) -> bool {
-    survey.answers().any(|(_, report)| report.metrics.value(TAKING_OVER) == Some(1.0))
+    survey.answers().any(|(_, report)| report.facts.take_over.as_ref().is_some_and(|it| it.is_under_way))
 }
 
 /// Reports members that have different revisions after the same log entry.
@@ -53,7 +53,7 @@ pub(super) fn diverged(survey: &Survey) -> Option<Finding> {
 /// Compares the members of one program. During a take-over, the two have different logs.
 fn diverged_among(survey: &Survey, is_etcd: bool) -> Option<Finding> {
     let is_of_cluster = |report: &Report| survey.cluster_id.is_none_or(|id| report.cluster_id() == Some(id));
-    let alike = survey.answers().filter(|(_, report)| report.metrics.value("go_info").is_some() == is_etcd);
+    let alike = survey.answers().filter(|(_, report)| report.is_etcd() == is_etcd);
     let alike = alike.filter(|(_, report)| is_of_cluster(report));
     let resting: Vec<_> = alike.filter_map(|(member, report)| Some((member, resting_position(report)?))).collect();
     let differs = |&(index, revision): &(u64, u64)| resting.iter().any(|(_, it)| it.0 == index && it.1 != revision);
@@ -77,11 +77,10 @@ fn diverged_among(survey: &Survey, is_etcd: bool) -> Option<Finding> {
 }
 
 /// The applied index and the revision of a member. It does not read the two at once, so they count only if they have not
-/// changed between its metrics and its status.
+/// changed between its facts and its status.
 fn resting_position(report: &Report) -> Option<(u64, u64)> {
     report.status.as_ref()?;
-    let earlier = |name| report.metrics.value(name).map(|value| value as u64);
     let position = (report.applied_index()?, report.revision()?);
-    let before = (earlier("etcd_server_proposals_applied_total")?, earlier("etcd_debugging_mvcc_current_revision")?);
+    let before = (report.facts.applied_index?, report.facts.revision?);
     (before == position && report.committed_index() == Some(position.0)).then_some(position)
 }

@@ -2,11 +2,12 @@
 //! not end, and quotas that add up to more than the disk. The metrics count and rank tenants by the same rules.
 //!
 //! Only damage is a problem: the cluster and the other tenants serve meanwhile. Only root may list tenants.
-//! For other callers, the findings come from the totals in the metrics, and name no tenant.
+//! For other callers, the findings come from the totals in a member's status, and name no tenant.
 
 use std::cmp::Reverse;
 
 use daymark_api::daymark::v1::fence::State;
+use daymark_api::daymark::v1::member_status::TenantTotals;
 use daymark_api::daymark::v1::{Fence, ListedTenant, TenantUsage};
 use daymark_api::etcdserverpb::AlarmType;
 
@@ -134,72 +135,33 @@ impl Rank {
     }
 }
 
-/// Sums and counts over all tenants.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Totals {
-    /// All tenants, also those that are suspended or being filled.
-    pub count: u64,
-    pub suspended: u64,
-    /// Tenants that have the alarm NOSPACE.
-    pub at_quota: u64,
-    /// Tenants that have the alarm CORRUPT, other than by the switch of a migration.
-    pub corrupt: u64,
-    /// The bookmarks of all tenants that are lost.
-    pub lost_bookmarks: u64,
-    /// Tenants that use [`QUOTA_PERCENT_MAX`] of their quota, and have no alarm NOSPACE.
-    pub near_quota: u64,
-    pub bytes: u64,
-    /// A tenant without a quota counts with its bytes.
-    pub quota_bytes: u64,
-    /// The age of the oldest tenant that is being filled, or 0.
-    pub fill_secs: u64,
+/// Adds up a complete list.
+pub fn totals(tenants: &[ListedTenant], now_secs: i64) -> TenantTotals {
+    let mut totals = TenantTotals { count: tenants.len() as u64, ..Default::default() };
+    for row in tenants.iter().map(Row) {
+        let bytes = row.used(|it| it.bytes);
+        totals.suspended += u64::from(row.is_suspended());
+        totals.at_quota += u64::from(row.is_at_quota());
+        totals.corrupt += u64::from(matches!(Stop::of_tenant(row), Some(Stop::Corrupt(_))));
+        totals.lost_bookmarks += row.used(|it| it.lost_bookmarks as u64);
+        totals.near_quota += u64::from(row.is_near_quota());
+        totals.bytes += bytes as u64;
+        totals.quota_bytes = totals.quota_bytes.saturating_add(row.quota_bytes().unwrap_or(bytes) as u64);
+        let age = row.filling_since().map_or(0, |since| (now_secs - since).max(0));
+        totals.fill_seconds = totals.fill_seconds.max(age as u64);
+    }
+    totals
 }
 
-impl Totals {
-    /// Adds up a complete list.
-    pub fn of(tenants: &[ListedTenant], now_secs: i64) -> Self {
-        let mut totals = Self { count: tenants.len() as u64, ..Self::default() };
-        for row in tenants.iter().map(Row) {
-            let bytes = row.used(|it| it.bytes);
-            totals.suspended += u64::from(row.is_suspended());
-            totals.at_quota += u64::from(row.is_at_quota());
-            totals.corrupt += u64::from(matches!(Stop::of_tenant(row), Some(Stop::Corrupt(_))));
-            totals.lost_bookmarks += row.used(|it| it.lost_bookmarks as u64);
-            totals.near_quota += u64::from(row.is_near_quota());
-            totals.bytes += bytes as u64;
-            totals.quota_bytes = totals.quota_bytes.saturating_add(row.quota_bytes().unwrap_or(bytes) as u64);
-            let age = row.filling_since().map_or(0, |since| (now_secs - since).max(0));
-            totals.fill_secs = totals.fill_secs.max(age as u64);
-        }
-        totals
-    }
-
-    /// The totals of `tenants`, or else those in the metrics of a member. `None` if the cluster knows no tenants.
-    pub fn known(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64) -> Option<Self> {
-        let reports = survey.leader().into_iter().chain(survey.answers());
-        let of_metrics = || reports.into_iter().find_map(|(_, report)| Self::of_metrics(report));
-        tenants.map(|tenants| Self::of(tenants, now_secs)).or_else(of_metrics)
-    }
-
-    fn of_metrics(report: &Report) -> Option<Self> {
-        let value = |name| report.metrics.value(name).unwrap_or(0.0) as u64;
-        Some(Self {
-            count: report.metrics.value("daymark_tenants")? as u64,
-            suspended: value("daymark_tenants_suspended"),
-            at_quota: value("daymark_tenants_at_quota"),
-            corrupt: value("daymark_tenants_corrupt"),
-            lost_bookmarks: value("daymark_tenants_lost_bookmarks"),
-            near_quota: value("daymark_tenants_near_quota"),
-            bytes: value("daymark_tenants_bytes"),
-            quota_bytes: value("daymark_tenants_quota_bytes"),
-            fill_secs: value("daymark_tenants_oldest_fill_seconds"),
-        })
-    }
+/// The totals of `tenants`, or else those that a member reports. `None` if the cluster knows no tenants.
+pub fn known_totals(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64) -> Option<TenantTotals> {
+    let reported = survey.leader().into_iter().chain(survey.answers()).find_map(|(_, report)| report.facts.tenants);
+    tenants.map(|tenants| totals(tenants, now_secs)).or(reported)
 }
 
 /// Returns the findings about tenants. `tenants` is the complete list, if the caller may see it.
 pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64) -> Vec<Finding> {
-    let Some(totals) = Totals::known(survey, tenants, now_secs) else { return Vec::new() };
+    let Some(totals) = known_totals(survey, tenants, now_secs) else { return Vec::new() };
     let those = |is_meant: &dyn Fn(Row<'_>) -> bool| {
         let mut rows: Vec<_> = tenants.unwrap_or_default().iter().map(Row).filter(|row| is_meant(*row)).collect();
         rows.sort_by_key(|row| Reverse(row.percent()));
@@ -233,11 +195,11 @@ pub fn findings(survey: &Survey, tenants: Option<&[ListedTenant]>, now_secs: i64
             remedies::tenant_quota_near(&argument(&rows)),
         ));
     }
-    if totals.fill_secs >= FILL_SECS_MAX as u64 {
+    if totals.fill_seconds >= FILL_SECS_MAX as u64 {
         let rows = those(&|row| row.filling_since().is_some_and(|since| now_secs - since >= FILL_SECS_MAX));
         findings.push(Warning.of(
             "tenant-fill-stuck",
-            format!("The fill of a tenant has not ended after {}{}.", span(totals.fill_secs), names(&rows)),
+            format!("The fill of a tenant has not ended after {}{}.", span(totals.fill_seconds), names(&rows)),
             "A restore, a move or a branch has stopped. The unfinished tenant serves nobody, and takes disk space.",
             remedies::TENANT_FILL_STUCK,
         ));
@@ -257,7 +219,7 @@ pub fn from_within(survey: &Survey, name: &str) -> Vec<Finding> {
     let (bytes, quota) = (report.size_bytes().unwrap_or(0), report.quota_bytes());
     let percent = quota.map_or(0, |quota| bytes.saturating_mul(100) / quota);
     let figures = format!("It has {} of data, and its quota is {}.", size(bytes), quota.map_or("none".into(), size));
-    let of_quota = if report.has_alarm("NOSPACE") {
+    let of_quota = if report.has_no_space_alarm() {
         let summary = format!("The tenant {name} has reached its quota, and refuses writes.");
         Some(Problem.of("tenant-quota-reached", summary, figures, remedies::tenant_quota_reached(name)))
     } else {
@@ -275,8 +237,8 @@ fn names(rows: &[Row<'_>]) -> String {
     if rows.is_empty() { String::new() } else { format!(": {}", listing(names)) }
 }
 
-fn overcommitted(survey: &Survey, totals: &Totals) -> Option<Finding> {
-    let usable = |report: &Report| Some(report.free_bytes()?.saturating_sub(report.reserve_bytes()?));
+fn overcommitted(survey: &Survey, totals: &TenantTotals) -> Option<Finding> {
+    let usable = |report: &Report| Some(report.facts.disk_free_bytes?.saturating_sub(report.facts.disk_reserve_bytes));
     let disks = survey.answers().filter_map(|(member, report)| Some((usable(report)?, member)));
     let (usable, member) = disks.min_by_key(|disk| disk.0)?;
     let (growth, name) = (totals.quota_bytes.saturating_sub(totals.bytes), member.label());

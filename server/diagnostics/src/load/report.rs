@@ -126,7 +126,7 @@ pub fn selects(request: &v1::TopRequest, origin: &v1::Origin) -> bool {
         && (user.is_empty() || *user == origin.user)
 }
 
-/// The filters that select what `request` does within its tenant. Members before 0.4.0 know these, too.
+/// The filters that select what `request` does within its tenant.
 pub fn in_tenant(request: &v1::TopRequest) -> v1::TopRequest {
     let user = format!("{TENANT_PREFIX}{}", request.tenant);
     let prefix = match request.prefix.is_empty() {

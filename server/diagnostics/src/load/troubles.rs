@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use daymark_api::daymark::v1;
+use daymark_api::daymark::v1::member_status::TroubledCalls;
 use daymark_api::daymark::v1::trouble::Outcome;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::rpc::Rpc;
@@ -141,13 +142,24 @@ impl Troubles {
             .sum()
     }
 
+    /// The recent calls, for the member's status.
+    pub fn status(&self, now: Instant) -> Vec<TroubledCalls> {
+        let mut rows = Vec::new();
+        for (is_in_tenants, figures) in [false, true].into_iter().zip(self.0.lock().recent_sums(now)) {
+            let row = |(outcome, _): (Outcome, _)| TroubledCalls {
+                outcome: outcome.into(),
+                is_in_tenants,
+                calls: figures[outcome as usize],
+            };
+            rows.extend(OUTCOMES.map(row).into_iter().filter(|row| row.calls > 0));
+        }
+        rows
+    }
+
     /// Writes the metrics [`RECENT`] and [`TOTAL`].
     pub fn expose(&self, now: Instant, out: &mut Exposition) {
-        let (counts, mut recent) = (self.0.lock(), [[0; 4]; 2]);
-        for entry in counts.recent(now) {
-            recent[usize::from(entry.source.client.is_tenant)][entry.outcome as usize] += entry.calls;
-        }
-        for (name, figures) in [(RECENT, recent), (TOTAL, counts.totals)] {
+        let counts = self.0.lock();
+        for (name, figures) in [(RECENT, counts.recent_sums(now)), (TOTAL, counts.totals)] {
             let mut rows = match name {
                 RECENT => out.gauges(name, "calls for keys and leases that went wrong in the last 5 seconds"),
                 _ => out.counters(name, "calls for keys and leases that went wrong"),
@@ -162,6 +174,15 @@ impl Troubles {
 }
 
 impl Counts {
+    /// By store and outcome.
+    fn recent_sums(&self, now: Instant) -> [[u64; 4]; 2] {
+        let mut sums = [[0; 4]; 2];
+        for entry in self.recent(now) {
+            sums[usize::from(entry.source.client.is_tenant)][entry.outcome as usize] += entry.calls;
+        }
+        sums
+    }
+
     fn recent(&self, now: Instant) -> impl Iterator<Item = &Entry> {
         let periods = self.periods.iter().filter(move |(begun, _)| now.saturating_duration_since(*begun) < WINDOW);
         periods.flat_map(|(_, entries)| entries)

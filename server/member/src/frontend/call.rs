@@ -110,6 +110,7 @@ impl Frontend {
             Request::ReplicaList(request) => self.cluster.replica_list(context, &request).await.map(Reply::ReplicaList),
             Request::Alarm(alarm) => self.maintenance.alarm(context, identity, alarm).await,
             Request::Status(_) => Ok(Reply::Status(self.maintenance.status())),
+            Request::MemberStatus(_) => Ok(Reply::MemberStatus(Box::new(self.maintenance.member_status()))),
             Request::Defragment(_) => self.maintenance.defragment().await.map(Reply::Defragment),
             Request::Hash(_) => self.maintenance.hash_all(context).await.map(Reply::Hash),
             Request::HashKv(request) => self.maintenance.hash_kv(context, &request).await.map(Reply::HashKv),

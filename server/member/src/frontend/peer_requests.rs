@@ -5,6 +5,7 @@
 
 use daymark_core::error::Error;
 use daymark_core::request::Context;
+use daymark_core::status::Audience;
 use daymark_state::published::DiskSpace;
 use daymark_storage::mvcc::layout::FORMAT_VERSION_MAX;
 use prost::Message;
@@ -13,9 +14,8 @@ use super::Frontend;
 use crate::peers::{PeerReply, PeerRequest};
 
 impl Frontend {
-    /// Answers a request of another member. `report` returns this member's status report as JSON. The other members
-    /// show the report in their web consoles.
-    pub async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
+    /// Answers a request of another member.
+    pub async fn answer_member(&self, request: PeerRequest) -> Result<PeerReply, Error> {
         let context = &Context::default();
         let answer = match request {
             PeerRequest::LeaseRenew { id } => self.leases.renew(None, id).await,
@@ -48,7 +48,10 @@ impl Frontend {
             PeerRequest::Consumers => Ok(PeerReply::Consumers(self.shared.published.consumers.list())),
             // The router answers these.
             PeerRequest::InTenant(..) | PeerRequest::TenantLoad => Err(Error::TenantChanged),
-            PeerRequest::Report => Ok(PeerReply::Report(report())),
+            PeerRequest::Status => {
+                Ok(PeerReply::Status(Box::new(self.shared.published.diagnosis.member_status(Audience::Consoles))))
+            }
+            PeerRequest::Report => Ok(PeerReply::Report(String::new())),
             PeerRequest::LastHour => Ok(PeerReply::Report(self.shared.last_hour().to_string())),
             PeerRequest::Load(request) => {
                 self.top.report(request).await.map(|report| PeerReply::Load(report.encode_to_vec().into()))

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use daymark_api::daymark::v1::member_status::Certificate;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::values::parse_url;
-use daymark_diagnostics::health::certificates::{NOTICE_SECS, REFUSED};
+use daymark_diagnostics::health::certificates::NOTICE_SECS;
 use daymark_diagnostics::health::remedies;
 use daymark_net::listen::tls::own_certs::{DAY, OwnCertificate, UNLISTED};
 use daymark_net::listen::tls::{ProxyCertificate, Tls};
@@ -64,10 +65,15 @@ impl OwnCertificates {
         self.list().iter().for_each(|own| expiry.row(&[("use", &own.usage)], own.expires));
     }
 
-    /// Writes the metric of the certificates that the other members refuse.
-    pub(super) fn expose_refusals(&self, out: &mut Exposition) {
-        let mut refused = out.gauges(REFUSED, "1 for a certificate of this member that the other members refuse");
-        self.refusals().iter().for_each(|(usage, reason)| refused.row(&[("use", usage), ("reason", reason)], 1));
+    /// The certificates for the member's status.
+    pub(super) fn status(&self) -> Vec<Certificate> {
+        let refusals = self.refusals();
+        let certificate = |own: OwnCertificate| Certificate {
+            usage: own.usage.to_owned(),
+            expires_unix_seconds: own.expires,
+            refusal: refusals.iter().find(|it| it.0 == own.usage).map(|it| it.1.clone()).unwrap_or_default(),
+        };
+        self.list().into_iter().map(certificate).collect()
     }
 
     /// The usage of each certificate that the other members refuse, and the reason.

@@ -3,54 +3,43 @@
 //! component that maintains it when `/metrics` is scraped. The metrics of requests and connections are not here: the
 //! threads that serve clients count those themselves.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use daymark_api::daymark::v1::{Bookmark, Lag, bookmark::State};
+use daymark_api::daymark::v1::{Lag, MemberStatus, bookmark::State};
 use daymark_core::machine::unix_secs;
-use daymark_core::metrics::exposition::{Exposition, Labels};
-use daymark_core::metrics::{HistogramSample, MemberMetrics, memory};
+use daymark_core::metrics::exposition::Exposition;
+use daymark_core::metrics::{HistogramSample, MemberMetrics};
+use daymark_core::status::Audience;
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
-use daymark_diagnostics::health::peers;
-use daymark_diagnostics::health::root_password;
-use daymark_diagnostics::health::survey::TAKING_OVER;
-use daymark_state::apply::state::bookmarks::rows::Listing;
+use daymark_diagnostics::health::exposition;
+use daymark_state::published::Published;
 use daymark_state::published::members::Role;
-use daymark_state::published::{DiskSpace, Published};
-use daymark_state::watch::gauges::WatchGauges;
 use daymark_storage::wal::{Wal, WalStats};
 
-use super::certificates::OwnCertificates;
-use super::own_address::OwnAddress;
-use super::{sampling, tenant_metrics, traffic};
+use super::report::{self, Reporter};
+use super::{repair, tenant_metrics, traffic};
 use crate::config::gates::FeatureGates;
 use crate::frontend::Shared;
-use crate::tenants::Tenants;
 
-/// Returns the function that writes all of these metrics at each scrape. `watched` has the watch statistics of each
-/// thread that serves clients, and `gates` are the settings of `--feature-gates`.
-pub(super) fn source(
-    shared: Arc<Shared>,
-    tenants: Arc<Tenants>,
-    wal: Wal,
-    watched: Arc<[Arc<WatchGauges>]>,
-    address: OwnAddress,
-    gates: FeatureGates,
-    certificates: OwnCertificates,
-) -> MemberMetrics {
+/// Returns the function that writes all of these metrics at each scrape. `gates` are the settings of `--feature-gates`.
+pub(super) fn source(reporter: Reporter, wal: Wal, gates: FeatureGates) -> MemberMetrics {
     Arc::new(move |metrics, out| {
+        let shared = &reporter.shared;
         let published = &shared.published;
-        raft(&shared, out);
-        cluster(&shared, out);
-        // If there are users, only they may know the addresses of members. Causes and remedies contain addresses, too.
-        diagnosis(&shared, &address, !published.auth.load().is_enabled(), out);
+        let tenants = tenant_metrics::list(&reporter.tenants);
+        let status = reporter.without_totals(Audience::Clients, &tenants);
+        exposition::expose(&status, out);
+        raft(shared, out);
+        cluster(shared, out);
+        replicas(shared, out);
+        repair::expose(out);
+        shared.work.top.troubles.expose(tokio::time::Instant::now(), out);
+        shared.work.top.admission.expose(Instant::now(), out);
         features(&gates, out);
         data(published, out);
-        disk(&shared, &wal, out);
-        let tenants = tenant_metrics::list(&tenants);
-        watchers(&watched, tenant_metrics::watchers(&tenants), out);
+        disk(shared, &status, &wal, out);
+        watchers(&reporter, &status, out);
         let records = published.keyspace.history_records_read();
         out.counter("daymark_watch_records_read_total", "records read for watchers that were behind", records);
         caches(published, out);
@@ -62,8 +51,7 @@ pub(super) fn source(
         out.gauge("etcd_server_quota_backend_bytes", "size limit of the data", shared.settings.quota_bytes);
         out.counter("etcd_debugging_server_lease_expired_total", "expired leases", shared.lessor.expired());
         out.counter("etcd_debugging_lease_renewed_total", "renewed leases", shared.lessor.renewed());
-        certificates.expose(out);
-        certificates.expose_refusals(out);
+        reporter.certificates.expose(out);
         out.counter("daymark_log_lines_dropped_total", "dropped log lines", crate::logging::dropped_lines());
     })
 }
@@ -82,7 +70,6 @@ fn caches(published: &Published, out: &mut Exposition) {
 fn raft(shared: &Shared, out: &mut Exposition) {
     let (raft, applied) = (shared.raft.status(), shared.published.applied_index());
     let committed = raft.committed_index.unwrap_or(0);
-    out.gauge("etcd_server_has_leader", "whether a leader exists", u8::from(raft.leader.is_some()));
     out.gauge("etcd_server_is_leader", "whether this member is the leader", u8::from(raft.is_leader));
     out.gauge(
         "etcd_server_is_learner",
@@ -103,7 +90,6 @@ fn raft(shared: &Shared, out: &mut Exposition) {
 fn cluster(shared: &Shared, out: &mut Exposition) {
     let published = &shared.published;
     let id = format!("{:x}", published.member_id);
-    out.gauges("etcd_server_id", "id of this member").row(&[("server_id", &id)], 1);
     out.gauges("etcd_server_version", "version of the API").row(&[("server_version", &ETCD_VERSION)], 1);
     out.gauges("etcd_cluster_version", "version of the cluster").row(&[("cluster_version", &CLUSTER_VERSION)], 1);
     // As in etcd, this member is one of them.
@@ -129,17 +115,8 @@ fn replicas(shared: &Shared, out: &mut Exposition) {
     let is_replica = published.role() == Role::Replica;
     out.gauge("daymark_member_is_replica", "whether this member is a replica", u8::from(is_replica));
     if is_replica {
-        let daymark_raft::Lag { entries, time } = raft.lag();
-        out.gauge(
-            "daymark_replica_lag_seconds",
-            "how long ago this replica was last known to be current",
-            time.as_secs_f64(),
-        );
-        out.gauge(
-            "daymark_replica_lag_entries",
-            "committed log entries that this replica knows it has not applied",
-            entries,
-        );
+        let help = "committed log entries that this replica knows it has not applied";
+        out.gauge("daymark_replica_lag_entries", help, raft.lag().entries);
     }
     let committed = raft.status().committed_index.unwrap_or(0);
     let mut lacking =
@@ -148,76 +125,6 @@ fn replicas(shared: &Shared, out: &mut Exposition) {
         if let Some(matched) = raft.matched_index(*id) {
             lacking.row(&[("id", &format_args!("{id:x}"))], committed.saturating_sub(matched));
         }
-    }
-}
-
-/// `daymark status` reads these metrics when gRPC fails: before the member serves, or if a login finds no quorum.
-/// `is_open` says whether the reader may know the addresses of members.
-pub(super) fn diagnosis(shared: &Shared, address: &OwnAddress, is_open: bool, out: &mut Exposition) {
-    let published = &shared.published;
-    let cluster_id = format!("{:x}", published.cluster_id);
-    out.gauges("daymark_member_info", "this member")
-        .row(&[("name", &address.name), ("version", &daymark_core::version::VERSION), ("cluster_id", &cluster_id)], 1);
-    replicas(shared, out);
-    super::repair::expose(out);
-    let is_ignored =
-        shared.work.is_root_password_applied.load(Ordering::Relaxed) && !published.auth.load().is_enabled();
-    out.gauge(root_password::IGNORED, "1: a root password is set, but the store is open", u8::from(is_ignored));
-    let log = published.diagnosis.log_health(Instant::now());
-    out.gauge("daymark_log_is_full", "1: the disk has no space for the next segment of the log", u8::from(log.is_full));
-    out.gauge("daymark_log_unsynced_entries", "entries and votes that are not durable yet", log.unsynced_entries);
-    let stalled = log.stalled_for.as_secs_f64();
-    out.gauge("daymark_log_stalled_seconds", "how long these have waited while none became durable", stalled);
-    let is_blocked = u8::from(shared.raft.is_blocked_by_disk());
-    out.gauge("daymark_blocked_by_disk", "1: this member refuses requests because a disk hangs", is_blocked);
-    let sync_secs = shared.work.samples.recent_sync_secs().unwrap_or(0.0);
-    out.gauge(
-        "daymark_log_recent_sync_seconds",
-        "mean duration of the syncs of the log in 5 recent seconds",
-        sync_secs,
-    );
-    shared.work.top.troubles.expose(tokio::time::Instant::now(), out);
-    shared.work.top.admission.expose(Instant::now(), out);
-    memory::expose(out);
-    out.gauge(
-        peers::RECENT_ELECTIONS,
-        "new leaders seen in the last 15 minutes",
-        sampling::recent_elections(published),
-    );
-    // With more members, the others report that they cannot connect.
-    if let [only] = &published.known_members()[..] {
-        let is_unserved = u8::from(!only.peer_ur_ls.iter().any(|url| address.may_serve(url)));
-        out.gauge(peers::PEER_URL_UNSERVED, "1: this lone member does not listen at its listed peer URLs", is_unserved);
-    }
-    let serving = u8::from(published.diagnosis.is_serving());
-    out.gauge("daymark_member_serving", "0: this member still waits for its cluster", serving);
-    if address.has_taken_over {
-        out.gauge(TAKING_OVER, "1: this member is taking over etcd's data; 0: it has finished", 0);
-    }
-    let asked = published.diagnosis.asked_for(Instant::now()).as_secs();
-    out.gauge("daymark_peer_strangers_asking_seconds", "how long non-members have kept asking for the members", asked);
-    let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
-    for member in published.known_members() {
-        let (id, role) = (format!("{:x}", member.id), published.members.load().role(&member).name());
-        let urls = if is_open { member.client_ur_ls.join(",") } else { String::new() };
-        let labels: Labels<'_> = &[("id", &id), ("name", &member.name), ("role", &role), ("client_urls", &urls)];
-        members.row(labels, u8::from(!member.client_ur_ls.is_empty()));
-    }
-    let mut unreachable = out.gauges("daymark_peer_unreachable", "members that this one failed to reach, and why");
-    for peer in shared.raft.unreachable().into_iter().filter(|peer| published.member_name(peer.member_id).is_some()) {
-        let (kind, (cause, remedy)) = match peer.is_of_other_cluster {
-            true => ("other-cluster", published.diagnosis.other_cluster(peer.member_id).unwrap_or_default()),
-            false if peer.is_one_way => ("one-way", (peer.why, String::new())),
-            false => ("no-connection", (peer.why, String::new())),
-        };
-        let (cause, remedy) = if is_open { (cause, remedy) } else { Default::default() };
-        let id = format!("{:x}", peer.member_id);
-        unreachable.row(&[("id", &id), ("kind", &kind), ("cause", &cause), ("remedy", &remedy)], 1);
-    }
-    let mut too_far =
-        out.gauges("daymark_quorum_too_far_seconds", "a round trip that is too long for the election timeout");
-    if let Some(found) = shared.raft.too_far() {
-        too_far.row(&[("cause", &found.to_string())], found.round_trip.as_secs_f64());
     }
 }
 
@@ -250,14 +157,17 @@ fn data(published: &Published, out: &mut Exposition) {
     out.histogram("etcd_mvcc_hash_rev_duration_seconds", "duration of hashing the keys at a revision", &sample);
 }
 
-fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
+fn disk(shared: &Shared, status: &MemberStatus, wal: &Wal, out: &mut Exposition) {
     let (published, stats) = (&shared.published, wal.stats());
-    // Not every file system reports its free space.
-    if let Some(free) = Some(published.free_bytes()).filter(|bytes| *bytes < u64::MAX) {
+    if let Some(free) = status.disk_free_bytes {
         out.gauge("daymark_disk_free_bytes", "free disk space", free);
     }
-    out.gauge("daymark_disk_reserve_bytes", "free disk space below which writes are refused", reserve_bytes(published));
-    let refused = u8::from(published.disk_space() != DiskSpace::Ok);
+    out.gauge(
+        "daymark_disk_reserve_bytes",
+        "free disk space below which writes are refused",
+        status.disk_reserve_bytes,
+    );
+    let refused = u8::from(status.is_disk_full);
     out.gauge("daymark_disk_writes_refused", "1: this member refuses writes because the disk is full", refused);
     let syncs = bucket_histogram(&stats.sync_buckets, stats.sync_total);
     out.histogram("etcd_disk_wal_fsync_duration_seconds", "duration of syncs of the log", &syncs);
@@ -274,45 +184,29 @@ fn disk(shared: &Shared, wal: &Wal, out: &mut Exposition) {
     out.histogram("etcd_disk_backend_snapshot_duration_seconds", "duration of snapshots for clients", &snapshot);
 }
 
-/// The free space of the data directory below which writes are refused.
-pub(super) fn reserve_bytes(published: &Published) -> u64 {
-    daymark_core::limits::disk_reserves(published.volume_bytes()).0
-}
-
-/// `in_tenants` and `behind_in_tenants` count watchers that `watched` lacks.
-fn watchers(watched: &[Arc<WatchGauges>], [in_tenants, behind_in_tenants]: [u64; 2], out: &mut Exposition) {
-    let sum = |gauge: fn(&WatchGauges) -> &AtomicU64| -> u64 {
-        watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
-    };
-    out.gauge("etcd_debugging_mvcc_watch_stream_total", "watch streams", sum(|thread| &thread.streams));
-    out.gauge("etcd_debugging_mvcc_watcher_total", "watchers", sum(|thread| &thread.watchers) + in_tenants);
-    let behind = sum(|thread| &thread.behind) + behind_in_tenants;
-    out.gauge("etcd_debugging_mvcc_slow_watcher_total", "watchers that are behind", behind);
-    out.counter("etcd_debugging_mvcc_events_total", "events sent to watchers", sum(|thread| &thread.events_sent));
-    let pending = sum(|thread| &thread.pending);
+fn watchers(reporter: &Reporter, status: &MemberStatus, out: &mut Exposition) {
+    let streams = reporter.watch_total(|thread| &thread.streams);
+    out.gauge("etcd_debugging_mvcc_watch_stream_total", "watch streams", streams);
+    out.gauge("etcd_debugging_mvcc_watcher_total", "watchers", status.watchers);
+    out.gauge("etcd_debugging_mvcc_slow_watcher_total", "watchers that are behind", status.slow_watchers);
+    let events = reporter.watch_total(|thread| &thread.events_sent);
+    out.counter("etcd_debugging_mvcc_events_total", "events sent to watchers", events);
+    let pending = reporter.watch_total(|thread| &thread.pending);
     out.gauge("etcd_debugging_mvcc_pending_events_total", "revisions that watchers have not seen yet", pending);
 }
 
-pub(super) fn bookmarks(published: &Published, out: &mut Exposition) {
-    /// Only the bookmarks that lag most have series of their own.
-    const NAMED_MAX: usize = 100;
-    // A storage error is skipped here. The next request that meets it reports it and stops the member.
-    let Ok(listing) = published.keyspace.pin().tables().and_then(|tables| Listing::read(&tables)) else { return };
-    let mut bookmarks: Vec<Bookmark> = listing.bookmarks(unix_secs() as i64).collect();
+fn bookmarks(published: &Published, out: &mut Exposition) {
+    let Some(listing) = report::list_bookmarks(published) else { return };
+    let states: Vec<_> = listing.bookmarks(unix_secs() as i64).map(|bookmark| bookmark.state()).collect();
     let mut counts = out.gauges("daymark_bookmarks", "bookmarks by state");
     for (state, label) in [(State::New, "new"), (State::Active, "active"), (State::Lost, "lost")] {
-        counts.row(&[("state", &label)], bookmarks.iter().filter(|bookmark| bookmark.state() == state).count());
+        counts.row(&[("state", &label)], states.iter().filter(|it| **it == state).count());
     }
     out.gauge("daymark_bookmarks_held_bytes", "size of the events that bookmarks hold", listing.held_bytes());
-    let lag = |bookmark: &Bookmark| bookmark.lag.unwrap_or_default();
-    bookmarks.retain(|bookmark| bookmark.state() != State::Lost);
-    bookmarks.sort_by_key(|bookmark| Reverse(lag(bookmark).bytes));
+    let lagging = report::bookmark_totals(&listing).lagging;
     let mut named = |name: &str, help: &str, value: fn(Lag) -> i64| {
         let mut rows = out.gauges(name, help);
-        bookmarks
-            .iter()
-            .take(NAMED_MAX)
-            .for_each(|bookmark| rows.row(&[("name", &bookmark.name)], value(lag(bookmark))));
+        lagging.iter().for_each(|it| rows.row(&[("name", &it.name)], value(it.lag.unwrap_or_default())));
     };
     named("daymark_bookmark_lag_revisions", "revisions with events that are not acknowledged", |lag| lag.revisions);
     named("daymark_bookmark_lag_bytes", "size of the events that are not acknowledged", |lag| lag.bytes);

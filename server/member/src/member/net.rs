@@ -9,7 +9,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use daymark_core::command::{FounderName, MemberAttributes};
 use daymark_core::error::Error;
@@ -17,6 +17,7 @@ use daymark_core::failure::OnFatal;
 use daymark_core::limits;
 use daymark_core::memory::Use;
 use daymark_core::metrics::Metrics;
+use daymark_core::status;
 use daymark_net::traces::Tracer;
 use daymark_net::{NetOptions, NetThreads};
 use daymark_raft::Handle;
@@ -135,24 +136,22 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
     });
     let tenants = Tenants::new(shared.clone(), parts.registry, of_tenants);
     let watched: Arc<[Arc<WatchGauges>]> = (0..net_threads).map(|_| Arc::default()).collect();
-    let source = metrics::source(
-        shared.clone(),
-        tenants.clone(),
-        parts.wal.clone(),
-        watched.clone(),
-        OwnAddress::of(config),
-        config.gates,
-        certificates.clone(),
-    );
-    let metrics =
-        Metrics::with_admission(net_threads, config.metrics_extensive, source, shared.work.top.admission.clone());
     let reporter = Reporter {
         address: OwnAddress::of(config),
         shared: shared.clone(),
         tenants: tenants.clone(),
         watched: watched.clone(),
         certificates: certificates.clone(),
+        start_unix_secs: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64(),
     };
+    let status: Arc<status::Source> = {
+        let reporter = reporter.clone();
+        Arc::new(move |audience| reporter.status(audience))
+    };
+    published.diagnosis.follow_status(&status);
+    let source = metrics::source(reporter.clone(), parts.wal.clone(), config.gates);
+    let admission = shared.work.top.admission.clone();
+    let metrics = Metrics::of_member(net_threads, config.metrics_extensive, source, admission, Some(status));
     let console = (!config.listen_console.is_empty()).then(|| Console::new(reporter.clone()));
     let sampled = (metrics.clone(), parts.wal.clone());
     let attributes = MemberAttributes {
@@ -204,9 +203,7 @@ pub(super) fn start(parts: Parts<'_>) -> std::io::Result<(NetThreads, Publicatio
                 joined.clone(),
             ));
             if let Some(asked) = asked.lock().take() {
-                let reporter = reporter.clone();
-                let report = Rc::new(move || serde_json::json!(reporter.report()).to_string());
-                tokio::task::spawn_local(router.clone().answer_members(asked, report));
+                tokio::task::spawn_local(router.clone().answer_members(asked));
             }
             tokio::task::spawn_local(sampling::keep_samples(reporter.clone(), sampled.0.clone(), sampled.1.clone()));
             tokio::task::spawn_local(daymark_core::metrics::memory::time_waits());

@@ -4,7 +4,7 @@
 use daymark_api::daymark::v1::{ListTenantsRequest, ListedTenant};
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::exposition::Exposition;
-use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
+use daymark_diagnostics::health::tenants::{self, Rank, Row};
 
 use crate::tenants::Tenants;
 
@@ -64,7 +64,7 @@ pub(super) fn expose(tenants: &[ListedTenant], has_users: bool, out: &mut Exposi
 
 /// Writes the totals, which name nobody. Without tenants, that is only their number.
 fn totals(tenants: &[ListedTenant], out: &mut Exposition) {
-    let totals = Totals::of(tenants, unix_secs() as i64);
+    let totals = tenants::totals(tenants, unix_secs() as i64);
     out.gauge("daymark_tenants", "tenants", totals.count);
     if totals.count == 0 {
         return;
@@ -76,5 +76,9 @@ fn totals(tenants: &[ListedTenant], out: &mut Exposition) {
     out.gauge("daymark_tenants_near_quota", "other tenants that are near their quota", totals.near_quota);
     out.gauge("daymark_tenants_bytes", "size of all tenants", totals.bytes);
     out.gauge("daymark_tenants_quota_bytes", "sum of the quotas of all tenants", totals.quota_bytes);
-    out.gauge("daymark_tenants_oldest_fill_seconds", "age of the oldest tenant that is being filled", totals.fill_secs);
+    out.gauge(
+        "daymark_tenants_oldest_fill_seconds",
+        "age of the oldest tenant that is being filled",
+        totals.fill_seconds,
+    );
 }

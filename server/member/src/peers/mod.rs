@@ -17,11 +17,8 @@ pub mod serve;
 #[doc(hidden)]
 pub mod wire;
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use daymark_api::daymark::v1::top_member::State;
-use daymark_api::daymark::v1::{Consumer, TopRequest};
+use daymark_api::daymark::v1::{Consumer, MemberStatus, TopRequest};
 use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::limits;
@@ -48,26 +45,24 @@ pub enum PeerRequest {
     /// A replica has refused a write of `added_bytes` for its quota. Asks the leader to raise the alarm NOSPACE if its
     /// own quota has no space for that either.
     Quota { added_bytes: u64 },
-    /// Asks for the newest version of the data format that the member can write. Members that support only version 1 do
-    /// not answer.
+    /// Asks for the newest version of the data format that the member can write.
     Format,
-    /// Asks for a report on the member's state. The web console shows the report. Members older than Daymark 0.2.0 do
-    /// not answer.
+    /// Asks for the member's status, for the web console.
+    Status,
+    /// The console of Daymark 0.7.0 asks this instead of [`Self::Status`]. It gets an empty [`PeerReply::Report`], and
+    /// then shows the member as not asked. Without an answer, it could take the member for down.
     Report,
-    /// Asks for the load that this request selects. Members older than Daymark 0.3.0 do not answer.
+    /// Asks for the load that this request selects.
     Load(TopRequest),
-    /// Asks what the tenants use on that member. The answer is [`PeerReply::Load`] with a `ListTenantsResponse`. Members
-    /// older than Daymark 0.4.0 do not answer.
+    /// Asks what the tenants use on that member. The answer is [`PeerReply::Load`] with a `ListTenantsResponse`.
     TenantLoad,
-    /// Asks for the member's statistics of the last hour, and its timeline. The answer is [`PeerReply::Report`]. Members
-    /// older than Daymark 0.4.0 do not answer.
+    /// Asks for the member's statistics of the last hour, and its timeline. The answer is [`PeerReply::Report`].
     LastHour,
-    /// Asks the member to answer once it has applied the entry `index`. Only members that know tenants are asked.
+    /// Asks the member to answer once it has applied the entry `index`.
     Applied { index: u64 },
-    /// Asks whether the member `id` belongs to the cluster. The answer is linearizable. Members older than Daymark
-    /// 0.4.0 do not answer.
+    /// Asks whether the member `id` belongs to the cluster. The answer is linearizable.
     HasMember { id: u64 },
-    /// Asks who watches bookmarks at that member. Members older than Daymark 0.7.0 do not answer.
+    /// Asks who watches bookmarks at that member.
     Consumers,
     /// A question about the leases, the hash or the consumers of the tenant with this id.
     InTenant(u64, Box<PeerRequest>),
@@ -130,7 +125,9 @@ pub enum PeerReply {
     },
     /// Answers [`PeerRequest::Format`] with the version of the format.
     Format(u64),
-    /// Answers [`PeerRequest::Report`] with a JSON object.
+    /// Answers [`PeerRequest::Status`].
+    Status(Box<MemberStatus>),
+    /// Answers [`PeerRequest::LastHour`] with a JSON object.
     Report(String),
     /// Answers [`PeerRequest::Load`] with an encoded `load::report::Report`.
     Load(Bytes),
@@ -198,21 +195,6 @@ pub async fn ask_member(
             tracing::error!(member = format!("{member_id:x}"), why, "a member's answer cannot be read");
             Err(Error::TimedOut)
         }
-    }
-}
-
-/// Sends [`PeerRequest::Load`] to the member `member_id`. Returns its report, or why there is none.
-pub async fn ask_for_load(
-    raft: &Handle,
-    member_id: u64,
-    request: &TopRequest,
-    timeout: Duration,
-) -> Result<Bytes, State> {
-    let question = wire::encode_request(&PeerRequest::Load(request.clone()));
-    match raft.call(member_id, question, timeout).await.map(wire::decode_reply) {
-        Ok(Ok(PeerReply::Load(report))) => Ok(report),
-        Err(CallError::NotServed) => Err(State::Unsupported),
-        _ => Err(State::Unreachable),
     }
 }
 

@@ -49,6 +49,7 @@ const HAS_MEMBER: u8 = 17;
 const TENANT_LOAD: u8 = 18;
 const LAST_HOUR: u8 = 19;
 const CONSUMERS: u8 = 22;
+const STATUS: u8 = 23;
 
 // The tags of answers.
 const REFUSED: u8 = 1;
@@ -63,6 +64,7 @@ const LOAD_REPLY: u8 = 9;
 const APPLIED_REPLY: u8 = 10;
 const HAS_MEMBER_REPLY: u8 = 11;
 const CONSUMERS_REPLY: u8 = 13;
+const STATUS_REPLY: u8 = 14;
 
 /// The value of an unused field of questions and answers about the time of a lease.
 const NO_KEYS: u64 = 0;
@@ -74,7 +76,7 @@ pub(crate) const TAKE_OVER_QUESTION: &[u8] = &[FORMAT, 2];
 /// The question for the take-over from which a running member's state comes. The answer is an encoded `Origin`.
 pub(crate) const ORIGIN_QUESTION: &[u8] = &[FORMAT, 3];
 
-/// In the member list, a voter has 0 and a learner 1. Versions without replicas take this for a learner, too.
+/// In the member list, a voter has 0 and a learner 1.
 const LISTED_REPLICA: u64 = 2;
 
 /// The reason why bytes cannot be decoded.
@@ -105,6 +107,7 @@ pub fn encode_request(request: &PeerRequest) -> Bytes {
             put_bytes(&mut out, &encode_request(inner));
         }
         PeerRequest::Format => out.put_u8(KEYSPACE_FORMAT),
+        PeerRequest::Status => out.put_u8(STATUS),
         PeerRequest::Report => out.put_u8(REPORT),
         PeerRequest::TenantLoad => out.put_u8(TENANT_LOAD),
         PeerRequest::LastHour => out.put_u8(LAST_HOUR),
@@ -151,6 +154,7 @@ pub fn decode_request(mut bytes: Bytes) -> Result<PeerRequest, Unreadable> {
             PeerRequest::InTenant(id, Box::new(decode_request(inner)?))
         }
         KEYSPACE_FORMAT => PeerRequest::Format,
+        STATUS => PeerRequest::Status,
         REPORT => PeerRequest::Report,
         TENANT_LOAD => PeerRequest::TenantLoad,
         LAST_HOUR => PeerRequest::LastHour,
@@ -218,6 +222,10 @@ pub fn encode_reply(reply: &PeerReply) -> Bytes {
                 put_bytes(&mut out, consumer.address.as_bytes());
             }
         }
+        PeerReply::Status(status) => {
+            out.put_u8(STATUS_REPLY);
+            put_bytes(&mut out, &status.encode_to_vec());
+        }
         PeerReply::Report(text) => {
             out.put_u8(REPORT_REPLY);
             put_bytes(&mut out, text.as_bytes());
@@ -262,6 +270,7 @@ pub fn decode_reply(mut bytes: Bytes) -> Result<PeerReply, Unreadable> {
             });
             PeerReply::Consumers(consumers.collect::<Result<_, Unreadable>>()?)
         }
+        STATUS_REPLY => PeerReply::Status(Message::decode(take_bytes(from)?).map_err(|_| "its protobuf is malformed")?),
         REPORT_REPLY => PeerReply::Report(take_text(from)?),
         LOAD_REPLY => PeerReply::Load(take_bytes(from)?),
         _ => return Err("an unknown answer: a newer version answers"),
@@ -382,7 +391,7 @@ fn end<T>(from: &Bytes, read: T) -> Result<T, Unreadable> {
 
 #[cfg(test)]
 mod tests {
-    use daymark_api::daymark::v1::TopRequest;
+    use daymark_api::daymark::v1::{MemberStatus, TopRequest};
 
     use super::*;
 
@@ -408,6 +417,7 @@ mod tests {
             (PeerRequest::Hash { revision: 300, source: HashSource::Records }, &[1, 6, 0xac, 2, 1]),
             (PeerRequest::DiskSpace, &[1, 7]),
             (PeerRequest::Report, &[1, 10]),
+            (PeerRequest::Status, &[1, 23]),
             (PeerRequest::LeaseRenew { id: 5 }.about(2), &[1, 16, 2, 3, 1, 1, 5]),
             (PeerRequest::Load(TopRequest { seconds: 9, ..Default::default() }), &[1, 11, 2, 0x10, 9]),
         ] {
@@ -433,6 +443,7 @@ mod tests {
             PeerReply::Hash(MemberHash { revision: 3, current_revision: 9, compact_revision: -1, sum: u128::MAX - 7 }),
             PeerReply::DiskSpace { is_ok: true },
             PeerReply::Report("{}".into()),
+            PeerReply::Status(Box::new(MemberStatus { member_id: 7, ..Default::default() })),
             PeerReply::Load("any".into()),
             PeerReply::Consumers(vec![Consumer { bookmark_id: 7, address: "local".into(), ..Default::default() }]),
         ] {

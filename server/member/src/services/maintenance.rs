@@ -6,12 +6,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use daymark_api::daymark::v1::MemberStatusResponse;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::alarm_request::AlarmAction;
 use daymark_api::etcdserverpb::downgrade_request::DowngradeAction;
 use daymark_core::command::{Identity, Kind};
 use daymark_core::error::Error;
 use daymark_core::request::{Context, Reply};
+use daymark_core::status::Audience;
 use daymark_core::version::{CLUSTER_VERSION, ETCD_VERSION};
 use daymark_raft::Handle;
 use daymark_state::apply::state::{alarms, bookmarks};
@@ -75,6 +77,12 @@ impl Maintenance {
             db_size_quota: published.quota_bytes(self.settings.quota_bytes),
             downgrade_info: Some(pb::DowngradeInfo::default()),
         }
+    }
+
+    /// Answers `MemberStatus`.
+    pub fn member_status(&self) -> MemberStatusResponse {
+        let status = Some(self.published.diagnosis.member_status(Audience::Clients));
+        MemberStatusResponse { header: header(0), status }
     }
 
     /// Lists, activates or deactivates alarms. Changes go through Raft; listing is a linearizable read. `identity` is
@@ -199,7 +207,7 @@ impl Maintenance {
     }
 }
 
-pub(crate) fn alarm_text(alarm: &pb::AlarmMember) -> String {
+fn alarm_text(alarm: &pb::AlarmMember) -> String {
     let name = pb::AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
     format!("memberID:{} alarm:{name}", alarm.member_id)
 }

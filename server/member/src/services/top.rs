@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::peers::ask_for_load;
+use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::pool::long_work::LongWork;
 use crate::read::Reader;
 
@@ -142,7 +142,9 @@ impl Top {
         if member_id == self.published.member_id {
             return self.report(request.clone()).await.map_err(|_| State::Unreachable);
         }
-        let report = ask_for_load(&self.raft, member_id, request, REPORT_TIMEOUT).await?;
+        let deadline = tokio::time::Instant::now() + REPORT_TIMEOUT;
+        let reply = ask_member(&self.raft, member_id, &PeerRequest::Load(request.clone()), deadline).await;
+        let Ok(PeerReply::Load(report)) = reply else { return Err(State::Unreachable) };
         Report::decode(report).map_err(|_| State::Unreachable)
     }
 }

@@ -7,16 +7,19 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use daymark_api::daymark::v1::MemberStatus;
+use daymark_api::daymark::v1::member_status::{KnownMember, TakeOver};
 use daymark_core::eviction::EvictionQueue;
 use daymark_core::limits;
 use daymark_core::metrics::admission::STATUS_MARK;
 use daymark_core::metrics::exposition::Exposition;
 use daymark_core::version::VERSION;
-use daymark_diagnostics::health::survey::TAKING_OVER;
+use daymark_diagnostics::health::exposition::expose;
 use daymark_net::listen::listener::{AcceptedSocket, BoundListener, Role, Security, TLS_HANDSHAKE, bind};
 use daymark_net::listen::tls::Tls;
 use daymark_raft::{MemberInfo, PeerStream};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
@@ -174,12 +177,12 @@ impl Server {
                 return Ok(());
             }
         }
-        let (code, body) = self.bulletin.lock().respond(&request, role, Instant::now());
+        let (code, content_type, body) = self.bulletin.lock().page(&request, role);
         let head = format!(
-            "HTTP/1.1 {code}\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            "HTTP/1.1 {code}\r\nContent-Type: {content_type}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
-        stream.write_all((head + &body).as_bytes()).await?;
+        stream.write_all(&[head.into_bytes(), body].concat()).await?;
         stream.shutdown().await
     }
 }
@@ -197,12 +200,25 @@ async fn ask_to_reconnect(mut stream: PeerStream, closing: &Notify) -> io::Resul
 }
 
 impl Bulletin {
+    /// The status code, the content type and the body of the response.
+    fn page(&self, request: &str, role: Role) -> (&'static str, &'static str, Vec<u8>) {
+        if let (Some(status), Some(daymark_core::status::PAGE), Role::Client | Role::ClientHttp | Role::Metrics) =
+            (&self.status, request.split(' ').nth(1), role)
+        {
+            return ("200 OK", daymark_core::status::CONTENT_TYPE, self.member_status(status).encode_to_vec());
+        }
+        let (code, text) = self.respond(request, role, Instant::now());
+        (code, "text/plain", text.into_bytes())
+    }
+
     fn respond(&self, request: &str, role: Role, now: Instant) -> (&'static str, String) {
         let path = request.split([' ', '?']).nth(1).unwrap_or_default();
         match (&self.status, path, role) {
             (Some(status), STATUS_PATH, Role::Peer) => return ("200 OK", status.to_answer().to_string()),
             (Some(status), "/metrics", Role::Client | Role::ClientHttp | Role::Metrics) => {
-                return ("200 OK", self.metrics(status));
+                let mut out = Exposition::default();
+                expose(&self.member_status(status), &mut out);
+                return ("200 OK", out.finish());
             }
             _ => {}
         }
@@ -218,24 +234,24 @@ impl Bulletin {
         }
     }
 
-    /// What `daymark status` and the alerts need. The cluster may have users, so the page contains no addresses.
-    fn metrics(&self, status: &Status) -> String {
-        let mut out = Exposition::default();
-        let name = self.members.iter().find(|member| member.id == status.id).map_or("", |me| me.name.as_str());
-        let cluster_id = format!("{:x}", status.cluster_id);
-        out.gauges("etcd_server_id", "id of this member").row(&[("server_id", &format!("{:x}", status.id))], 1);
-        out.gauge("etcd_server_has_leader", "whether a leader exists", 0);
-        out.gauges("daymark_member_info", "this member")
-            .row(&[("name", &name), ("version", &VERSION), ("cluster_id", &cluster_id)], 1);
-        out.gauge("daymark_member_serving", "0: this member still waits for its cluster", 0);
-        out.gauges(TAKING_OVER, "1: this member is taking over etcd's data; 0: it has finished")
-            .row(&[("activity", &self.activity)], 1);
-        let mut members = out.gauges("daymark_cluster_member", "members of the cluster; 0: it has never served");
-        for member in &self.members {
-            let role = if member.is_learner { "learner" } else { "voter" };
-            members.row(&[("id", &format!("{:x}", member.id)), ("name", &member.name), ("role", &role)], 0);
+    /// What `daymark status` and the alerts need. The cluster may have users, so this contains no addresses.
+    fn member_status(&self, status: &Status) -> MemberStatus {
+        let known = |it: &MemberInfo| KnownMember {
+            id: it.id,
+            name: it.name.clone(),
+            is_learner: it.is_learner,
+            ..Default::default()
+        };
+        MemberStatus {
+            member_id: status.id,
+            cluster_id: status.cluster_id,
+            name: self.members.iter().find(|it| it.id == status.id).map(|me| me.name.clone()).unwrap_or_default(),
+            version: VERSION.to_owned(),
+            is_waiting: true,
+            take_over: Some(TakeOver { is_under_way: true, activity: self.activity.clone() }),
+            members: self.members.iter().map(known).collect(),
+            ..Default::default()
         }
-        out.finish()
     }
 }
 

@@ -91,28 +91,27 @@ impl Router {
         Ok(Entered { frontend: guest.as_ref().map_or(&self.zero, |guest| &guest.frontend).clone(), _guest: guest })
     }
 
-    /// Answers the requests of other members until Raft has stopped. Only one net thread runs this task. `report`
-    /// returns this member's status report as JSON.
-    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>, report: Rc<dyn Fn() -> String>) {
+    /// Answers the requests of other members until Raft has stopped. Only one net thread runs this task.
+    pub async fn answer_members(self: Rc<Self>, questions: mpsc::Receiver<Question>) {
         let answer = |request| {
-            let (this, report) = (self.clone(), report.clone());
-            async move { this.answer_member(request, &*report).await.inspect_err(|error| this.zero.stop_if_broken(error)) }
+            let this = self.clone();
+            async move { this.answer_member(request).await.inspect_err(|error| this.zero.stop_if_broken(error)) }
         };
         serve::run(answer, questions).await;
     }
 
-    async fn answer_member(&self, request: PeerRequest, report: &dyn Fn() -> String) -> Result<PeerReply, Error> {
+    async fn answer_member(&self, request: PeerRequest) -> Result<PeerReply, Error> {
         let (id, request) = match request {
             PeerRequest::InTenant(id, request) => (id, request),
             PeerRequest::TenantLoad => return Ok(PeerReply::Load(self.tenants.load().encode_to_vec().into())),
-            request => return self.zero.answer_member(request, report).await,
+            request => return self.zero.answer_member(request).await,
         };
         let find = || self.tenants.registry.get(id).filter(|slot| !slot.tenancy.record().filling);
         if find().is_none() {
             self.zero.reader.read_barrier(&Context::default()).await?;
         }
         let guest = self.guest(find().ok_or(Error::TenantChanged)?).await?;
-        guest.frontend.answer_member(*request, report).await
+        guest.frontend.answer_member(*request).await
     }
 
     /// The tenant in `slot` on this thread.

@@ -12,7 +12,9 @@ use ::http::header::{self, HeaderValue};
 use ::http::{HeaderMap, Method, Request, Response, StatusCode};
 use bytes::Bytes;
 use daymark_core::request::Caller;
+use daymark_core::status::{self, Audience};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use prost::Message;
 
 use super::body::{RequestBody, ResponseBody};
 use super::gateway::websocket;
@@ -170,6 +172,11 @@ async fn plain<D: Handler>(
         }
         ("/debug/vars", Role::Client | Role::ClientHttp) => not_allowed(),
         ("/metrics", _) => {
+            if let Some(source) = &thread.metrics.status
+                && status::PAGE.split_once('?') == Some((path, query))
+            {
+                return answer(StatusCode::OK, status::CONTENT_TYPE, source(Audience::Clients).encode_to_vec());
+            }
             let text = if role == Role::Metrics { thread.metrics.private_text() } else { thread.metrics.text() };
             // As in etcd, the metrics do not include the scrape that reads them.
             thread.counters.scrapes.add(1);

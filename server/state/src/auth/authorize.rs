@@ -62,7 +62,7 @@ pub fn request(table: &AuthTable, caller: Option<&Identity>, request: &Request) 
         Request::TenantList(_) | Request::TenantBranch(_) | Request::TenantFill(_) => rules.root(),
         Request::TenantFence(_) | Request::TenantProxies(_) => rules.root(),
         Request::ExportAuth(_) | Request::TenantAuthStatus(_) => rules.root(),
-        Request::ReplicaList(_) => rules.any_user(),
+        Request::ReplicaList(_) | Request::MemberStatus(_) => rules.any_user(),
         // Locks and elections consist of requests that have their own rules.
         Request::Lock(_) | Request::Unlock(_) => Ok(()),
         Request::Campaign(_) | Request::Proclaim(_) | Request::Leader(_) | Request::Resign(_) => Ok(()),
@@ -391,6 +391,7 @@ mod tests {
             Request::LeaseLeases(Default::default()),
             Request::MemberList(Default::default()),
             Request::Status(Default::default()),
+            Request::MemberStatus(Default::default()),
             Request::Alarm(pb::AlarmRequest { action: 0, ..Default::default() }),
         ]
     }

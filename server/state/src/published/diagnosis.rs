@@ -1,12 +1,14 @@
 //! Facts that help an operator find out why a cluster does not form or commit: whether this member serves clients yet,
-//! signs that members were configured for different clusters, and whether its log takes entries. The member exports
-//! these facts as metrics, which `daymark status` reads.
+//! signs that members were configured for different clusters, and whether its log takes entries. They go into the
+//! member's status, which `daymark status` reads.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use daymark_api::daymark::v1::MemberStatus;
+use daymark_core::status::{self, Audience};
 use daymark_storage::wal::Wal;
 use parking_lot::Mutex;
 
@@ -23,6 +25,8 @@ pub struct Diagnosis {
     /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
     log: OnceLock<Wal>,
+    /// Weak, because the source holds the published state.
+    status: OnceLock<Weak<status::Source>>,
 }
 
 /// Whether the member's log takes entries.
@@ -37,6 +41,16 @@ pub struct LogHealth {
 }
 
 impl Diagnosis {
+    /// Sets the source of [`Diagnosis::member_status`].
+    pub fn follow_status(&self, source: &Arc<status::Source>) {
+        self.status.get_or_init(|| Arc::downgrade(source));
+    }
+
+    /// The current status of the member. It is empty unless the net threads run.
+    pub fn member_status(&self, audience: Audience) -> MemberStatus {
+        self.status.get().and_then(Weak::upgrade).map(|source| source(audience)).unwrap_or_default()
+    }
+
     /// Sets the log that [`Diagnosis::log_health`] looks at.
     pub fn follow_log(&self, log: Wal) {
         self.log.get_or_init(|| log);

@@ -227,7 +227,7 @@ impl Start {
         // Tenant zero gets a lessor that may lie.
         let (auto_compaction, is_supervised) = (AutoCompaction::Off, |store: &Store| store.id() != 0);
         spawn_local(Supervisor { router: router.clone(), auto_compaction, is_supervised }.run());
-        spawn_local(router.clone().answer_members(asked, Rc::new(String::new)));
+        spawn_local(router.clone().answer_members(asked));
 
         frontend.reader.wait_joined().await?;
         let attributes = MemberAttributes { id, name: format!("m{id}"), ..Default::default() };

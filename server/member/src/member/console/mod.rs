@@ -20,7 +20,7 @@ use daymark_core::context::Payer;
 use daymark_core::error::Error;
 use daymark_core::machine::unix_secs;
 use daymark_core::messages::member_name;
-use daymark_core::metrics::exposition::Exposition;
+use daymark_core::status::Audience;
 use daymark_diagnostics::kubernetes::View;
 use daymark_net::{ConsoleOptions, ConsoleSource, Scan, UserView};
 use daymark_storage::mvcc::ReadTxn;
@@ -29,8 +29,8 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::report::{Reporter, id_text};
-use super::{metrics, tenant_metrics};
+use super::report::{Reporter, bookmark_totals, id_text, list_bookmarks};
+use super::tenant_metrics;
 use crate::config::Config;
 use crate::peers::{PeerReply, PeerRequest, ask_member};
 use crate::pool::Pool;
@@ -79,7 +79,7 @@ impl Console {
         self.is_ready.store(true, Ordering::Release);
     }
 
-    /// The samples and the timeline of one member. A member before 0.4.0 has none.
+    /// The samples and the timeline of one member.
     async fn last_hour_of(&self, member_id: u64) -> Option<LastHour> {
         let shared = &self.reporter.shared;
         if member_id == shared.published.member_id {
@@ -94,20 +94,20 @@ impl Console {
     async fn ask(&self, member_id: u64) -> Answer {
         let shared = &self.reporter.shared;
         if member_id == shared.published.member_id {
-            return Ok(self.reporter.report());
+            return Ok(self.reporter.status(Audience::Consoles));
         }
         let down = || {
             let unreachable = shared.raft.unreachable().into_iter().find(|other| other.member_id == member_id);
-            Some(Failure::NoPeerConnection(unreachable?.why))
+            Some(Failure::NoPeerConnection(unreachable.filter(|it| !it.is_one_way)?.why))
         };
         // A member that joins does not know yet whether the cluster has users.
         if !self.is_ready() {
             return Err(down());
         }
-        match ask_member(&shared.raft, member_id, &PeerRequest::Report, Instant::now() + REPORT_TIMEOUT).await {
-            Ok(PeerReply::Report(text)) => serde_json::from_str(&text).map_err(|_| None),
+        match ask_member(&shared.raft, member_id, &PeerRequest::Status, Instant::now() + REPORT_TIMEOUT).await {
+            Ok(PeerReply::Status(status)) => Ok(*status),
             Err(Error::TimedOut) => Err(Some(Failure::Silent)),
-            // It may also be busy, or run a version that sends no report.
+            // It may also be busy, or run Daymark 0.7.0, which does not know the question.
             _ => Err(down()),
         }
     }
@@ -134,23 +134,20 @@ impl ConsoleSource for Console {
             listed.sort_by(|one, other| one.name.cmp(&other.name));
             let bookmarks = async { if self.is_ready() { bookmarks.await } else { None } };
             let (mut answers, bookmarks) = tokio::join!(join_all(listed.iter().map(|it| self.ask(it.id))), bookmarks);
-            // Like `daymark status`, fall back on the metrics. They would name the bookmarks of other users.
+            // Like `daymark status`, fall back on the totals. They would name the bookmarks of other users.
             if bookmarks.is_none()
                 && self.is_ready()
                 && !published.auth.load().is_enabled()
                 && let Some(own) = listed.iter().position(|it| it.id == published.member_id)
-                && let Ok(report) = &mut answers[own]
+                && let Ok(status) = &mut answers[own]
             {
-                let mut more = Exposition::default();
-                metrics::bookmarks(published, &mut more);
-                report.diagnosis.push_str(&more.finish());
+                status.bookmarks = list_bookmarks(published).as_ref().map(bookmark_totals);
             }
-            let alarms = published.alarms.load();
-            let members = listed.into_iter().zip(&answers).map(|(it, answer)| survey::member(it, answer, &alarms));
+            let members = listed.into_iter().zip(answers).map(|(it, answer)| survey::member(it, answer));
             let survey =
                 Arc::new(Survey { cluster_id: Some(published.cluster_id), members: members.collect(), strays: vec![] });
             let (count, mut bookmarks) = (bookmarks.as_ref().map(Vec::len), bookmarks.unwrap_or_default());
-            survey.answers().for_each(|(_, report)| consumers::add_from_metrics(&mut bookmarks, report));
+            survey.answers().for_each(|(_, report)| consumers::add_from_facts(&mut bookmarks, report));
             consumers::sort(&mut bookmarks);
             let earlier = self.earlier_than(&survey);
             let tenants = is_root.then(|| tenant_metrics::list(&self.reporter.tenants));
@@ -168,8 +165,7 @@ impl ConsoleSource for Console {
             };
             let finding_row = |it: &Finding| FindingRow { member: it.member_id.map(id_text), finding: it.to_json() };
             let findings = health::findings(&evidence, Vec::new()).iter().map(finding_row).collect();
-            let members = survey.members.iter().zip(answers);
-            let members = members.map(|(member, answer)| survey::member_row(&survey, member, answer)).collect();
+            let members = survey.members.iter().map(|member| survey::member_row(&survey, member)).collect();
             bookmarks.sort_by_key(|it| it.state() != State::Lost && !consumers::lags(it, consumers::LAG_TIME));
             let bookmarks = count.map(|_| bookmarks.iter().take(BOOKMARKS_MAX).map(survey::bookmark_row).collect());
             json!(Cluster {

@@ -5,8 +5,6 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::member::report::StatusReport;
-
 /// `/api/cluster`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,7 +31,37 @@ pub(super) struct MemberRow {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     /// `None` if it has not responded.
-    pub report: Option<StatusReport>,
+    pub report: Option<MemberReport>,
+}
+
+/// What the page shows of a member's status.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MemberReport {
+    pub version: String,
+    pub time: u64,
+    pub leader: Option<String>,
+    pub term: String,
+    pub applied_index: String,
+    pub is_installing: bool,
+    pub revision: String,
+    pub compact_revision: String,
+    pub keys: Option<u64>,
+    pub data_bytes: u64,
+    pub quota_bytes: i64,
+    pub free_bytes: Option<u64>,
+    pub reserve_bytes: u64,
+    pub refuses_writes: bool,
+    pub certificates: Vec<CertificateRow>,
+    pub watchers: u64,
+    pub slow_watchers: u64,
+}
+
+#[derive(Serialize)]
+pub(super) struct CertificateRow {
+    #[serde(rename = "use")]
+    pub usage: String,
+    pub expires: i64,
 }
 
 #[derive(Serialize)]

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use super::{Member, wait_for_raft};
 use crate::bootstrap::start_error::StartError;
 use crate::config::Config;
-use daymark_diagnostics::health::repairs::{LAST_REPAIR, REPAIRS_MAX, REPAIRS_PERIOD_SECS};
+use daymark_diagnostics::health::repairs::{REPAIRS_MAX, REPAIRS_PERIOD_SECS};
 use notes::Notes;
 pub(super) use scrub::{SCRUB_STEP_INTERVAL, Scrub};
 
@@ -190,8 +190,11 @@ pub(super) fn last_secs() -> Option<u64> {
 /// Writes the metrics of repairs.
 pub(super) fn expose(out: &mut Exposition) {
     out.counter("daymark_repairs_total", "repairs of this member's state", REPAIRS.load(Ordering::Relaxed));
-    let last = LAST_REPAIR_SECS.load(Ordering::Relaxed);
-    out.gauge(LAST_REPAIR, "time of the last repair in seconds since 1970; 0: never", last);
     let scrubs = scrub::PASSES.load(Ordering::Relaxed);
     out.counter("daymark_scrubs_total", "complete passes of the scrub since the start", scrubs);
+}
+
+/// The time of the last repair in seconds since 1970, or 0.
+pub(super) fn last_unix_secs() -> u64 {
+    LAST_REPAIR_SECS.load(Ordering::Relaxed)
 }

@@ -92,6 +92,7 @@ const ROUTES: &[(&str, Rpc)] = &[
     ("tenant/fill", Rpc::TenantFill),
     ("tenant/fence", Rpc::TenantFence),
     ("load/top", Rpc::Top),
+    ("diagnostics/status", Rpc::MemberStatus),
     ("history/times", Rpc::Times),
     ("backup/auth", Rpc::ExportAuth),
     ("backup/tenants", Rpc::TenantAuthStatus),

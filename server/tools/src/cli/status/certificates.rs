@@ -10,12 +10,11 @@ use futures_util::future::join_all;
 use super::probe::peer_certificate_expiry;
 use crate::cli::connection::Connection;
 
-/// The metrics of some members, such as those of etcd, lack the expiry time of the peer certificate. This function
+/// Some members, such as those of etcd, do not report the expiry time of their peer certificate. This function
 /// connects to the peer URL of each such member to read the certificate.
 pub async fn look_at_peers(connection: &Connection, survey: &mut Survey) {
     let looks = survey.members.iter_mut().map(async |member| {
-        // A member that has this metric also reports the expiry of its peer certificate, if it has one.
-        let tells = member.answer().is_some_and(|report| report.metrics.value("daymark_disk_writes_refused").is_some());
+        let tells = member.answer().is_some_and(|report| !report.facts.certificates.is_empty());
         if let Some(url) = member.listed.peer_ur_ls.first().filter(|_| !tells) {
             member.peer_certificate_expiry = peer_certificate_expiry(connection, url).await;
         }

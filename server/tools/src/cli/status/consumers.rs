@@ -13,26 +13,26 @@ const TENANTS_MAX: usize = 10;
 
 /// Fetches the bookmarks of the caller's store. `survey` holds the members and their answers to the queries of
 /// `daymark status`. Lost bookmarks come first, then those whose events have waited longest. If the call that lists
-/// bookmarks is not possible (no login, no quorum), the names and lags come from a member's metrics. The metrics do not
+/// bookmarks is not possible (no login, no quorum), the names and lags come from a member's facts. These do not
 /// name lost bookmarks.
 pub async fn bookmarks(connection: &Connection, survey: &Survey) -> Vec<Bookmark> {
     let Some((_, report)) = survey.leader().or(survey.answers().next()) else { return Vec::new() };
     let list = async { connection.client(&report.endpoint)?.bookmarks().list().await };
-    // The metrics are about the store outside the tenants.
+    // The facts are about the store outside the tenants.
     if connection.tenant().is_some() || report.in_tenant.is_some() {
         let can_list = report.has_leader() && report.in_tenant.is_some() && !survey.is_stopped();
         let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };
         consumers::sort(&mut bookmarks);
         return bookmarks;
     }
-    let has_any = report.metrics.series("daymark_bookmarks").any(|series| series.value > 0.0);
-    // Skip the call if the metrics could be read and show that there are no bookmarks.
+    let has_any = report.facts.bookmarks.as_ref().is_some_and(|totals| totals.count > 0);
+    // Skip the call if the facts could be read and show that there are no bookmarks.
     let can_list = !survey.is_stopped()
         && report.has_leader()
         && report.status.is_some()
-        && (has_any || report.metrics.value("etcd_server_id").is_none());
+        && (has_any || report.facts.member_id == 0);
     let mut bookmarks = if can_list { connection.in_time(list).await.unwrap_or_default() } else { Vec::new() };
-    consumers::add_from_metrics(&mut bookmarks, report);
+    consumers::add_from_facts(&mut bookmarks, report);
     consumers::sort(&mut bookmarks);
     bookmarks
 }

@@ -23,7 +23,7 @@ use daymark_core::text;
 use daymark_diagnostics::health::finding::{Finding, Severity, count, millis, size};
 use daymark_diagnostics::health::report::{Report, Trial};
 use daymark_diagnostics::health::survey::{Member, Survey};
-use daymark_diagnostics::health::tenants::Totals;
+use daymark_diagnostics::health::tenants::known_totals;
 use daymark_diagnostics::health::{self, Evidence, calls, peers};
 use daymark_diagnostics::load::troubles::WINDOW;
 use serde_json::{Value, json};
@@ -66,7 +66,7 @@ impl StatusArgs {
             let (mut survey, mut earlier) = (survey::take(connection, connection.endpoints()).await, None);
             trial::run(connection, &mut survey).await;
             let may_pass =
-                |report: &Report| report.slow_watchers() > 0 || survey.lag(report) > Some(peers::LAG_ENTRIES_MAX);
+                |report: &Report| report.facts.slow_watchers > 0 || survey.lag(report) > Some(peers::LAG_ENTRIES_MAX);
             let has_failed = |report: &Report| report.trial.as_ref().is_some_and(|it| it.commit.is_err());
             let needs_pause = survey.answers().any(|(_, report)| may_pass(report));
             // While a commit was failing, the members may have learned why.
@@ -88,7 +88,7 @@ impl StatusArgs {
             let bookmarks_of_tenants =
                 &consumers::of_tenants(connection, &survey, tenants.as_deref().unwrap_or_default()).await;
             let (earlier, tenants) = (earlier.as_ref(), tenants.as_deref());
-            let totals = Totals::known(&survey, tenants, now_secs).filter(|_| tenant.is_none());
+            let totals = known_totals(&survey, tenants, now_secs).filter(|_| tenant.is_none());
             let evidence = Evidence {
                 survey: &survey,
                 earlier,
@@ -197,7 +197,7 @@ fn overview(survey: &Survey, tenant: Option<&str>, bookmarks: &[Bookmark]) -> St
             cell(&|report| Some(figures(report, tenant.is_some())[0]?.to_string())),
             cell(&|report| Some(survey.lag(report)?.to_string())),
             cell(&data),
-            cell(&|report| Some(size(report.free_bytes()?))),
+            cell(&|report| Some(size(report.facts.disk_free_bytes?))),
         ]);
     }
     let id = survey.cluster_id.map(|id| format!(" {id:x}")).unwrap_or_default();
@@ -244,10 +244,10 @@ fn member_json(survey: &Survey, member: &Member, is_in_tenant: bool) -> Value {
         "version": answer.and_then(Report::version),
         "revision": revision,
         "lag_entries": answer.and_then(|report| survey.lag(report)),
-        "lag_seconds": answer.and_then(Report::replica_lag_secs),
+        "lag_seconds": answer.and_then(|report| report.facts.replica_lag_seconds),
         "size_bytes": size_bytes,
         "quota_bytes": quota_bytes,
-        "disk_free_bytes": answer.and_then(Report::free_bytes),
+        "disk_free_bytes": answer.and_then(|report| report.facts.disk_free_bytes),
         "commit": trial.map(|trial| result(&trial.commit)),
         "read": trial.map(|trial| result(&trial.read)),
     })

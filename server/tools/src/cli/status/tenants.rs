@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use daymark_api::daymark::v1::member_status::TenantTotals;
 use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::finding::{count, size};
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::Survey;
-use daymark_diagnostics::health::tenants::{Rank, Row, Totals};
+use daymark_diagnostics::health::tenants::{Rank, Row};
 use futures_util::future::join_all;
 use prost::Message;
 use serde_json::{Value, json};
@@ -22,11 +23,8 @@ const RANKED_IN_JSON: usize = 20;
 /// Lists all tenants, with the requests, connections and watchers of all members that answer. Returns `None` if there
 /// are no tenants, or if the caller may not list them.
 pub async fn list(connection: &Connection, survey: &Survey) -> Option<Vec<ListedTenant>> {
-    let has_tenants = |report: &&Report| match report.metrics.value("daymark_tenants") {
-        Some(count) => count > 0.0,
-        // A port may serve no metrics.
-        None => report.metrics.value("etcd_server_id").is_none(),
-    };
+    // A member whose facts could not be read may have some.
+    let has_tenants = |it: &&Report| it.facts.tenants.map_or(it.facts.member_id == 0, |totals| totals.count > 0);
     let reports = survey.answers().map(|(_, report)| report).filter(|report| report.status.is_some());
     let mut reports: Vec<_> = reports.filter(has_tenants).collect();
     // The replicated figures are those of the first answer.
@@ -86,7 +84,7 @@ pub fn selected<'a>(connection: &'a Connection, survey: &Survey) -> Option<&'a s
 }
 
 /// The totals and a table, or nothing without tenants.
-pub fn text(totals: Option<Totals>, tenants: Option<&[ListedTenant]>) -> String {
+pub fn text(totals: Option<TenantTotals>, tenants: Option<&[ListedTenant]>) -> String {
     let Some(totals) = totals.filter(|totals| totals.count > 0) else { return String::new() };
     let suspended = if totals.suspended > 0 { format!(", {} suspended", totals.suspended) } else { String::new() };
     let (all, bytes, quotas) = (count(totals.count, "tenant"), size(totals.bytes), size(totals.quota_bytes));
@@ -114,7 +112,7 @@ pub fn text(totals: Option<Totals>, tenants: Option<&[ListedTenant]>) -> String 
 }
 
 /// The field `tenants` of `daymark status -w json`. It is null if the cluster knows no tenants, as etcd.
-pub fn json(totals: Option<Totals>, tenants: Option<&[ListedTenant]>) -> Value {
+pub fn json(totals: Option<TenantTotals>, tenants: Option<&[ListedTenant]>) -> Value {
     let Some(totals) = totals else { return Value::Null };
     let mut json = json!({ "count": totals.count });
     if totals.count == 0 {

@@ -68,17 +68,17 @@ fn judge(result: Result<(), ClientError>, took: Duration) -> Option<Result<Durat
 /// the trial's own entry may be the first that meets a hung disk.
 pub async fn watch_logs(connection: &Connection, survey: &mut Survey) {
     let reports = survey.members.iter_mut().filter_map(|member| member.report.as_mut());
-    let watched = reports.filter(|report| report.metrics.value("daymark_log_unsynced_entries").is_some());
+    let watched = reports.filter(|report| !report.facts.version.is_empty());
     join_all(watched.map(async |report| {
         let mut stalled_secs = -1.0;
-        probe::renew_metrics(report, connection).await;
-        while report.metrics.value("daymark_log_unsynced_entries") > Some(0.0)
-            && report.log_stalled_secs() > stalled_secs
+        probe::renew_facts(report, connection).await;
+        while report.facts.log_unsynced_entries > 0
+            && report.facts.log_stalled_seconds > stalled_secs
             && !report.does_log_hang()
         {
-            stalled_secs = report.log_stalled_secs();
+            stalled_secs = report.facts.log_stalled_seconds;
             tokio::time::sleep(LOG_LOOK_INTERVAL).await;
-            probe::renew_metrics(report, connection).await;
+            probe::renew_facts(report, connection).await;
         }
     }))
     .await;
