@@ -224,11 +224,9 @@ groups:
 
   - name: daymark-space
     rules:
-      # Writes are refused below the reserve, which depends on the size of the volume. Version 0.2.0 reports none.
+      # Writes are refused below the reserve, which depends on the size of the volume.
       - alert: DaymarkDiskNearlyFull
-        expr: |
-          daymark_disk_free_bytes < 2 * daymark_disk_reserve_bytes
-            or (daymark_disk_free_bytes < 2 * 512 * 2^20 unless daymark_disk_reserve_bytes)
+        expr: daymark_disk_free_bytes < 2 * daymark_disk_reserve_bytes
         for: 5m
         labels:
           severity: warning

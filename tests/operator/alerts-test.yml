@@ -125,14 +125,13 @@ tests:
         eval_time: 2m
         exp_samples: [{ labels: '{job="j"}', value: 1 }]
 
-  - name: a disk fills, a small one has a small reserve, and one of version 0.2.0 fills
+  - name: a disk fills, and a small one has a small reserve
     interval: 1m
     input_series:
       - { series: 'daymark_disk_free_bytes{job="j", instance="m:1"}', values: 3e9-1e8x25 }
       - { series: 'daymark_disk_reserve_bytes{job="j", instance="m:1"}', values: 1073741824x25 }
       - { series: 'daymark_disk_free_bytes{job="j", instance="m:2"}', values: 9e8x25 }
       - { series: 'daymark_disk_reserve_bytes{job="j", instance="m:2"}', values: 268435456x25 }
-      - { series: 'daymark_disk_free_bytes{job="j", instance="m:3"}', values: 2e9-1e8x18 }
       - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x19 1x5 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
@@ -140,7 +139,7 @@ tests:
         exp_samples: []
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskNearlyFull", alertstate="firing"})
         eval_time: 15m
-        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }, { labels: '{instance="m:3"}', value: 1 }]
+        exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
       - expr: count by (instance) (ALERTS{alertname="DaymarkDiskFull", alertstate="firing"})
         eval_time: 19m
         exp_samples: []

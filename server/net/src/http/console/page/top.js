@@ -15,7 +15,8 @@ const ORDERS = [
   ['TIME', 'time'],
 ];
 const SPANS = ['5', '15', '60'].map((seconds) => [seconds, `${seconds} seconds`]);
-const NOT_COUNTED = { UNREACHABLE: 'does not answer', UNSUPPORTED: 'runs a version before 0.3.0' };
+/** The JSON form omits the state COUNTED. */
+const isCounted = (state) => !state;
 const RATES = ['#Requests/s', '#Bytes/s', '#Time/s'];
 
 export async function showTop(root, { parameters, signal }) {
@@ -128,12 +129,10 @@ function sections(answer, address) {
     count(it.watchers),
   ];
   const [requests, bytes, time] = rates(total);
-  const missing = members.filter(({ state }) => NOT_COUNTED[state]);
+  const missing = members.filter(({ state }) => !isCounted(state));
   const section = (title, ...content) => h('section', {}, h('h2', {}, title), content);
   return [
-    missing.map(({ name = '', state }) =>
-      notice('warning', `${nameText(name)} ${NOT_COUNTED[state]}`, 'Its load is missing.'),
-    ),
+    missing.map(({ name = '' }) => notice('warning', `${nameText(name)} does not answer`, 'Its load is missing.')),
     tiles([
       ['Requests a second', requests],
       ['Bytes a second', bytes, 'requests, responses and events'],
@@ -180,7 +179,7 @@ function sections(answer, address) {
         ['Member', ...RATES],
         members.map(({ name = '', state, usage }) => [
           h('strong', {}, nameText(name)),
-          ...(NOT_COUNTED[state] ? ['', '', ''] : rates(usage)),
+          ...(isCounted(state) ? rates(usage) : ['', '', '']),
         ]),
         'None.',
       ),
