@@ -66,11 +66,6 @@ impl Frontend {
         Ok(reply)
     }
 
-    /// Admits a request that the caller serves itself.
-    pub async fn admit(&self, context: &Context, request: &Request) -> Result<Option<Identity>, Error> {
-        Ok(self.admission.admit(context, Box::new(request.clone())).await?.into_parts().1)
-    }
-
     /// Adds what a service does not know. The revision came with the reply; ids and term are those of this member.
     #[inline]
     fn complete(&self, context: &Context, reply: &mut Reply) {
