@@ -5,7 +5,6 @@ use daymark_api::daymark::v1;
 use daymark_api::etcdserverpb as pb;
 use daymark_api::etcdserverpb::request_op::Request as Op;
 use daymark_core::command::{FormatStep, Kind};
-use daymark_core::error::Error;
 use daymark_core::request::{Context, Request};
 use daymark_member::config::requests::Settings;
 use daymark_storage::mvcc::layout::FORMAT_LARGE_VALUES;
