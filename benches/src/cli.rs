@@ -4,7 +4,7 @@
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand, builder::ArgPredicate};
 use serde::Serialize;
 
@@ -52,17 +52,11 @@ pub enum Command {
     WatchResume(watch_resume::WatchResumeArgs),
     /// Put keys under watched prefixes and time their events.
     Watch(watch::WatchArgs),
-    /// Has no effect. The example `floor` in Daymark's repository measures what updates cost without a server.
-    #[command(hide = true)]
-    Floor(FloorArgs),
-    /// Has no effect. Accepted because earlier releases had it.
-    #[command(hide = true)]
-    Report(ReportArgs),
 }
 
 impl Command {
-    pub(crate) fn common(&mut self) -> Option<&mut CommonArgs> {
-        Some(match self {
+    pub(crate) fn common(&mut self) -> &mut CommonArgs {
+        match self {
             Self::Kubernetes(args) => &mut args.common,
             Self::Put(args) => &mut args.common,
             Self::Range(args) => &mut args.common,
@@ -77,8 +71,7 @@ impl Command {
             Self::WatchProgress(args) => &mut args.common,
             Self::WatchResume(args) => &mut args.common,
             Self::Watch(args) => &mut args.common,
-            Self::Floor(_) | Self::Report(_) => return None,
-        })
+        }
     }
 
     /// What the load adds to the store; `None` if it only reads.
@@ -96,7 +89,7 @@ impl Command {
             Self::WatchLatency(args) => args.growth(),
             Self::WatchResume(args) => args.growth(),
             Self::Watch(args) => args.growth(),
-            Self::Range(_) | Self::WatchProgress(_) | Self::Floor(_) | Self::Report(_) => return None,
+            Self::Range(_) | Self::WatchProgress(_) => return None,
         })
     }
 
@@ -117,36 +110,9 @@ impl Command {
             Self::WatchProgress(args) => watch_progress::run(args),
             Self::WatchResume(args) => watch_resume::run(args),
             Self::Watch(args) => watch::run(args),
-            Self::Floor(_) | Self::Report(_) => bail!("this command is not a load"),
         };
         report.map(Report::judged)
     }
-}
-
-/// The flags that `bench floor` had.
-#[derive(Args, Clone, Debug)]
-pub struct FloorArgs {
-    #[command(flatten)]
-    _put: put::PutArgs,
-    #[arg(long = "members", value_name = "MEMBERS")]
-    _members: Option<u8>,
-    #[arg(long = "dir", value_name = "DIR")]
-    _dir: Option<PathBuf>,
-    #[arg(long = "net-threads")]
-    _net_threads: Option<u16>,
-    #[arg(long = "http2-server")]
-    _http2_server: Option<String>,
-}
-
-/// The flags that `bench report` had.
-#[derive(Args, Clone, Debug)]
-pub struct ReportArgs {
-    #[arg(value_name = "FILE")]
-    _files: Vec<PathBuf>,
-    #[arg(long = "out", value_name = "DIR")]
-    _out: Option<PathBuf>,
-    #[arg(long = "title")]
-    _title: Option<String>,
 }
 
 /// Flags that every load has.
@@ -236,16 +202,7 @@ pub struct KeyArgs {
 /// Bad flags, no connection, a load that would harm the store, or a run that has failed or ended early.
 pub fn run(mut command: Command, target: Target) -> Result<()> {
     let growth = command.growth();
-    let Some(common) = command.common() else {
-        let instead = match command {
-            Command::Floor(_) => {
-                "in a clone of Daymark, run `cargo run --release --example floor -p daymark-benches -- --help`"
-            }
-            _ => "`daymark bench compare` compares Daymark with etcd",
-        };
-        eprintln!("warning: this command has no effect; {instead}");
-        return Ok(());
-    };
+    let common = command.common();
     common.target = target;
     let mut product = None;
     if !common.disposable {

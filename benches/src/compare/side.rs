@@ -216,7 +216,7 @@ impl Cluster {
     }
 
     fn survey(target: Target, pid: Vec<u32>, prefix: &str) -> Result<Self> {
-        let defaults = parse("put")?.common().context("a load has flags")?.clone();
+        let defaults = parse("put")?.common().clone();
         let scope = Scope { prefix: prefix.to_owned(), ..Scope::default() };
         let mut args = CommonArgs { target, pid, scope, ..defaults };
         let store = Store::survey(&args)?;
@@ -232,7 +232,7 @@ impl Cluster {
 
     fn run(&self, line: &str) -> Result<Report> {
         let mut command = parse(line)?;
-        let common = command.common().context("a load has flags")?;
+        let common = command.common();
         let CommonArgs { target, pid, scope, .. } = self.args.clone();
         // The scope is settled, so the load has nothing to find out.
         *common = CommonArgs { target, pid, scope, disposable: true, ..common.clone() };

@@ -31,14 +31,11 @@ pub struct RestoreArgs {
     #[command(flatten)]
     member: MemberFlags,
     /// Keep the revision and the history. Clients that have seen later revisions then miss events in silence.
-    #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
+    #[arg(long, conflicts_with = "bump_revision")]
     keep_revision: bool,
     /// Raise the revision by this number, as etcdutl does. Default: by at least 1000000000.
     #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(i64).range(1..))]
     bump_revision: Option<i64>,
-    /// Without effect: a raised revision always counts as compacted.
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
-    mark_compacted: Option<bool>,
     /// Accept a single snapshot without a checksum, or a state that differs from the hash that the cluster had.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = boolean)]
     skip_hash_check: Option<bool>,
