@@ -64,6 +64,23 @@ fn a_new_cluster_remembers_revisions_with_a_member_down() {
     cluster.ask(0, "tenant create blue").expect(0, &["continues at 4"]);
 }
 
+/// A snapshot without tenants gives a cluster an earlier format than tenants need.
+#[test]
+fn a_restored_cluster_gets_tenants_with_a_member_down() {
+    let source = members(1).start();
+    let file = source.home().join("snapshot.db").display().to_string();
+    ok(&source, &format!("snapshot save {file}"));
+    let mut cluster = members(3).build();
+    (0..3).for_each(|number| cluster.restore(number, &["snapshot", "restore", &file]));
+    cluster.start_all();
+    cluster.terminate(2);
+    cluster.wait_healthy(0);
+    for line in ["tenant create blue --allow-unprotected", "put a 1 --tenant=blue", "tenant delete blue"] {
+        cluster.ask(0, line).expect(0, &[]);
+    }
+    cluster.ask(0, "tenant create blue").expect(0, &["continues at 4"]);
+}
+
 /// The values exceed what a tenant may delete at once.
 #[tokio::test]
 async fn a_tenant_rewrites_many_large_values_in_one_transaction() {
