@@ -19,9 +19,10 @@ from harness.fixtures.waiting import eventually
 
 Manifest = dict[str, Any]
 HELM = f"{TOOLS}/helm-4.2.0/bin/helm"
-# 0.6.0, whose chart lists a variable twice if a setting replaces it.
-RELEASED = "731e0ea070f3cb6f43242f9c764870a1a090da9c"
+# 0.7.0, whose chart calls the container "member" if a setting replaces one of its variables.
+RELEASED = "bef8fa54ddf23d2792e603a2c9196171d745fe53"
 NAMESPACE = "/api/v1/namespaces/store"
+VOTERS = "/apis/apps/v1/namespaces/store/statefulsets/daymark"
 EQUAL = {"cpu": "1", "memory": "1Gi"}
 RESOURCES = {"resources": {"limits": EQUAL, "requests": EQUAL}}
 LIMITED = {"image": {"repository": "registry.example.org/daymark"}, **RESOURCES, "backup": RESOURCES, "proxy": RESOURCES}
@@ -86,7 +87,7 @@ class Kubernetes:
         return done.stderr
 
     def install_released(self, settings: dict[str, str]) -> None:
-        """Installs or upgrades the release with the chart of 0.6.0. Later upgrades and rollbacks are client-side, too."""
+        """Installs or upgrades the release with the chart of 0.7.0. Later upgrades and rollbacks are client-side."""
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASED, "packaging/helm/daymark"])
         subprocess.run(["tar", "-x", "-C", self.directory], input=archive, check=True)
         self.helm("upgrade", "--install", "--no-hooks", "--server-side=false", "daymark", f"{self.directory}/packaging/helm/daymark",
@@ -220,36 +221,24 @@ def a_failed_upgrade_leaves_no_second_container(kubernetes: Kubernetes) -> None:
     kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
-def a_data_directory_that_the_released_chart_ignored_is_refused(kubernetes: Kubernetes) -> None:
-    ignored, in_use = {"ETCD_DATA_DIR": "/var/lib/daymark/own"}, {"ETCD_DATA_DIR": "/var/lib/daymark/data"}
-    kubernetes.install_released({})
-    kubernetes.install_released(ignored)
-    before = kubernetes.environments()
-    assert "settings.ETCD_DATA_DIR=/var/lib/daymark/data" in kubernetes.refusal(*kubernetes.upgrade_to(ignored))
-    kubernetes.install_released(in_use)
-    for step in [kubernetes.upgrade_to(in_use), ["rollback", "--no-hooks", "daymark"]]:
-        kubernetes.helm(*step)
-        assert kubernetes.environments() == before, step
-    kubernetes.helm("uninstall", "--no-hooks", "daymark")
-
-
-def a_forced_command_recovers_from_a_failed_rollback(kubernetes: Kubernetes) -> None:
-    settings = {"ETCD_DATA_DIR": "/var/lib/daymark/own"}
-    for step in [["rollback", "--no-hooks", "daymark", "1"], kubernetes.upgrade_to(settings)]:
+def a_released_container_keeps_its_name(kubernetes: Kubernetes) -> None:
+    for settings, name in [({}, "daymark"), ({"ETCD_DATA_DIR": "/var/lib/daymark/own"}, "member")]:
         kubernetes.install_released(settings)
         before = kubernetes.environments()
         kubernetes.helm(*kubernetes.upgrade_to(settings))
-        # Either its hook times out, or the wait after its patch.
-        kubernetes.refusal("rollback", "daymark", "1", "--timeout=1s", *(["--no-hooks", "--wait"] if step[0] == "upgrade" else []))
-        kubernetes.helm(*step, "--force-replace")
-        assert kubernetes.environments() == before, step
+        assert kubernetes.environments() == before
+        voters = kubernetes.must("GET", VOTERS)
+        assert voters["spec"]["template"]["spec"]["containers"][0]["name"] == name
         kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
-def any_version_label_allows_an_upgrade(kubernetes: Kubernetes) -> None:
-    kubernetes.helm(*kubernetes.upgrade_to({}))
-    kubernetes.must("PATCH", "/apis/apps/v1/namespaces/store/statefulsets/daymark", {"metadata": {"labels": {"app.kubernetes.io/version": "main"}}})
-    kubernetes.helm(*kubernetes.upgrade_to({}))
+def only_a_skipped_version_prevents_an_upgrade(kubernetes: Kubernetes) -> None:
+    upgrade = kubernetes.upgrade_to({})
+    kubernetes.helm(*upgrade)
+    kubernetes.must("PATCH", VOTERS, {"metadata": {"labels": {"app.kubernetes.io/version": "0.6.0"}}})
+    assert "first upgrade to the chart of 0.7.0" in kubernetes.refusal(*upgrade)
+    kubernetes.must("PATCH", VOTERS, {"metadata": {"labels": {"app.kubernetes.io/version": "main"}}})
+    kubernetes.helm(*upgrade)
     kubernetes.helm("uninstall", "--no-hooks", "daymark")
 
 
@@ -271,8 +260,7 @@ def main() -> None:
         for check in (pods_without_limits_are_refused, every_pod_is_admitted, a_setting_replaces_the_variable_of_its_name,
                       join_looks_where_the_member_writes, a_restore_can_be_retried_in_another_directory,
                       variables_survive_client_side_upgrades_and_rollbacks, a_failed_upgrade_leaves_no_second_container,
-                      a_data_directory_that_the_released_chart_ignored_is_refused, a_forced_command_recovers_from_a_failed_rollback,
-                      any_version_label_allows_an_upgrade):
+                      a_released_container_keeps_its_name, only_a_skipped_version_prevents_an_upgrade):
             check(kubernetes)
             print(f"ok: {check.__name__}", flush=True)
 

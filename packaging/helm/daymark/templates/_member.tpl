@@ -49,7 +49,7 @@ spec:
       {{- end }}
   {{- $own := include "daymark.memberVariables" (list . $isReplica $host) | fromYamlArray }}
   containers:
-    - name: {{ include "daymark.memberContainerName" (list . $own $isReplica) }}
+    - name: {{ include "daymark.memberContainerName" (list . $isReplica) }}
       {{- include "daymark.container" . | nindent 6 }}
       resources: {{ toJson .Values.resources }}
       ports:
@@ -140,36 +140,21 @@ spec:
 {{- end -}}
 
 {{/*
-The name of a member's container. Takes a list of the chart's context, the chart's variables and whether it is a replica.
+The name of a member's container. Takes a list of the chart's context and whether it is a replica.
 
-Up to 0.6.0, the chart listed a variable twice if a setting replaced it. A client-side patch from two entries to one deletes
-both, which could start the member on an empty directory. With another name, an upgrade or a rollback replaces the whole
-container instead of patching it.
-
-After that the name stays, whatever becomes of the settings: a rollback may reach back to 0.6.0, and Helm would not remove
-the container that a failed upgrade has added. `helm template` sees no StatefulSet, and has to go by the settings.
+The chart of 0.7.0 calls it "member" in some releases. Those keep that name, because Helm would not remove the second
+container that a failed upgrade or rollback has added. Only that chart can safely patch the variables of earlier ones.
 */}}
 {{- define "daymark.memberContainerName" -}}
 {{- $chart := first . }}
-{{- $settings := include "daymark.settings" $chart | fromJson }}
-{{- $isReplica := last . }}
-{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace (print (include "daymark.name" $chart) (ternary "-read" "" $isReplica)) }}
-{{- $isOldOrUnknown := dig "metadata" "labels" "app.kubernetes.io/version" "0.0.0" $live | regexMatch `^v?0\.[0-6]\.` }}
+{{- $set := print (include "daymark.name" $chart) (ternary "-read" "" (last .)) }}
+{{- $live := lookup "apps/v1" "StatefulSet" $chart.Release.Namespace $set }}
+{{- if dig "metadata" "labels" "app.kubernetes.io/version" "" $live | regexMatch `^v?0\.[0-6]\.` }}
+{{- fail "the installed chart is too old for this upgrade: first upgrade to the chart of 0.7.0" }}
+{{- end }}
 {{- $name := "daymark" }}
-{{- range index . 1 }}{{ if and $isOldOrUnknown (hasKey $settings .name) }}{{ $name = "member" }}{{ end }}{{ end }}
 {{- range dig "spec" "template" "spec" "containers" list $live }}
-{{- if has .name (list "daymark" "member") }}
-{{- $values := dict }}
-{{- range .env }}{{ $_ := set $values .name .value }}{{ end }}
-{{- if or (eq .name "member") (lt (len $values) (len (.env | default list))) }}{{ $name = "member" }}{{ end }}
-{{- /* The same fault made those versions ignore a setting that an upgrade added. A rollback would put it into effect, too. */}}
-{{- $inUse := $values.ETCD_DATA_DIR | default "$(ETCD_NAME).etcd" }}
-{{- $wanted := $settings.ETCD_DATA_DIR | default $inUse }}
-{{- if and $isOldOrUnknown (ne $wanted $inUse) (not $isReplica) (not (include "daymark.restoring" $chart)) }}
-{{- $remedy := printf "First set settings.ETCD_DATA_DIR=%s with the chart that is installed, and never roll back past that" $inUse }}
-{{- fail (printf "the voters keep their data in %s, not in %s. %s" $inUse $wanted $remedy) }}
-{{- end }}
-{{- end }}
+{{- if eq .name "member" }}{{ $name = "member" }}{{ end }}
 {{- end }}
 {{- $name }}
 {{- end -}}
