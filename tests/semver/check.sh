@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Checks with cargo-semver-checks that the public crates break no program that compiles against the last release.
+# Only the generated protobuf types may gain fields and variants.
 # Needs a clone with that commit. The first run compiles the tool and documents the release; later runs reuse both.
 # With --no-run, it stops after that.
 set -euo pipefail
@@ -7,7 +8,7 @@ cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/common.sh
 . scripts/common.sh
 
-release=731e0ea070f3cb6f43242f9c764870a1a090da9c # 0.6.0
+release=bef8fa54ddf23d2792e603a2c9196171d745fe53 # 0.7.0
 crates=(daymark-api daymark-client daymark-testing)
 # It must support the rustdoc JSON format of the toolchain in rust-toolchain.toml.
 tool_version=0.52.0
@@ -41,6 +42,18 @@ document_release() {
     document "$work/release" "$baseline"
 }
 
+# with_growing_messages FILE: prints the rustdoc JSON with each generated struct and enum marked as non-exhaustive.
+with_growing_messages() {
+    python3 -c '
+import json, sys
+crate = json.load(sys.stdin)
+for item in crate["index"].values():
+    is_generated = item["span"] and "/generated/" in item["span"]["filename"]
+    if is_generated and item["inner"].keys() & {"struct", "enum"}:
+        item["attrs"].append("non_exhaustive")
+json.dump(crate, sys.stdout)' <"$1"
+}
+
 [[ $# -eq 0 || $* == --no-run ]] || fail "usage: tests/semver/check.sh [--no-run]"
 install_toolchain
 baseline=$cache/${release::7}-rust-$(rustc --version | cut -d ' ' -f 2)
@@ -62,9 +75,11 @@ failed=()
 for crate in "${crates[@]}"; do
     say "checking $crate"
     json=${crate//-/_}.json
+    with_growing_messages "$baseline/$json" >"$work/released.json"
+    with_growing_messages "$work/current/$json" >"$work/current.json"
     # By Cargo's rules, a step from 0.4 to 0.5 is a major release, which may break anything.
     # Unoptimised code needs larger stacks.
     RUST_MIN_STACK=$((64 << 20)) "$tool_dir/bin/cargo-semver-checks" semver-checks --release-type minor \
-        --baseline-rustdoc "$baseline/$json" --current-rustdoc "$work/current/$json" || failed+=("$crate")
+        --baseline-rustdoc "$work/released.json" --current-rustdoc "$work/current.json" || failed+=("$crate")
 done
 [ ${#failed[@]} -eq 0 ] || fail "the compatibility check failed for ${failed[*]}"

@@ -1,4 +1,4 @@
-//! The released programs, and the files in `fixtures/released` that they have written.
+//! The program of the last release, and the files in `fixtures/released` that all releases have written.
 
 pub mod bookmarks;
 mod contents;
@@ -15,7 +15,7 @@ use std::{
 
 use tempfile::TempDir;
 
-pub use self::contents::{after_restore, client_config, contents};
+pub use self::contents::{after_restore, client_config, contents, held};
 use crate::{
     cluster::Cluster,
     etcd, package,
@@ -27,8 +27,6 @@ use crate::{
 pub struct Release {
     /// Also the name of its folder.
     pub version: &'static str,
-    /// As short as `tests/tools/install.sh` has it in the name of the program's directory.
-    commit: &'static str,
     /// Client and peer port of each member of the recorded cluster, whose log names them: three voters, and then its
     /// replica if it has one. [`crate::ports`] leaves them free.
     cluster_ports: &'static [(u16, u16)],
@@ -36,50 +34,45 @@ pub struct Release {
 
 /// Format 1.
 pub const V0_1_0: Release =
-    Release { version: "0.1.0", commit: "8353608", cluster_ports: &[(22010, 22011), (22020, 22021), (22030, 22031)] };
+    Release { version: "0.1.0", cluster_ports: &[(22010, 22011), (22020, 22021), (22030, 22031)] };
 /// Format 2, with bookmarks.
 pub const V0_2_0: Release =
-    Release { version: "0.2.0", commit: "b8c4fd5", cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031)] };
+    Release { version: "0.2.0", cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031)] };
 /// Formats 3 and 4, with large values, replicas and tenants.
-pub const V0_3_0: Release = Release {
-    version: "0.3.0",
-    commit: "1eadf87",
-    cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031), (22040, 25041)],
-};
+pub const V0_3_0: Release =
+    Release { version: "0.3.0", cluster_ports: &[(22010, 25011), (22020, 25021), (22030, 25031), (22040, 25041)] };
 /// Format 5, with fleets.
-pub const V0_4_0: Release = Release { version: "0.4.0", commit: "461b6bc", ..V0_3_0 };
-/// Still format 5. Its only recorded data is a member that has taken over from etcd.
-pub const V0_5_0: Release = Release { version: "0.5.0", commit: "ea677ae", cluster_ports: &[] };
-/// Still format 5. Its recorded data is an incremental backup with users, and the checkpoint of a Rust client.
-pub const V0_6_0: Release = Release { version: "0.6.0", commit: "731e0ea", cluster_ports: &[] };
-/// The release that rolling upgrades start from.
-pub const LAST_RELEASE: Release = V0_6_0;
-/// The last release with a recorded cluster and fleet. They have the format of [`LAST_RELEASE`].
-pub const LAST_RECORDED: Release = V0_4_0;
-/// The releases whose routes and commands are recorded, oldest first.
-pub const RELEASES: [Release; 4] = [V0_1_0, V0_2_0, V0_3_0, V0_4_0];
+pub const V0_4_0: Release = Release { version: "0.4.0", ..V0_3_0 };
+/// Format 5, with members that have taken over from etcd.
+pub const V0_5_0: Release = Release { version: "0.5.0", ..V0_3_0 };
+/// Format 5, with users in incremental backups, and checkpoints of the Rust client.
+pub const V0_6_0: Release = Release { version: "0.6.0", ..V0_3_0 };
+/// Format 5, with the positions of consumers.
+pub const V0_7_0: Release = Release { version: "0.7.0", ..V0_3_0 };
+/// The only release whose programs work together with today's.
+pub const LAST_RELEASE: Release = V0_7_0;
+/// The commit of [`LAST_RELEASE`], as `tests/tools/install.sh` abbreviates it in the name of the program's directory.
+const LAST_COMMIT: &str = "bef8fa5";
 
 /// Client and peer port of each member of the recorded fleet, whose directory names them.
 const FLEET_PORTS: [(u16, u16); 3] = [(25060, 25061), (25070, 25071), (25080, 25081)];
 
+/// Where `tests/tools/install.sh` puts the program of the last release.
+pub fn binary() -> PathBuf {
+    etcd::tools_directory().join(format!("daymark-{LAST_COMMIT}/daymark"))
+}
+
+/// The program of the last release, if it is installed.
+pub fn program_or_skip(test: &str) -> Option<Program> {
+    let binary = binary();
+    if !binary.is_file() {
+        skip::missing_tool(test, &binary.display().to_string(), "run ./test.sh --system in a full clone");
+        return None;
+    }
+    Some(Program { binary, dialect: Dialect::Daymark, mount: None })
+}
+
 impl Release {
-    /// Where `tests/tools/install.sh` puts the program.
-    pub fn binary(&self) -> PathBuf {
-        etcd::tools_directory().join(format!("daymark-{}/daymark", self.commit))
-    }
-
-    /// CI has only the program of the last release. A test that needs an earlier one has that version in its
-    /// name or module, as in `0_2_0`, which selects it for the long level.
-    pub fn program_or_skip(&self, test: &str) -> Option<Program> {
-        let binary = self.binary();
-        if !binary.is_file() {
-            let remedy = "run ./test.sh --system in a full clone, or ./test.sh --long old-members for earlier releases";
-            skip::missing_tool(test, &binary.display().to_string(), remedy);
-            return None;
-        }
-        Some(Program { binary, dialect: Dialect::Daymark, mount: None })
-    }
-
     /// The path of a recorded file.
     pub fn path(&self, name: &str) -> PathBuf {
         package().join("fixtures/released").join(self.version).join(name)
@@ -114,6 +107,19 @@ impl Release {
         let names = ["directory", "c1", "c2"];
         let builder = Cluster::builder(names.len()).program(program).names(names).ports(&FLEET_PORTS);
         self.with_data(builder.flags(&["--daymark-proxy-names=*"]).flags(flags).build(), "fleet", &names)
+    }
+
+    /// Asserts that each member still has all that was recorded of the cluster, beside what was written since.
+    pub fn assert_is_kept(&self, cluster: &Cluster) {
+        let recorded = self.fixture("cluster.txt");
+        for member in 0..cluster.size() {
+            let held = held(&cluster.endpoint(member), &recorded);
+            let mut found = held.lines();
+            // In their order, so that each line is looked for in its own section.
+            for line in recorded.lines().filter(|line| !line.starts_with("revision ")) {
+                assert!(found.any(|found| found == line), "member {member} has lost {line}");
+            }
+        }
     }
 
     fn with_data(&self, mut cluster: Cluster, folder: &str, names: &[&str]) -> Cluster {

@@ -1,18 +1,11 @@
-//! What worked with the released state works with the program of today: data directories, a snapshot, settings,
-//! metrics, routes, and programs that use the client library. `fixtures/released` holds what was recorded of it;
-//! `docs/development/compatibility-tests.md` says how.
+//! The data that each release has stored opens whole: data directories, snapshots, backups and the state of consumers.
+//! `fixtures/released` holds it; `docs/development/compatibility-tests.md` says how it was recorded.
 
-mod client_0_1_0;
-mod client_0_2_0;
-mod client_0_3_0;
-mod client_0_4_0;
+mod interfaces;
 mod messages;
 mod public_types;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::path::Path;
 
 use daymark_client::{Client, Config, Error, config::Tls};
 use daymark_tests::{
@@ -23,20 +16,15 @@ use daymark_tests::{
     process::{Program, Server, http_get},
     proxy::Proxy,
     released::{
-        FixedPorts, RELEASES, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0, after_restore, bookmarks,
-        client_config, contents,
+        FixedPorts, Release, V0_1_0, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0, V0_7_0, after_restore, bookmarks,
+        client_config, contents, held,
     },
-    wait::{CONDITION_MAX, Deadline},
+    wait::{CONDITION_MAX, Deadline, eventually},
     wire::runtime,
 };
 
 /// Timeouts of a command that only catch hangs.
 const LONG_TIMEOUTS: [&str; 2] = ["--dial-timeout=60s", "--command-timeout=60s"];
-
-/// Lines of a fixture, without comments.
-fn lines(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
-}
 
 fn assert_holds(access: &Config, expected: &str, what: &str) {
     let found = runtime().block_on(async {
@@ -75,7 +63,7 @@ fn data_directories_of_the_released_state_hold_the_same() {
     authority.issue("root", "root");
     let [ca, certificate, key] = ["ca.pem", "server.pem", "server.key"].map(|file| authority.file(file));
     let files = ["--trusted-ca-file", &ca, "--cert-file", &certificate, "--key-file", &key];
-    let flags = [&files[..], &["--client-cert-auth", "--metrics=extensive"]].concat();
+    let flags = [&files[..], &["--client-cert-auth"]].concat();
     let url = format!("https://127.0.0.1:{}", ports::free());
     let tls = Tls {
         cacert: Some(authority.path("ca.pem")),
@@ -99,7 +87,6 @@ fn data_directories_of_the_released_state_hold_the_same() {
         server.restart();
         assert_holds(&access, &expected, &format!("{name}, at its third start"));
         assert_eq!(put(&access), 128, "{name}: it goes on behind the last revision");
-        assert_has_metrics(&V0_1_0.fixture("metrics.txt"), &[server.client_port()]);
     }
 }
 
@@ -126,6 +113,11 @@ fn a_lone_member_of_0_4_0_holds_the_same() {
     member_holds_the_same(&V0_4_0, "lone", &[], 63);
 }
 
+#[test]
+fn a_lone_member_of_0_7_0_holds_the_same() {
+    member_holds_the_same(&V0_7_0, "lone", &[], 63);
+}
+
 /// The directory still has etcd's files. Converting them again would lose the writes that followed the take-over.
 #[test]
 fn a_member_that_0_5_0_took_over_holds_the_same() {
@@ -134,41 +126,9 @@ fn a_member_that_0_5_0_took_over_holds_the_same() {
     }
 }
 
-/// Waits until each recorded metric is served on one of these client ports. Those with labels appear with their first
-/// value.
-fn assert_has_metrics(recorded: &str, ports: &[u16]) {
-    let deadline = Deadline::after(CONDITION_MAX);
-    loop {
-        let responses = ports.iter().filter_map(|port| http_get(*port, "/metrics").ok());
-        let text: String = responses.filter(|(status, _)| *status == 200).map(|(_, text)| text).collect();
-        let there: BTreeSet<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
-        let missing: Vec<_> = lines(recorded).filter(|metric| !there.contains(metric)).collect();
-        if missing.is_empty() {
-            return;
-        }
-        deadline.tick(|| format!("metrics that have gone or changed their type: {missing:#?}"));
-    }
-}
-
-/// Some metrics need bookmarks, tenants, a replica, peers, a peer that does not answer, or a certificate.
-fn assert_cluster_has_metrics(mut cluster: Cluster, release: &Release) {
-    cluster.terminate(2);
-    let secure = Server::start_secure_too(&Program::daymark(), &["--auto-tls"]);
-    let running = (0..cluster.size()).filter(|number| cluster.is_started(*number));
-    let ports: Vec<_> = running.map(|number| cluster.client_port(number)).chain([secure.client_port()]).collect();
-    assert_has_metrics(&release.fixture("metrics.txt"), &ports);
-}
-
-/// Each is there for POST only, which a GET is told without having done anything.
 #[test]
-fn routes_of_the_releases_are_there() {
-    let server = Server::start(&Program::daymark(), &[]);
-    for release in RELEASES {
-        for route in lines(&release.fixture("routes.txt")) {
-            let (status, answer) = http_get(server.client_port(), route).expect("answered");
-            assert_eq!((status, answer.contains("Method Not Allowed")), (501, true), "{route}: {answer}");
-        }
-    }
+fn a_member_that_0_7_0_took_over_holds_the_same() {
+    member_holds_the_same(&V0_7_0, "taken-over", &["--daymark-take-over"], 64);
 }
 
 /// Runs a sub-command that has to succeed, and returns what it prints.
@@ -242,6 +202,11 @@ fn a_snapshot_of_0_4_0_is_restored_with_its_tenants() {
     snapshot_is_restored_with_tenants(&V0_4_0);
 }
 
+#[test]
+fn a_snapshot_of_0_7_0_is_restored_with_its_tenants() {
+    snapshot_is_restored_with_tenants(&V0_7_0);
+}
+
 /// Between the two series of each backup, one tenant was branched, one renamed and one deleted.
 fn backups_are_restored_with_tenants(release: &Release) {
     let (directory, backups) = release.unpack("backups");
@@ -276,6 +241,7 @@ fn a_backup_of_0_6_0_is_restored_with_its_latest_users() {
     let (directory, place) = V0_6_0.unpack("backup");
     let restore = ["backup", "restore", "--keep-revision", "--from", text(&place)];
     let server = assert_restores(&restore, &directory.path().join("data"), &V0_6_0.fixture("backup.txt"));
+    assert_eq!(restored_weight(&server, &place, "--revision=2"), 1, "only the cluster's roster has these settings");
     let ask =
         |line: &str| daymark(&["--endpoints", &server.endpoint()]).args(LONG_TIMEOUTS).args(line.split(' ')).run();
     ask("auth enable").expect(0, &[]);
@@ -298,10 +264,22 @@ fn a_store_resumes_from_a_checkpoint_of_0_6_0() {
     });
 }
 
+/// The consumer has stored its position, and the events that follow it are compacted.
+#[test]
+fn a_stopped_consumer_of_0_7_0_resumes() {
+    let (_directory, data_dir) = V0_7_0.unpack("consumer");
+    let server = Server::start_on(&Program::daymark(), &data_dir, &[]);
+    let endpoint = server.endpoint();
+    let consume = "bookmark watch billing --store-position --existing --until-caught-up -- cat".split(' ');
+    let arguments = Vec::from_iter(["--endpoints", &endpoint].into_iter().chain(LONG_TIMEOUTS).chain(consume));
+    assert_eq!(run(&arguments), V0_7_0.fixture("consumer.txt"));
+    assert_eq!(run(&arguments), "", "it has stored its new position");
+}
+
 /// Starts the recorded cluster of a release, again after an end in order, and again after a crash. Each time, every
 /// member has the recorded content and passes `check`, which gets its endpoint.
 fn cluster_goes_on(reserved: &FixedPorts, release: &Release, next_revision: i64, check: fn(&str)) -> Cluster {
-    let mut cluster = release.cluster(reserved, &Program::daymark(), &["--metrics=extensive"]);
+    let mut cluster = release.cluster(reserved, &Program::daymark(), &[]);
     let expected = release.fixture("cluster.txt");
     for start in ["first", "second", "third"] {
         cluster.start_all();
@@ -328,44 +306,119 @@ fn assert_has_replica(endpoint: &str) {
     assert_eq!(roles, ["replica", "voter", "voter", "voter"]);
 }
 
-#[test]
-fn a_cluster_of_0_1_0_goes_on() {
-    let reserved = FixedPorts::reserve();
-    cluster_goes_on(&reserved, &V0_1_0, 84, |_| ());
+/// Uses the features of each later format in a recorded cluster that runs. What it held has to survive the conversion.
+fn assert_format_is_raised(mut cluster: Cluster, release: &Release) {
+    let large = format!("put large {}", "x".repeat(20_000));
+    for line in [
+        "bookmark create raised raised/ --prefix",
+        &large,
+        "tenant create raised --allow-unprotected",
+        "tenant update raised --protected",
+    ] {
+        cluster.command(0, line).args(LONG_TIMEOUTS).run().expect(0, &[]);
+    }
+    (0..cluster.size()).for_each(|number| cluster.kill(number));
+    cluster.start_all();
+    for number in 0..cluster.size() {
+        eventually("the member has the newest format", || {
+            let (_, metrics) = http_get(cluster.client_port(number), "/metrics").expect("answered");
+            metrics.contains("\ndaymark_format_version 5\n")
+        });
+    }
+    release.assert_is_kept(&cluster);
+    let hash = |number| cluster.ask(number, "etcdctl endpoint hashkv -w json").json()[0]["HashKV"]["hash"].as_u64();
+    let first = hash(0).expect("a hash");
+    (1..cluster.size()).for_each(|number| assert_eq!(hash(number), Some(first), "member {number}"));
+}
+
+/// Restores the backups that a release has made of its cluster. Today's program then continues them, as after an
+/// upgrade, and the states of both programs have to be restorable.
+fn assert_backups_continue(cluster: &Cluster, release: &Release) {
+    let (directory, place) = release.unpack("backups/plain");
+    let from = ["--from", text(&place)];
+    let restore = [&["backup", "restore", "--keep-revision"], &from[..]].concat();
+    let recorded = after_restore(&release.fixture("cluster.txt"));
+    assert_restores(&restore, &directory.path().join("recorded"), &recorded);
+
+    let ask = |line: &str| cluster.command(0, line).args(LONG_TIMEOUTS).run().expect(0, &[]);
+    let back_up = format!("backup run --once --full-every=1000000h --keep=1000000h --to {}", text(&place));
+    for line in ["tenant update blue --weight 9", "put later value --tenant blue", &back_up] {
+        ask(line);
+    }
+    let current = held(&cluster.endpoint(0), &recorded);
+    let restored = assert_restores(&restore, &directory.path().join("current"), &after_restore(&current));
+    for (revision, weight) in [(62, 3), (63, 9)] {
+        let revision = format!("--revision={revision}");
+        run(&[&["backup", "verify", &revision], &from[..]].concat());
+        assert_eq!(restored_weight(&restored, &place, &revision), weight, "{revision}");
+    }
+}
+
+/// Restores a state of the tenant `blue` into a new tenant of `server`, and returns the weight in its settings.
+fn restored_weight(server: &Server, place: &Path, choice: &str) -> u64 {
+    let endpoint = server.endpoint();
+    let ask = |words: &[&str]| daymark(words).args(["--endpoints", &endpoint]).args(LONG_TIMEOUTS).run().expect(0, &[]);
+    let name = choice.replace(|letter: char| !letter.is_alphanumeric(), "");
+    ask(&["backup", "restore", "--from", text(place), "--tenant=blue", choice, "--into-tenant", &name]);
+    ask(&["tenant", "show", &name, "-w", "json"]).json()["settings"]["weight"].as_u64().expect("a weight")
 }
 
 #[test]
-fn a_cluster_of_0_2_0_keeps_bookmarks_and_metrics() {
+fn a_cluster_of_0_1_0_goes_on_to_the_newest_format() {
+    let reserved = FixedPorts::reserve();
+    assert_format_is_raised(cluster_goes_on(&reserved, &V0_1_0, 84, |_| ()), &V0_1_0);
+}
+
+#[test]
+fn a_cluster_of_0_2_0_keeps_its_bookmarks() {
     let reserved = FixedPorts::reserve();
     let cluster = cluster_goes_on(&reserved, &V0_2_0, 60, |endpoint| {
         bookmarks::assert_lists_recorded(endpoint);
         bookmarks::assert_delivers_recorded(endpoint);
     });
-    assert_cluster_has_metrics(cluster, &V0_2_0);
+    assert_format_is_raised(cluster, &V0_2_0);
 }
 
 #[test]
-fn a_cluster_of_0_3_0_keeps_tenants_replica_and_metrics() {
+fn a_cluster_of_0_3_0_keeps_its_tenants_and_replica() {
     let reserved = FixedPorts::reserve();
-    assert_cluster_has_metrics(cluster_goes_on(&reserved, &V0_3_0, 62, assert_has_replica), &V0_3_0);
+    assert_format_is_raised(cluster_goes_on(&reserved, &V0_3_0, 62, assert_has_replica), &V0_3_0);
+}
+
+fn cluster_and_backups_go_on(release: &Release) {
+    let reserved = FixedPorts::reserve();
+    assert_backups_continue(&cluster_goes_on(&reserved, release, 63, assert_has_replica), release);
 }
 
 #[test]
-fn a_cluster_of_0_4_0_keeps_tenants_replica_and_metrics() {
-    let reserved = FixedPorts::reserve();
-    assert_cluster_has_metrics(cluster_goes_on(&reserved, &V0_4_0, 63, assert_has_replica), &V0_4_0);
+fn a_cluster_of_0_4_0_and_its_backups_go_on() {
+    cluster_and_backups_go_on(&V0_4_0);
+}
+
+#[test]
+fn a_cluster_of_0_5_0_and_its_backups_go_on() {
+    cluster_and_backups_go_on(&V0_5_0);
+}
+
+#[test]
+fn a_cluster_of_0_6_0_and_its_backups_go_on() {
+    cluster_and_backups_go_on(&V0_6_0);
+}
+
+#[test]
+fn a_cluster_of_0_7_0_and_its_backups_go_on() {
+    cluster_and_backups_go_on(&V0_7_0);
 }
 
 /// One tenant has moved to another cell, and one is split. Revision 5 is from before both.
-#[test]
-fn a_fleet_of_0_4_0_serves_through_a_proxy() {
+fn fleet_serves_through_a_proxy(release: &Release) {
     let reserved = FixedPorts::reserve();
-    let mut members = V0_4_0.fleet(&reserved, &Program::daymark(), &[]);
+    let mut members = release.fleet(&reserved, &Program::daymark(), &[]);
     let directory = members.endpoint(0);
     let start = |members: &mut Cluster, when: &str| {
         members.start_all();
         let proxy = Proxy::start(&Program::daymark(), &directory);
-        assert_holds(&client_config(&proxy.endpoint()), &V0_4_0.fixture("fleet.txt"), when);
+        assert_holds(&client_config(&proxy.endpoint()), &release.fixture("fleet.txt"), when);
         proxy
     };
     start(&mut members, "at its first start");
@@ -383,23 +436,24 @@ fn a_fleet_of_0_4_0_serves_through_a_proxy() {
     });
     // It exits with 1 if the directory and the cells disagree.
     daymark(&["fleet", "status", "--endpoints", &directory]).args(LONG_TIMEOUTS).run().expect(0, &["c1", "c2"]);
-    assert_has_metrics(&V0_4_0.fixture("proxy-metrics.txt"), &[proxy.port]);
 }
 
-/// Flags of sub-commands, by their help.
 #[test]
-fn sub_commands_of_the_released_state_have_their_flags() {
-    let recorded = RELEASES.map(|release| release.fixture("commands.txt")).join("\n");
-    let mut commands = BTreeMap::<_, Vec<_>>::new();
-    for line in lines(&recorded) {
-        let (command, flags) = line.split_once(": ").expect("a command and its flags");
-        commands.entry(command).or_default().extend(flags.split(' '));
-    }
-    for (command, flags) in commands {
-        let help = run(&command.split(' ').chain(["--help"]).collect::<Vec<_>>());
-        // Some may have a value, as in `--flag[=<VALUE>]`.
-        let there: BTreeSet<_> = help.split(|c: char| c.is_whitespace() || c == ',' || c == '[').collect();
-        let missing: Vec<_> = flags.into_iter().filter(|flag| !there.contains(flag)).collect();
-        assert!(missing.is_empty(), "daymark {command} has lost {missing:?}: {help}");
-    }
+fn a_fleet_of_0_4_0_serves_through_a_proxy() {
+    fleet_serves_through_a_proxy(&V0_4_0);
+}
+
+#[test]
+fn a_fleet_of_0_5_0_serves_through_a_proxy() {
+    fleet_serves_through_a_proxy(&V0_5_0);
+}
+
+#[test]
+fn a_fleet_of_0_6_0_serves_through_a_proxy() {
+    fleet_serves_through_a_proxy(&V0_6_0);
+}
+
+#[test]
+fn a_fleet_of_0_7_0_serves_through_a_proxy() {
+    fleet_serves_through_a_proxy(&V0_7_0);
 }

@@ -4,7 +4,6 @@ mod checkpoints;
 mod feeds;
 mod library;
 mod links;
-mod released;
 mod servers;
 
 use std::time::Duration;

@@ -140,17 +140,4 @@ impl Cluster {
         let status = self.ctl_status(ctl, &[place]);
         status.first().and_then(|(_, status)| status["header"]["member_id"].as_u64()).expect("it answers")
     }
-
-    /// Ends a member as `daymark restart` does: if it leads, `heir` takes over first, and all members learn of that.
-    /// Leaders of 0.3.0 and before stop to answer as soon as they have handed over, so a write that another member
-    /// forwards in that moment fails.
-    pub fn retire(&mut self, ctl: &Etcdctl, place: usize, heir: usize) {
-        let all: Vec<_> = (0..self.size()).collect();
-        if self.ctl_leader(ctl, &all) == place {
-            let moved = self.ctl(ctl, &[place], &format!("move-leader {:x}", self.member_id(ctl, heir)));
-            assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-            self.ctl_leader(ctl, &all);
-        }
-        self.terminate(place);
-    }
 }

@@ -19,7 +19,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
-use crate::wait::WAIT_MAX;
+use crate::{wait::WAIT_MAX, wire::runtime};
 
 /// The settings of a client whose timeouts only catch hangs, and whose reads outlast an election.
 pub fn client_config(endpoint: &str) -> Config {
@@ -56,6 +56,14 @@ pub async fn contents(root: &Client, expected: &str) -> String {
         text.extend(rows.iter().map(|row| format!("{row}\n")));
     }
     text
+}
+
+/// The [`contents`] of the store at `endpoint`, for a caller without a runtime.
+pub fn held(endpoint: &str, sections: &str) -> String {
+    runtime().block_on(async {
+        let client = Client::new(client_config(endpoint)).expect("a valid endpoint");
+        contents(&client, sections).await
+    })
 }
 
 /// What a restore makes of `recorded`. Backups and snapshots have neither bookmarks nor times of revisions.

@@ -6,8 +6,7 @@ use std::process::Stdio;
 use daymark_tests::{
     harness,
     process::{Program, clear_settings},
-    released::LAST_RELEASE,
-    skip,
+    released, skip,
 };
 
 /// The exit code of the script on a machine that does not let it make namespaces and mounts.
@@ -20,7 +19,7 @@ fn each_job_of_the_manual_works_as_written() {
     clear_settings(&mut script);
     script.arg("--daymark").arg(Program::daymark().binary);
     // Without the released program, the job "Upgrade" replaces today's by itself.
-    let released = LAST_RELEASE.binary();
+    let released = released::binary();
     if released.is_file() {
         script.arg("--released").arg(released);
     } else {

@@ -13,7 +13,6 @@ use daymark_client::kv::{GetOptions, PutOptions};
 use daymark_client::{Client, Config, KeyRange};
 use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Program, Server};
-use daymark_tests::released::V0_3_0;
 use daymark_tests::wait::WAIT_MAX;
 use daymark_tests::wire::runtime;
 use daymark_tests::{etcd, retry};
@@ -245,22 +244,13 @@ fn a_snapshot_of_the_cluster_restores_every_tenant() {
 }
 
 #[test]
-fn the_program_of_0_3_0_restores_a_snapshot_of_today() {
-    let Some(released) = V0_3_0.program_or_skip("the_program_of_0_3_0_restores_a_snapshot_of_today") else { return };
+fn a_snapshot_keeps_defaults_and_deleted_tenants() {
     block_on(async || {
         let host = BackedUpHost::start(&["blue", "gone"]).await;
         let seen = revision(&host.tenant("gone")).await;
         host.run("tenant delete gone").await;
         host.run("tenant defaults --weight 2").await;
-        let ((file, _), data_dir) = (host.save().await, host.file("released"));
-        run(released.command().args(["snapshot", "restore", &file, "--data-dir", &data_dir])).await.expect("restored");
-        let server = Server::start_on(&released, Path::new(&data_dir), &[]);
-        let blue = root(&server).in_tenant("blue").expect("a name");
-        assert_eq!(keys(&blue, 0).await, keys(&host.tenant("blue"), 0).await);
-        let mut protect = daymark(&["tenant", "update", "blue", "--protected", "--user=root:secret", "--endpoints"]);
-        assert!(run(protect.arg(server.endpoint())).await.expect_err("it lacks that").contains("NOT protected"));
-
-        // Today's program also restores what that one has left out.
+        let (file, _) = host.save().await;
         let (server, _) = host.restored(daymark(&["snapshot", "restore", &file])).await.expect("restored");
         let next = root(&server).tenants().create("gone", TenantSettings::default()).await.expect("created");
         assert_eq!(next.settings.expect("settings").weight, 2);

@@ -16,7 +16,6 @@ use daymark_tests::{
     command::{Run, daymark},
     connection::{Connection, Shape},
     process::{Program, Server, clear_settings},
-    released::V0_2_0,
     wait::eventually,
     wire::{frame, runtime},
 };
@@ -290,21 +289,16 @@ fn a_caller_sees_only_what_it_may_read() {
 }
 
 #[test]
-fn members_that_run_0_2_0_or_are_down_are_named() {
-    let Some(released) = V0_2_0.program_or_skip("members_that_run_0_2_0_or_are_down_are_named") else { return };
-    let mut cluster = Cluster::builder(3).program(&released).start();
-    let (old, new) = (cluster.endpoint(0), cluster.endpoint(1));
-    assert!(top(&old, &[]).expect_err("no member has the call").contains("upgrade one"));
-    cluster.terminate(1);
-    cluster.set_program(&Program::daymark());
-    cluster.start(1);
+fn members_that_are_down_are_named() {
+    let mut cluster = Cluster::builder(3).start();
+    let survivor = cluster.endpoint(1);
     cluster.kill(2);
-    let states = |endpoint| column(&top_json(endpoint, &[])["members"], "state").join(" ");
-    eventually("all are named", || states(&old) == "unsupported counted unreachable");
+    let states = || column(&top_json(&survivor, &[])["members"], "state").join(" ");
+    eventually("all are named", || states() == "counted counted unreachable");
     // It needs no leader.
     cluster.kill(0);
-    assert_eq!(states(&new), "unreachable counted unreachable");
-    assert!(top(&new, &[]).expect("a page").contains("m0 NOT COUNTED (no response)"));
+    assert_eq!(states(), "unreachable counted unreachable");
+    assert!(top(&survivor, &[]).expect("a page").contains("m0 NOT COUNTED (no response)"));
 }
 
 #[test]

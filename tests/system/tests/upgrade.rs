@@ -2,14 +2,12 @@
 //! read, watch and hold leases. `tests/tools/install.sh` builds the released program from its sources.
 
 mod fleet;
-mod from_0_2_0;
-mod from_0_3_0;
 mod kubernetes;
 mod load;
 mod same_log;
 mod scripts;
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use daymark_client::{
     Client, Config, KeyRange, Result,
@@ -26,7 +24,7 @@ use daymark_tests::{
     etcd,
     pki::Authority,
     process::{Program, Server},
-    released::{FixedPorts, LAST_RECORDED, LAST_RELEASE, Release, after_restore, contents},
+    released::{self, FixedPorts, LAST_RELEASE, after_restore, held},
     wait::eventually,
     wire::runtime,
 };
@@ -40,7 +38,7 @@ const CHEAP_HASHES: &str = "--bcrypt-cost=4";
 const EVERYTHING: &str = "== now\n== leases\n== users\n== roles\n";
 const VOTERS: [usize; 3] = [0, 1, 2];
 const REPLICA: usize = 3;
-/// Two tenants of the recorded cluster.
+/// Two tenants of the recorded cluster. An upgrade uses them after each step, and compares them at its end.
 const TENANTS: [&str; 2] = ["blue", "toy"];
 
 fn etcdctl(test: &str) -> Option<Etcdctl> {
@@ -60,9 +58,8 @@ fn create_tenants(cluster: &Cluster, tenants: &[&str]) {
     }
 }
 
-/// Adds a replica to the three voters, and starts it.
+/// Adds the prepared member [`REPLICA`] to the three voters, and starts it.
 fn add_replica(cluster: &mut Cluster) {
-    assert_eq!(cluster.prepare_joiner(&VOTERS), REPLICA);
     ask(
         cluster,
         0,
@@ -73,12 +70,26 @@ fn add_replica(cluster: &mut Cluster) {
     cluster.start(REPLICA);
 }
 
+/// Three voters and a replica. Peers need a certificate, and each client port serves TLS beside plain connections.
 fn start_with_tls(program: &Program, authority: &Authority) -> Cluster {
-    authority.issue("peer", "a member");
-    let [ca, certificate, key] = ["ca.pem", "peer.pem", "peer.key"].map(|file| authority.file(file));
-    let flags = ["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key];
-    let extra = [&flags[..], &["--peer-client-cert-auth", CHEAP_HASHES]].concat();
-    Cluster::builder(3).program(program).flags(&extra).start()
+    authority.issue("member", "a member");
+    let [ca, certificate, key] = ["ca.pem", "member.pem", "member.key"].map(|file| authority.file(file));
+    let mut cluster = Cluster::builder(VOTERS.len())
+        .program(program)
+        .flags(&["--cert-file", &certificate, "--key-file", &key])
+        .flags(&["--peer-trusted-ca-file", &ca, "--peer-cert-file", &certificate, "--peer-key-file", &key])
+        .flags(&["--peer-client-cert-auth", CHEAP_HASHES])
+        .build();
+    let listen_with_tls = |cluster: &mut Cluster, member: usize| {
+        let endpoint = cluster.endpoint(member);
+        cluster[member].flags.push(format!("--listen-client-urls=http://{endpoint},https://{endpoint}"));
+    };
+    VOTERS.into_iter().for_each(|voter| listen_with_tls(&mut cluster, voter));
+    cluster.start_all();
+    assert_eq!(cluster.prepare_joiner(&VOTERS), REPLICA);
+    listen_with_tls(&mut cluster, REPLICA);
+    add_replica(&mut cluster);
+    cluster
 }
 
 /// Every kind of command but compaction, which would take the load's history away. What is left of it is below `name`.
@@ -148,26 +159,6 @@ fn assert_equal(cluster: &Cluster, ctl: &Etcdctl, tenants: &[&str]) {
     }
 }
 
-fn held(endpoint: &str, sections: &str) -> String {
-    runtime().block_on(async {
-        let client = Client::new(Config::new([endpoint])).expect("a valid endpoint");
-        contents(&client, sections).await
-    })
-}
-
-/// Each member still has all that was recorded, beside what the load has added.
-fn assert_has_recorded(cluster: &Cluster, release: &Release) {
-    let recorded = release.fixture("cluster.txt");
-    for member in 0..cluster.size() {
-        let held = held(&cluster.endpoint(member), &recorded);
-        let mut found = held.lines();
-        // In their order, so that each line is looked for in its own section.
-        for line in recorded.lines().filter(|line| !line.starts_with("revision ")) {
-            assert!(found.any(|found| found == line), "member {member} has lost {line}");
-        }
-    }
-}
-
 /// When the leader is replaced. With `First`, so is each of its successors that is still old.
 #[derive(Copy, Clone, PartialEq)]
 enum Leader {
@@ -180,28 +171,30 @@ struct Upgrade<'a> {
     loads: Vec<Load>,
     cluster: &'a mut Cluster,
     ctl: &'a Etcdctl,
-    /// These are used after each step, and compared at the end.
-    tenants: &'a [&'static str],
+    /// See [`Route::cacert`].
+    cacert: Option<PathBuf>,
 }
 
 impl<'a> Upgrade<'a> {
-    fn begin(cluster: &'a mut Cluster, ctl: &'a Etcdctl, tenants: &'a [&'static str]) -> Self {
+    fn begin(cluster: &'a mut Cluster, ctl: &'a Etcdctl, cacert: Option<PathBuf>) -> Self {
         cluster.set_program(&Program::daymark());
         let endpoints = VOTERS.map(|member| cluster.endpoint(member)).into();
-        Self { loads: vec![Load::start(Route { endpoints, ..Route::default() })], cluster, ctl, tenants }
+        let load = Load::start(Route { endpoints, cacert: cacert.clone(), ..Route::default() });
+        Self { loads: vec![load], cluster, ctl, cacert }
     }
 
     /// Adds applications in `tenant` that write to the voters and read from the replica.
     fn work_beside_replica(&mut self, tenant: &'static str) {
         let endpoints = VOTERS.map(|member| self.cluster.endpoint(member)).into();
         let replicas = vec![self.cluster.endpoint(REPLICA)];
-        self.loads.push(Load::start(Route { tenant: Some(tenant), endpoints, replicas }));
+        self.loads.push(Load::start(Route { tenant: Some(tenant), endpoints, replicas, cacert: self.cacert.clone() }));
     }
 
     /// Replaces the voters, while applications in `tenant` know only the replica.
     fn replace_voters_behind_replica(&mut self, tenant: &'static str, leader: Leader) {
         let endpoints = vec![self.cluster.endpoint(REPLICA)];
-        let load = Load::start(Route { tenant: Some(tenant), endpoints, ..Route::default() });
+        let load =
+            Load::start(Route { tenant: Some(tenant), endpoints, cacert: self.cacert.clone(), ..Route::default() });
         self.replace_voters(leader);
         load.finish();
     }
@@ -212,71 +205,64 @@ impl<'a> Upgrade<'a> {
             let leader = self.cluster.ctl_leader(self.ctl, &VOTERS);
             let next = left.iter().position(|member| (*member == leader) == (order == Leader::First)).unwrap_or(0);
             println!("member {leader} leads");
-            let member = left.remove(next);
-            self.replace(member, left.first().copied().unwrap_or((member + 1) % VOTERS.len()));
+            self.replace(left.remove(next));
         }
     }
 
-    /// If `member` leads, `heir` takes over.
-    fn replace(&mut self, member: usize, heir: usize) {
+    /// Stops `member` with SIGTERM, even if it leads, and starts today's program in its place.
+    fn replace(&mut self, member: usize) {
         println!("member {member} is upgraded");
-        self.cluster.retire(self.ctl, member, heir);
+        self.cluster.terminate(member);
         self.cluster.start(member);
         // Through both kinds of members, as long as there are two.
         for asked in 0..self.cluster.size() {
-            assert_usable(&self.cluster.endpoint(asked), self.tenants, &format!("after-{member}-through-{asked}"));
+            assert_usable(&self.cluster.endpoint(asked), &TENANTS, &format!("after-{member}-through-{asked}"));
         }
         self.loads.iter().for_each(Load::go_on);
     }
 
     fn finish(self) {
         self.loads.into_iter().for_each(Load::finish);
-        assert_equal(self.cluster, self.ctl, self.tenants);
+        assert_equal(self.cluster, self.ctl, &TENANTS);
     }
 }
 
 /// The replica comes first, as with `daymark restart`, and so follows leaders of both versions.
-fn upgrade_recorded_members(test: &str, release: &Release, recorded: &Release) {
-    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
-    let reserved = FixedPorts::reserve();
-    let mut cluster = recorded.cluster(&reserved, &released, &[CHEAP_HASHES]);
-    cluster.start_all();
-    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
-    upgrade.work_beside_replica("blue");
-    upgrade.replace(REPLICA, VOTERS[0]);
-    upgrade.replace_voters_behind_replica("toy", Leader::First);
-    upgrade.finish();
-    assert_has_recorded(&cluster, recorded);
-}
-
 #[test]
 fn recorded_members_are_upgraded_under_load_leader_first() {
-    upgrade_recorded_members("recorded_members_are_upgraded_under_load_leader_first", &LAST_RELEASE, &LAST_RECORDED);
+    let test = "recorded_members_are_upgraded_under_load_leader_first";
+    let (Some(released), Some(ctl)) = (released::program_or_skip(test), etcdctl(test)) else { return };
+    let reserved = FixedPorts::reserve();
+    let mut cluster = LAST_RELEASE.cluster(&reserved, &released, &[CHEAP_HASHES]);
+    cluster.start_all();
+    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, None);
+    upgrade.work_beside_replica("blue");
+    upgrade.replace(REPLICA);
+    upgrade.replace_voters_behind_replica("toy", Leader::First);
+    upgrade.finish();
+    LAST_RELEASE.assert_is_kept(&cluster);
 }
 
 /// The replica stays old until all voters are new.
-fn upgrade_with_tls(test: &str, release: &Release) {
-    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+#[test]
+fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
+    let test = "a_cluster_with_tls_is_upgraded_under_load_leader_last";
+    let (Some(released), Some(ctl)) = (released::program_or_skip(test), etcdctl(test)) else { return };
     let authority = Authority::new();
     let mut cluster = start_with_tls(&released, &authority);
     create_tenants(&cluster, &TENANTS);
-    add_replica(&mut cluster);
-    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, &TENANTS);
+    let mut upgrade = Upgrade::begin(&mut cluster, &ctl, Some(authority.path("ca.pem")));
     upgrade.work_beside_replica("blue");
     upgrade.replace_voters_behind_replica("toy", Leader::Last);
-    upgrade.replace(REPLICA, VOTERS[0]);
+    upgrade.replace(REPLICA);
     upgrade.finish();
 }
 
+/// The member that is asked is the only one of its version.
 #[test]
-fn a_cluster_with_tls_is_upgraded_under_load_leader_last() {
-    upgrade_with_tls("a_cluster_with_tls_is_upgraded_under_load_leader_last", &LAST_RELEASE);
-}
-
-/// The first use of a feature raises the format, for which the asked member needs the consent of all others. Here it
-/// is the only one of its version. From 0.5.0 on, a new cluster already begins with the newest format that all support.
-fn begin_each_feature(test: &str, release: &Release) {
-    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
+    let test = "each_feature_can_begin_in_the_middle_of_an_upgrade";
+    let (Some(released), Some(ctl)) = (released::program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
     for (asked, others) in [(&released, &today), (&today, &released)] {
         let mut cluster = Cluster::builder(3).program(asked).flags(&[CHEAP_HASHES]).build();
@@ -292,6 +278,7 @@ fn begin_each_feature(test: &str, release: &Release) {
             use_a_bookmark(endpoints, "now").await
         });
         used.expect("large values and bookmarks");
+        assert_eq!(cluster.prepare_joiner(&VOTERS), REPLICA);
         add_replica(&mut cluster);
         create_tenants(&cluster, &["blue"]);
         assert_usable(&cluster.endpoint(REPLICA), &["blue"], "first");
@@ -303,28 +290,22 @@ fn begin_each_feature(test: &str, release: &Release) {
                 == 4
         });
         ask(&cluster, 0, "status")
-            .expect(0, &[&format!("Daymark {}", release.version), concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
+            .expect(0, &[&format!("Daymark {}", LAST_RELEASE.version), concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
         let endpoints = format!("--endpoints={}", VOTERS.map(|member| cluster.endpoint(member)).join(","));
         // No version holds for all of them.
         daymark(&["bench", "put", "--total=1", &endpoints]).run().expect(0, &[": Daymark, revision"]);
     }
 }
 
-#[test]
-fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
-    begin_each_feature("each_feature_can_begin_in_the_middle_of_an_upgrade", &LAST_RELEASE);
-}
-
 /// As where a lost member is replaced in the middle of an upgrade.
-fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]) {
-    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+#[test]
+fn each_version_catches_up_by_a_snapshot_of_the_other() {
+    let test = "each_version_catches_up_by_a_snapshot_of_the_other";
+    let (Some(released), Some(ctl)) = (released::program_or_skip(test), etcdctl(test)) else { return };
     let today = Program::daymark();
+    let tenants = &["blue"];
     for (first, second) in [(&released, &today), (&today, &released)] {
-        // A cluster that today's program has created begins with a format that older releases cannot read.
-        let mut cluster = Cluster::builder(1).program(&released).flags(&[CHEAP_HASHES]).start();
-        cluster.terminate(0);
-        cluster.set_program(first);
-        cluster.start(0);
+        let mut cluster = Cluster::builder(1).program(first).flags(&[CHEAP_HASHES]).start();
         create_tenants(&cluster, tenants);
         assert_usable(&cluster.endpoint(0), tenants, "first");
         let done = cluster.ctl(&ctl, &[0], "compact 10");
@@ -345,20 +326,15 @@ fn catch_up_by_snapshots(test: &str, release: &Release, tenants: &[&'static str]
     }
 }
 
-#[test]
-fn each_version_catches_up_by_a_snapshot_of_the_other() {
-    catch_up_by_snapshots("each_version_catches_up_by_a_snapshot_of_the_other", &LAST_RELEASE, &["blue"]);
-}
-
 /// This is the way back from an upgrade.
 #[test]
 fn the_last_release_restores_a_snapshot_of_today() {
-    let Some(released) = LAST_RELEASE.program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
+    let Some(released) = released::program_or_skip("the_last_release_restores_a_snapshot_of_today") else { return };
     let reserved = FixedPorts::reserve();
-    let mut cluster = LAST_RECORDED.cluster(&reserved, &Program::daymark(), &[CHEAP_HASHES]);
+    let mut cluster = LAST_RELEASE.cluster(&reserved, &Program::daymark(), &[CHEAP_HASHES]);
     cluster.start_all();
     assert_usable(&cluster.endpoint(0), &TENANTS, "today");
-    let expected = after_restore(&held(&cluster.endpoint(0), &LAST_RECORDED.fixture("cluster.txt")));
+    let expected = after_restore(&held(&cluster.endpoint(0), &LAST_RELEASE.fixture("cluster.txt")));
     let file = cluster.home().join("snapshot.db");
     cluster.command(0, "snapshot save").arg(&file).run().expect(0, &[]);
 

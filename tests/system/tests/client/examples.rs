@@ -24,11 +24,12 @@ against_both!(
     instances_disappear_with_their_processes,
 );
 
-/// Starts an example. `@` in its arguments stands for the endpoints.
+/// Starts an example. `@` in its arguments stands for the endpoints. `DAYMARK_EXAMPLES_DIR` selects other builds.
 fn start(cluster: &Cluster, command: &str) -> Process {
     let command = command.replace('@', &cluster.endpoints().join(","));
     let mut words = command.split(' ');
-    let binary = daymark_tests::process::profile_directory().join("examples").join(words.next().unwrap());
+    let own = || daymark_tests::process::profile_directory().join("examples");
+    let binary = std::env::var_os("DAYMARK_EXAMPLES_DIR").map_or_else(own, Into::into).join(words.next().unwrap());
     assert!(binary.is_file(), "{} is missing: run ./test.sh --system, which builds it", binary.display());
     Process(Command::new(binary).args(words).current_dir(cluster.home()).stdout(Stdio::piped()).spawn().unwrap())
 }

@@ -8,10 +8,9 @@ use daymark_tests::cluster::Cluster;
 use daymark_tests::command::{Outcome, Run, daymark};
 use daymark_tests::etcd::{oracle_or_skip, tool, tools_directory};
 use daymark_tests::process::{Dialect, Program};
-use daymark_tests::released::{LAST_RELEASE, Release, V0_5_0};
-use daymark_tests::skip;
 use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
+use daymark_tests::{released, skip};
 
 const VALUE: &str = "the-intact-value";
 
@@ -324,17 +323,8 @@ fn one_member_without_a_user_does_not_overrule_the_others() {
 
 #[test]
 fn members_take_over_together_with_the_last_release() {
-    take_over_together_with("members_take_over_together_with_the_last_release", &LAST_RELEASE);
-}
-
-/// Its members exchange their status only over HTTP.
-#[test]
-fn members_take_over_together_with_those_of_0_5_0() {
-    take_over_together_with("members_take_over_together_with_those_of_0_5_0", &V0_5_0);
-}
-
-fn take_over_together_with(test: &str, release: &Release) {
-    let Some(released) = release.program_or_skip(test) else { return };
+    let test = "members_take_over_together_with_the_last_release";
+    let Some(released) = released::program_or_skip(test) else { return };
     // The member with the higher id becomes the source: first an old one, then a new one.
     for programs in [[Program::daymark(), released.clone()], [released, Program::daymark()]] {
         let Some(mut cluster) = etcd_cluster(test) else { return };

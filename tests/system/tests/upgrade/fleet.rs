@@ -5,13 +5,13 @@ use daymark_tests::{
     command::Run,
     process::{Program, clear_settings},
     proxy::Proxy,
-    released::{FixedPorts, LAST_RECORDED, LAST_RELEASE, Release, V0_4_0},
+    released::{self, FixedPorts, LAST_RELEASE, held},
     wait::eventually,
     wire::runtime,
 };
 
 use super::{
-    CHEAP_HASHES, EVERYTHING, held,
+    CHEAP_HASHES, EVERYTHING,
     load::{Load, Route},
     use_everything,
 };
@@ -101,7 +101,7 @@ impl MixedFleet {
     }
 
     fn assert_has_recorded(&self) {
-        let recorded = LAST_RECORDED.fixture("fleet.txt");
+        let recorded = LAST_RELEASE.fixture("fleet.txt");
         for proxy in &self.proxies {
             assert_eq!(held(&proxy.endpoint(), &recorded), recorded);
         }
@@ -109,11 +109,12 @@ impl MixedFleet {
 }
 
 /// The cells differ in the first two rounds, so each program moves a tenant from old to new and from new to old.
-fn upgrade_fleet(test: &str, release: &Release) {
-    let Some(old) = release.program_or_skip(test) else { return };
+#[test]
+fn members_and_proxies_of_both_versions_work_together() {
+    let Some(old) = released::program_or_skip("members_and_proxies_of_both_versions_work_together") else { return };
     let new = Program::daymark();
     let reserved = FixedPorts::reserve();
-    let mut members = LAST_RECORDED.fleet(&reserved, &old, &[CHEAP_HASHES]);
+    let mut members = LAST_RELEASE.fleet(&reserved, &old, &[CHEAP_HASHES]);
     members.start_all();
     members.set_program(&new);
     let proxies = [&old, &new].map(|program| Proxy::start(program, &members.endpoint(DIRECTORY)));
@@ -133,15 +134,4 @@ fn upgrade_fleet(test: &str, release: &Release) {
         fleet.split(programs[0], split, cells);
         programs.iter().for_each(|program| fleet.run(program, "fleet status"));
     }
-}
-
-#[test]
-fn members_and_proxies_of_both_versions_work_together() {
-    upgrade_fleet("members_and_proxies_of_both_versions_work_together", &LAST_RELEASE);
-}
-
-/// Its cells do not know their proxies, and its commands do not say which part of a tenant they mean.
-#[test]
-fn members_and_proxies_of_0_4_0_work_with_those_of_today() {
-    upgrade_fleet("members_and_proxies_of_0_4_0_work_with_those_of_today", &V0_4_0);
 }

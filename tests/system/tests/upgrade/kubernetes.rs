@@ -6,7 +6,7 @@ use daymark_tests::{
     cluster::Cluster,
     command::{Run, daymark},
     process::Program,
-    released::{LAST_RELEASE, Release},
+    released,
     wait::eventually,
 };
 use serde_json::Value;
@@ -17,8 +17,10 @@ use super::{VOTERS, ask, assert_equal, etcdctl};
 const LOAD: &str = "bench kubernetes --nodes 2000 --stored-nodes 100 --duration 20";
 
 /// The load repeats no call and stays with its members, so it uses the two that go on.
-pub fn upgrade_under_control_plane(test: &str, release: &Release) {
-    let (Some(released), Some(ctl)) = (release.program_or_skip(test), etcdctl(test)) else { return };
+#[test]
+fn a_control_plane_has_no_failed_call() {
+    let test = "a_control_plane_has_no_failed_call";
+    let (Some(released), Some(ctl)) = (released::program_or_skip(test), etcdctl(test)) else { return };
     let mut cluster = Cluster::builder(3).program(&released).start();
     cluster.set_program(&Program::daymark());
     let revision = |cluster: &Cluster| {
@@ -33,15 +35,10 @@ pub fn upgrade_under_control_plane(test: &str, release: &Release) {
         let (line, before) = (format!("{LOAD} --endpoints {}", cluster.endpoints_of(&others)), revision(&cluster));
         let load = thread::spawn(move || daymark(&line.split(' ').collect::<Vec<_>>()).run());
         eventually("the load has begun", || revision(&cluster) > before + 500);
-        cluster.retire(&ctl, member, others[0]);
+        cluster.terminate(member);
         cluster.start(member);
         assert!(!load.is_finished(), "the load has ended before member {member} was back");
         load.join().expect("no panic").expect(0, &["0 missing, 0 repeated"]);
     }
     assert_equal(&cluster, &ctl, &[]);
-}
-
-#[test]
-fn a_control_plane_has_no_failed_call() {
-    upgrade_under_control_plane("a_control_plane_has_no_failed_call", &LAST_RELEASE);
 }

@@ -1,6 +1,7 @@
 //! Applications that write, read, watch and hold a lease while members are replaced.
 
 use std::{
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use daymark_client::{Client, Config, Result, kv::PutOptions, lease::Keeper};
+use daymark_client::{Client, Config, Result, config::Tls, kv::PutOptions, lease::Keeper};
 use daymark_tests::{
     registers::{Registers, Verdict},
     wait::eventually,
@@ -29,11 +30,17 @@ pub struct Route {
     pub endpoints: Vec<String>,
     /// These get the reads and watches while they answer.
     pub replicas: Vec<String>,
+    /// The certificate authority of the members, if the applications use TLS.
+    pub cacert: Option<PathBuf>,
 }
 
 impl Route {
     pub fn connect(&self) -> Client {
-        let mut builder = Client::builder(Config::new(&self.endpoints)).replicas(&self.replicas);
+        let scheme = if self.cacert.is_some() { "https" } else { "http" };
+        let urls = |endpoints: &[String]| Vec::from_iter(endpoints.iter().map(|it| format!("{scheme}://{it}")));
+        let tls = self.cacert.clone().map(|cacert| Tls { cacert: Some(cacert), ..Tls::default() });
+        let config = Config { tls, ..Config::new(urls(&self.endpoints)) };
+        let mut builder = Client::builder(config).replicas(urls(&self.replicas));
         if let Some(tenant) = self.tenant {
             builder = builder.tenant(tenant);
         }

@@ -4,13 +4,12 @@
 use daymark_tests::{
     harness,
     process::{Program, clear_settings},
-    released::LAST_RELEASE,
-    seed,
+    released, seed,
 };
 
 #[test]
 fn the_last_release_applies_a_log_alike() {
-    let Some(released) = LAST_RELEASE.program_or_skip("the_last_release_applies_a_log_alike") else { return };
+    let Some(released) = released::program_or_skip("the_last_release_applies_a_log_alike") else { return };
     let mut script = harness("models.same_log");
     clear_settings(&mut script);
     script.arg("--released").arg(&released.binary).arg("--daymark").arg(Program::daymark().binary);

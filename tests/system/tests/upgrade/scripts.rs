@@ -6,7 +6,7 @@ use daymark_tests::{
     command::{Outcome, Run},
     ports,
     process::{Program, clear_settings},
-    released::LAST_RELEASE,
+    released,
 };
 use serde_json::Value;
 
@@ -103,7 +103,7 @@ fn commands_keep_their_exit_codes_and_json() {
             script.iter_mut().for_each(|line| line.allowed.clear());
             Some(Program { binary: binary.into(), ..Program::daymark() })
         }
-        None => LAST_RELEASE.program_or_skip("commands_keep_their_exit_codes_and_json"),
+        None => released::program_or_skip("commands_keep_their_exit_codes_and_json"),
     };
     let Some(released) = released else { return };
     let ports = [(); 3].map(|()| (ports::free(), ports::free()));

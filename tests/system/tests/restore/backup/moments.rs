@@ -8,7 +8,6 @@ use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::{Client, Config};
 use daymark_tests::command::{Running, daymark};
 use daymark_tests::process::{Dialect, Program, Server, http_get};
-use daymark_tests::released::{V0_5_0, V0_6_0};
 use daymark_tests::wait::eventually;
 use daymark_tests::wire::runtime;
 use daymark_tests::{etcd, ports, skip};
@@ -88,8 +87,8 @@ fn changed_users_of_etcd_need_no_full_backup() {
     runtime().block_on(users_need_no_full_backup(&oracle));
 }
 
-async fn tenant_has_access_of_one_moment(program: &Program) {
-    let (backups, server) = start(program);
+async fn tenant_has_access_of_one_moment() {
+    let (backups, server) = start(&Program::daymark());
     let back_up = format!("backup run --once --to {}", backups.place);
     let restore = format!("backup restore --from {} --tenant blue", backups.place);
     for line in [
@@ -120,16 +119,12 @@ async fn tenant_has_access_of_one_moment(program: &Program) {
 
 #[test]
 fn a_tenant_has_keys_users_and_settings_of_one_moment() {
-    runtime().block_on(tenant_has_access_of_one_moment(&Program::daymark()));
+    runtime().block_on(tenant_has_access_of_one_moment());
 }
 
 #[test]
-fn a_tenant_of_0_5_0_is_restored_as_of_one_moment() {
-    let Some(released) = V0_5_0.program_or_skip("a_tenant_of_0_5_0_is_restored_as_of_one_moment") else { return };
-    runtime().block_on(tenant_has_access_of_one_moment(&released));
-}
-
-fn restored_tenant_stays_closed(recorder: &Program, choice: &str) {
+fn earlier_users_do_not_open_a_tenant() {
+    let choice = "--revision 3 --allow-incomplete";
     let (backups, server) = start(&Program::daymark());
     let protect = ["put a 2 --tenant blue", "user add root:secret --tenant blue", "put a 3 --tenant blue"];
     runtime().block_on(async {
@@ -140,28 +135,12 @@ fn restored_tenant_stays_closed(recorder: &Program, choice: &str) {
             for line in lines {
                 as_root(line).await;
             }
-            let line = format!(
-                "backup run --once --user root:secret --to {} --endpoints {}",
-                backups.place,
-                server.endpoint()
-            );
-            run(recorder.command().args(line.split(' '))).await.expect("saved");
+            as_root(&format!("backup run --once --to {}", backups.place)).await;
         }
         as_root(&format!("backup restore --from {} --tenant blue --into-tenant copy {choice}", backups.place)).await;
         as_root("get a --tenant copy").await;
         assert!(ask(&server, "get a --tenant copy").await.is_err(), "{choice}: an anonymous client has read it");
     });
-}
-
-#[test]
-fn earlier_users_do_not_open_a_tenant() {
-    restored_tenant_stays_closed(&Program::daymark(), "--revision 3 --allow-incomplete");
-}
-
-#[test]
-fn earlier_users_of_0_5_0_do_not_open_a_tenant() {
-    let Some(released) = V0_5_0.program_or_skip("earlier_users_of_0_5_0_do_not_open_a_tenant") else { return };
-    restored_tenant_stays_closed(&released, "--revision 2");
 }
 
 #[test]
@@ -186,34 +165,6 @@ fn a_series_of_etcd_3_4_ends_when_authentication_is_enabled() {
         assert_eq!(backups.spans().await.len(), 3);
         let restored = backups.restore(&[]).await.expect("restored");
         ask(&restored, "get a").await.expect_err("it needs a login");
-    });
-}
-
-#[test]
-fn backups_of_0_6_0_are_continued_with_their_settings() {
-    let Some(released) = V0_6_0.program_or_skip("backups_of_0_6_0_are_continued_with_their_settings") else { return };
-    let (backups, server) = start(&Program::daymark());
-    runtime().block_on(async {
-        let back_up = format!("backup run --once --to {} --endpoints {}", backups.place, server.endpoint());
-        let by = async |program: &Program, line: &str| run(program.command().args(line.split(' '))).await.expect(line);
-        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
-        for (revision, program) in [(2, &released), (3, &released), (4, &Program::daymark())] {
-            for line in ["put a 1 --tenant blue", &format!("tenant update blue --max-leases {revision}")] {
-                ask(&server, line).await.expect(line);
-            }
-            by(program, &back_up).await;
-        }
-        assert_eq!(files_of_tenants(&backups, ".db").len(), 1);
-        by(&released, &format!("backup verify --from {}", backups.place)).await;
-        for revision in 2..=4 {
-            let flags = format!("--tenant blue --revision {revision} --into-tenant at{revision}");
-            ask(&server, &format!("backup restore --from {} {flags}", backups.place)).await.expect("restored");
-            let copy = client(&server).tenants().get(&format!("at{revision}")).await.expect("listed");
-            assert_eq!(copy.and_then(|it| it.tenant?.settings).expect("settings").max_leases, revision);
-        }
-        let full = fs::File::options().write(true).open(&backups.files("db")[0]).expect("opened");
-        full.set_len(4096).expect("truncated");
-        assert!(run(&mut backups.command(&["list"])).await.expect("listed").contains("it is truncated"));
     });
 }
 
@@ -718,70 +669,6 @@ fn routine_full_backups_do_not_hold_up_a_first_one() {
         }
         let flags = ["run", "--every=20ms", "--full-every=1ms", "--endpoints", &server.endpoint()];
         Running::start(&mut backups.command(&flags)).says("tenant t29: saved the full backup", 1).await;
-    });
-}
-
-#[test]
-fn release_0_5_0_restores_no_earlier_users() {
-    let Some(released) = V0_5_0.program_or_skip("release_0_5_0_restores_no_earlier_users") else { return };
-    for (of_backup, of_restore, of_user) in
-        [("", "", ""), (" --tenant blue", "", " --tenant blue"), ("", " --tenant blue", " --tenant blue")]
-    {
-        let (backups, server) = start(&Program::daymark());
-        runtime().block_on(async {
-            let back_up = format!("backup run --once --to {}{of_backup}", backups.place);
-            let restore = async || {
-                let line = format!("backup restore --from {} --to-snapshot out.db{of_restore}", backups.place);
-                run(released.command().args(line.split(' ')).current_dir(backups.dir.path())).await
-            };
-            if !of_user.is_empty() {
-                ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
-            }
-            for line in
-                [&format!("user add ann:secret{of_user}"), &back_up, &format!("user delete ann{of_user}"), &back_up]
-            {
-                ask(&server, line).await.expect(line);
-            }
-            let said = restore().await.expect_err("it would bring the user back");
-            assert!(said.contains("use a later version of Daymark"), "{said}");
-            let listed = run(&mut backups.command(&["list", "-wjson"])).await.expect("listed");
-            assert!(!listed.contains('?'), "the placeholder is no tenant: {listed}");
-            ask(&server, &format!("{back_up} --full-every=1ms")).await.expect("saved");
-            restore().await.expect("the full backup has these users");
-        });
-    }
-}
-
-#[test]
-fn states_around_an_upgrade_from_0_5_0_are_restored() {
-    let Some(released) = V0_5_0.program_or_skip("states_around_an_upgrade_from_0_5_0_are_restored") else { return };
-    let (backups, server) = start(&Program::daymark());
-    runtime().block_on(async {
-        let each = async |line: &str| {
-            for line in [line, &format!("{line} --tenant blue")] {
-                ask(&server, line).await.expect(line);
-            }
-        };
-        ask(&server, "tenant create blue --allow-unprotected").await.expect("created");
-        each("user add ann:secret").await;
-        each("put a 2").await;
-        let line = format!("backup run --once --to {} --endpoints {}", backups.place, server.endpoint());
-        run(released.command().args(line.split(' '))).await.expect("saved");
-        // Only the next run confirms a time that is this far from the last one.
-        sleep(Duration::from_secs(6)).await;
-        let time = now_as_text();
-        backups.once(&server, &[]).await;
-        each("put a 3").await;
-        backups.once(&server, &[]).await;
-        for choice in [&["--time", &time][..], &["--revision", "2"], &["--revision", "3"], &[]] {
-            for tenant in [&[][..], &["--tenant", "blue"]] {
-                let verified = run(backups.command(&["verify"]).args(choice).args(tenant)).await;
-                verified.unwrap_or_else(|said| panic!("{choice:?} {tenant:?}: {said}"));
-            }
-        }
-        let restored = backups.restore(&["--time", &time]).await.expect("restored");
-        assert_eq!(users(&client(&restored)).await, ["ann"]);
-        assert_eq!(users(&client(&restored).in_tenant("blue").expect("a name")).await, ["ann"]);
     });
 }
 
