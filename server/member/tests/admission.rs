@@ -30,7 +30,7 @@ fn with_router(test: impl AsyncFnOnce(&Rc<Router>, [Context; 2])) {
     member.wait(async |frontend| {
         let tenants = Tenants::new(frontend.shared.clone(), member.registry.clone(), Options::default());
         let router = Router::new(frontend, tenants);
-        let create = v1::CreateTenantRequest { name: "blue".into(), ..Default::default() };
+        let create = v1::CreateTenantRequest { name: "blue".into(), allow_unprotected: true, ..Default::default() };
         router.call(&Context::default(), Request::TenantCreate(Box::new(create))).await.expect("a tenant");
         let route = Some(Arc::new(Route { name: Some("blue".into()), ..Route::default() }));
         test(&router, [Context::default(), Caller { route, ..Caller::default() }.into()]).await;
