@@ -4,8 +4,11 @@ use daymark_api::{
     daymark::v1::{self, watch_request::Request},
     etcdserverpb as pb,
 };
+use daymark_client::{Client, Error};
 use daymark_tests::{
     command::{Run, Running},
+    process::{Program, Server},
+    released::{V0_6_0, client_config},
     wait::eventually_async,
 };
 
@@ -32,6 +35,30 @@ async fn resuming_is_refused_only_if_it_would_skip_an_event() {
     ok(&cluster, &format!("bookmark create one a --start-revision {}", stored + 1));
     assert!(caller.refused(watch(stored)).await.message.contains("has advanced beyond"));
     cluster.ask(0, &format!("bookmark create one a --start-revision {stored}")).expect(1, &["has advanced beyond"]);
+}
+
+/// The recorded bookmark has acknowledged a put of `jobs/1` and a delete, but its row does not name the last event.
+#[tokio::test]
+async fn a_feed_finds_what_a_bookmark_of_0_6_0_has_skipped() {
+    const NAME: &str = ".store/cache";
+    for is_compacted in [false, true] {
+        let (_directory, recorded) = V0_6_0.unpack("consumer");
+        let server = Server::start_on(&Program::daymark(), &recorded.join("member"), &[]);
+        let client = Client::new(client_config(&server.endpoint())).expect("a valid endpoint");
+        let bookmark = client.bookmarks().get(NAME).await.expect("recorded");
+        let changed = client.get("jobs/1").await.expect("read").expect("recorded").mod_revision;
+        let later = client.put("jobs/4", "later").await.expect("put").revision;
+        if is_compacted {
+            client.kv().compact(later, true).await.expect("compacted");
+        }
+        let next_after = async |handled: (i64, u64)| {
+            client.put_json(format!(".feed/{NAME}"), &(bookmark.id, handled)).await.expect("stored");
+            client.feed(NAME, "jobs/").await?.next().await
+        };
+        assert!(matches!(next_after((changed - 1, u64::MAX)).await, Err(Error::Compacted)), "{is_compacted}");
+        // A feed of 0.6.0 stored the number of the last event of a revision.
+        assert_eq!(next_after((bookmark.revision, 1)).await.expect("nothing is skipped").events[0].key, "jobs/4");
+    }
 }
 
 #[tokio::test]
