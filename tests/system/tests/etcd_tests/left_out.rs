@@ -115,7 +115,11 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
     (
         "cuts a member off from those who connect to it, and it still reaches them: here what a member says goes over \
          connections it made itself",
-        &["TestHTTPHealthHandler/network_partitioned", "TestHTTPLivezReadyzHandler/network_partitioned"],
+        &[
+            "TestHTTPHealthHandler/network_partitioned",
+            "TestHTTPLivezReadyzHandler/network_partitioned",
+            "TestPeerStreamReadTimeout",
+        ],
     ),
     ("expects the refusal of etcd 3.5's default value, which is accepted here", &["TestV2DeprecationNotYet"]),
     (
