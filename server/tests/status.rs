@@ -7,7 +7,7 @@ use daymark_api::daymark::v1::member_status::TenantTotals;
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::Config;
 use daymark_diagnostics::health::from_metrics;
-use daymark_tests::cluster::{Cluster, free_url};
+use daymark_tests::cluster::{Cluster, Probe, free_url};
 use daymark_tests::process::{http_get_within, http_post};
 use daymark_tests::wait::{Deadline, WAIT_MAX, eventually_async};
 use serde_json::Value;
@@ -92,7 +92,7 @@ async fn the_status_agrees_with_the_metrics() {
 #[tokio::test]
 async fn a_port_that_serves_only_grpc_has_the_status() {
     let flag = format!("--listen-client-http-urls={}", free_url("http"));
-    let cluster = Cluster::builder(1).in_memory().flags(&[&flag]).start();
+    let cluster = Cluster::builder(1).in_memory().flags(&[&flag]).probe(Probe::Command).start();
     assert!(typed(&cluster).await.is_leader);
 }
 
