@@ -15,11 +15,16 @@ use crate::config::propose_timeout;
 use crate::runtime::{self, Instant};
 use crate::shared::Shared;
 
+/// A voter that has not counted towards the quorum for this long is not ready. Ordinary disks stall for less.
+const UNCOUNTED_MAX: Duration = Duration::from_secs(10);
+
 /// What the checks remember.
 #[derive(Default)]
 pub(crate) struct DiskBlock {
     is_blocked: bool,
     standstill: Option<Standstill>,
+    /// A committed entry that is not durable here, and since when this is known.
+    unstored: Option<(u64, Instant)>,
 }
 
 /// A time in which committed entries wait, and none is applied.
@@ -37,7 +42,7 @@ impl DiskBlock {
     pub(crate) fn check(&mut self, shared: &Shared, is_elected: bool) -> bool {
         let now = runtime::now();
         self.time_apply(shared, now);
-        let log_hangs = shared.log.as_ref().is_some_and(|log| log.stalled_for(now.into_std()) >= shared.election);
+        let log_hangs = shared.log_stalled_for() >= shared.election;
         let behind_for = shared.lag.behind_for(shared.applied.next_index(), now);
         let is_behind = behind_for >= shared.election || log_hangs && shared.is_log_behind();
         let stands_still = self.standstill.as_ref().is_some_and(|it| it.lasted >= propose_timeout(shared.election));
@@ -58,6 +63,15 @@ impl DiskBlock {
             _ => {}
         }
         is_blocked
+    }
+
+    /// Whether the others have long been committing without this member's disk, or waiting for it.
+    pub(crate) fn is_uncounted(&mut self, shared: &Shared) -> bool {
+        self.unstored.take_if(|(index, _)| shared.is_durable(*index));
+        let newest = shared.committed_index().filter(|index| !shared.is_durable(*index));
+        self.unstored = self.unstored.or_else(|| Some((newest?, runtime::now())));
+        self.unstored.is_some_and(|(_, since)| since.elapsed() >= UNCOUNTED_MAX)
+            || shared.log_stalled_for() >= UNCOUNTED_MAX
     }
 
     /// Whether this member, which leads, should hand over now because it applies nothing. This recurs while the standstill

@@ -25,7 +25,7 @@ use daymark_storage::wal::{Identity, Wal};
 use crate::batch::Proposal;
 use crate::bootstrap::{self, Bootstrap, StartError};
 use crate::config::{self, REMOVED_GRACE};
-use crate::election::reachability;
+use crate::election::{comparison, reachability};
 use crate::force_new_cluster;
 use crate::handle::{Handle, Queues};
 use crate::inbox::Inbox;
@@ -267,6 +267,7 @@ impl Member {
         runtime::spawn_in(&mut loops, read_barrier::answer_reads(shared(), reads, ask_leader));
         runtime::spawn_in(&mut loops, membership_change::watch_members(raft(), shared()));
         runtime::spawn_in(&mut loops, reachability::watch_peers(shared(), peers()));
+        runtime::spawn_in(&mut loops, comparison::judge_leaders(peers()));
         runtime::spawn_in(&mut loops, accept::supply_reverse(peers()));
         runtime::spawn_in(&mut loops, purge_log(raft(), shared(), peers(), self.wal.clone()));
         runtime::spawn_in(&mut loops, tidy_snapshots(shared()));

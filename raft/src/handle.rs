@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use tokio::sync::{mpsc, watch};
@@ -21,7 +20,6 @@ use daymark_storage::LogId;
 use daymark_storage::wal::Wal;
 
 use crate::batch::{CommandBatch, Proposal, ProposeError};
-use crate::config::leader_lease;
 use crate::election::reachability::{self, Reachability, TooFar};
 use crate::lag::Lag;
 use crate::leader_transfer;
@@ -204,7 +202,7 @@ impl Handle {
     /// timeouts (the leader lease); otherwise `None`. This method sends no message, so another leader may have been
     /// elected since that confirmation.
     pub fn leading_term(&self) -> Option<u64> {
-        let Inner { shared, metrics, .. } = &*self.inner;
+        let shared = &self.inner.shared;
         if shared.read_gate.is_open() {
             return Some(self.term());
         }
@@ -213,9 +211,7 @@ impl Handle {
             return None;
         }
         // The view may be older than a pause of this process, so the lease is checked again.
-        let acked = metrics.borrow_watched().last_quorum_acked;
-        let is_confirmed = view.is_sole_voter || acked.is_some_and(|at| at.elapsed() < leader_lease(shared.election));
-        is_confirmed.then_some(view.term)
+        shared.leadership.is_confirmed(shared.member_id, &view).then_some(view.term)
     }
 
     /// How far this member's applied state is behind the leader's commits. It means nothing on a leader.
@@ -244,6 +240,12 @@ impl Handle {
     /// would wait in vain.
     pub fn is_blocked_by_disk(&self) -> bool {
         self.inner.shared.leadership.is_blocked_by_disk()
+    }
+
+    /// Whether this member is a voter that has not counted towards the quorum for ten seconds, because of its disk. It
+    /// may still serve, but the cluster cannot spare another member.
+    pub fn is_uncounted(&self) -> bool {
+        self.inner.shared.leadership.view().is_uncounted
     }
 
     /// Runs `work`, which waits for `leader`. Returns `None` as soon as this member knows that `leader` no longer leads in

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use daymark_storage::LogId;
 
+use crate::config::leader_lease;
 use crate::runtime::{self, Instant};
 
 /// How many times per election timeout a follower checks for missing heartbeats, and a leader checks for missing
@@ -42,6 +43,8 @@ pub(crate) struct ClusterView {
     pub(crate) term_since: Option<Instant>,
     /// Whether this member cannot keep up with the leader because its disk hangs; see the module `disk_block`.
     pub(crate) is_blocked_by_disk: bool,
+    /// Whether this member is a voter whose disk has not counted towards the quorum for a long time.
+    pub(crate) is_uncounted: bool,
     /// Whether this member is the only voter. There may be learners.
     pub(crate) is_sole_voter: bool,
     /// Whether there is no other member, not even a learner.
@@ -79,6 +82,8 @@ pub(crate) struct Leadership {
     holds: AtomicUsize,
     /// The last blank entry that was committed and queued for the apply thread.
     blank: Mutex<Option<LogId>>,
+    /// On a leader: for each other member, the term and the sending time of the last heartbeat that it has accepted.
+    confirmed: Mutex<BTreeMap<u64, (u64, Instant)>>,
     /// Notified when the view may have changed although openraft's metrics have not.
     pub(crate) may_have_changed: Notify,
     /// On a leader: for each other member that answers heartbeats, since when it has done so without interruption.
@@ -105,6 +110,7 @@ impl Leadership {
             is_transferring: AtomicBool::new(false),
             holds: AtomicUsize::new(0),
             blank: Mutex::new(None),
+            confirmed: Mutex::default(),
             may_have_changed: Notify::new(),
             answering: ArcSwap::default(),
         }
@@ -182,6 +188,22 @@ impl Leadership {
     /// Longer than a follower waits for a heartbeat before it starts an election.
     fn contact_timeout(&self) -> Duration {
         self.election * 3 / 2
+    }
+
+    /// Records that `member` has accepted a heartbeat that this member has sent at `sent_at` as the leader of `term`.
+    pub(crate) fn note_confirmed(&self, term: u64, member: u64, sent_at: Instant) {
+        let mut confirmed = self.confirmed.lock();
+        let known = confirmed.entry(member).or_insert((term, sent_at));
+        *known = (term, sent_at).max(*known);
+    }
+
+    /// Whether a quorum has accepted heartbeats that the member `own_id` has sent within the leader lease, as the leader
+    /// of `view`.
+    pub(crate) fn is_confirmed(&self, own_id: u64, view: &ClusterView) -> bool {
+        let confirmed = self.confirmed.lock();
+        let is_recent = |(term, at): &(u64, Instant)| *term == view.term && at.elapsed() < leader_lease(self.election);
+        let confirms = |id: &&u64| **id == own_id || confirmed.get(id).is_some_and(is_recent);
+        view.voters.iter().filter(confirms).count() > view.voters.len() / 2
     }
 
     /// Whether this member is transferring its leadership. It proposes nothing meanwhile.

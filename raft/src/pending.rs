@@ -167,6 +167,11 @@ impl Pending {
         self.held.notify_one();
     }
 
+    /// When the oldest batch was admitted.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        Some(self.table.lock().slots.front()?.as_ref()?.deadline - self.timeout)
+    }
+
     /// Waits until the table has a batch.
     pub(crate) async fn wait_for_batch(&self) {
         while self.table.lock().slots.is_empty() {

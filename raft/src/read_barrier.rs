@@ -94,19 +94,19 @@ pub(crate) async fn answer_reads(
 /// Asks the leader, which may be this member, for its read index.
 pub(crate) async fn ask_leader(raft: &DaymarkRaft, shared: &Shared, peers: &Peers) -> Result<u64, ProposeError> {
     let (leader, term) = shared.leadership.wait_for_leader().await;
+    let _wait = shared.service.begin_wait();
     let asking = async {
         match leader == shared.member_id {
             true => read_index(raft, peers).await,
-            false => ask_member(shared, peers, leader).await,
+            false => ask_member(peers, leader).await,
         }
     };
     shared.leadership.while_leading(leader, term, asking).await.unwrap_or(Err(ProposeError::LeaderChanged))
 }
 
-async fn ask_member(shared: &Shared, peers: &Peers, leader: u64) -> Result<u64, ProposeError> {
+async fn ask_member(peers: &Peers, leader: u64) -> Result<u64, ProposeError> {
     let connection = peers.peer(leader).forward.connection().await.map_err(|_| ProposeError::NoLeader)?;
-    let answer = runtime::timeout(shared.election, connection.request(tag::READ, Bytes::new())).await;
-    let answer = answer.ok_or(ProposeError::TimedOut)?.map_err(|_| ProposeError::NoLeader)?;
+    let answer = connection.request(tag::READ, Bytes::new()).await.map_err(|_| ProposeError::NoLeader)?;
     Wire::decode(answer).unwrap_or_else(|error| {
         connection.close(&error.to_string());
         Err(ProposeError::NoLeader)

@@ -19,6 +19,7 @@ use crate::config;
 use crate::durability::Durability;
 use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
+use crate::election::service::Service;
 use crate::lag::LagMeter;
 use crate::leadership::Leadership;
 use crate::log_retention::LogRetention;
@@ -35,6 +36,9 @@ use crate::transport::snapshot::Snapshots;
 ///
 /// As many may wait for apply. That keeps a member that catches up from loading the whole log into memory.
 pub const QUEUE_BYTES_MAX: u64 = 64 << 20;
+
+/// A member does not campaign while its log has stalled for the election timeout divided by this number.
+const STALL_SHARE: u32 = 4;
 
 /// The memory that an append needs beside its entries, while it waits for the log's thread.
 const QUEUED_APPEND_BYTES: u64 = 256;
@@ -94,6 +98,8 @@ pub struct Shared {
     pub(crate) campaign: Campaign,
     /// Whether this member suspects that its leader has failed.
     pub(crate) doubt: LeaderDoubt,
+    /// Whether the leader serves in time.
+    pub(crate) service: Service,
     /// Decides how much of the log may be purged.
     pub(crate) retention: LogRetention,
     /// Measures how far the applied state is behind the leader's commits.
@@ -141,6 +147,7 @@ impl Shared {
             leadership: Leadership::new(election),
             campaign: Campaign::default(),
             doubt: LeaderDoubt::default(),
+            service: Service::default(),
             retention: LogRetention::default(),
             lag: LagMeter::new(),
             stamps: Arc::default(),
@@ -187,6 +194,17 @@ impl Shared {
     /// Whether the entry at `index` is durable in the log.
     pub(crate) fn is_durable(&self, index: u64) -> bool {
         self.log.as_ref().is_some_and(|log| index < log.durable_end())
+    }
+
+    /// For how long the log has had something to write, and has finished nothing.
+    pub(crate) fn log_stalled_for(&self) -> Duration {
+        self.log.as_ref().map_or(Duration::ZERO, |log| log.stalled_for(runtime::now().into_std()))
+    }
+
+    /// Whether this member must not start an election now. openraft stands still until a candidate's vote is durable, so
+    /// a member whose disk hangs would no longer serve its clients.
+    pub(crate) fn abstains(&self) -> bool {
+        self.campaign.abstains() || self.log_stalled_for() >= self.election / STALL_SHARE
     }
 
     /// The entry up to which the log may be purged, because no member needs it. `None` if nothing may be purged.

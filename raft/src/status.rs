@@ -18,6 +18,7 @@ use daymark_storage::LogId;
 use crate::config;
 use crate::disk_block::DiskBlock;
 use crate::election::disk_watch::DiskWatch;
+use crate::election::service;
 use crate::leader_transfer;
 use crate::leadership::{CHECKS_PER_ELECTION, ClusterView};
 use crate::membership::{is_alone, is_sole_voter, replica_ids, stored_id};
@@ -57,7 +58,7 @@ pub struct RaftStatus {
 
 /// Stores a new [`ClusterView`] in `shared.leadership` whenever the term, the leader or the membership changes. Runs
 /// until openraft ends.
-pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Peers) {
+pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Arc<Peers>) {
     let leadership = &shared.leadership;
     let mut server = raft.server_metrics();
     let mut disk = DiskWatch::default();
@@ -67,6 +68,7 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
         let seen = server.borrow_and_update().clone();
         let mut view = view(&raft.metrics().borrow_watched(), &before, shared);
         view.is_blocked_by_disk = block.check(shared, view.is_elected);
+        view.is_uncounted = block.is_uncounted(shared) && view.voters.contains(&shared.member_id);
         update_readiness(shared, &view, leadership.last_blank());
         if before.is_leader {
             shared.lag.note_leading();
@@ -87,6 +89,7 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Pee
                 shared.pending.leader_changed.notify_waiters();
             }
         }
+        service::check(peers);
         if view.is_leader && !view.is_sole_voter {
             disk.check(raft, shared);
             if block.take_hand_over(shared) {
@@ -197,6 +200,7 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
         term: metrics.current_term,
         term_since: if metrics.current_term == before.term { before.term_since } else { Some(runtime::now()) },
         is_blocked_by_disk: before.is_blocked_by_disk,
+        is_uncounted: before.is_uncounted,
         is_sole_voter,
         is_alone: is_alone(membership, metrics.id),
         membership_id: stored_id(&metrics.membership_config),

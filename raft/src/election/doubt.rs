@@ -14,8 +14,8 @@ use crate::types::RaftVote;
 pub(crate) enum Reason {
     /// The leader's process has ended.
     ProcessEnded,
-    /// This member cannot connect to the leader.
-    Unreachable,
+    /// The leader serves much worse than the others could.
+    Slow,
 }
 
 /// This member's doubt about the current leader, if it has one.
@@ -25,9 +25,9 @@ pub(crate) struct LeaderDoubt {
     /// check is over.
     investigated: Mutex<Option<u64>>,
     doubt: Mutex<Option<Doubt>>,
-    /// The last leader that was doubted as unreachable, and when this member last failed to connect to it as leader.
-    /// This outlasts the doubt, which ends with that leader's term.
-    unreached: Mutex<Option<(u64, Instant)>>,
+    /// The last leader that was doubted as slow, and when it last was. This outlasts the doubt, which ends with that
+    /// leader's term.
+    slow: Mutex<Option<(u64, Instant)>>,
 }
 
 struct Doubt {
@@ -50,14 +50,14 @@ impl LeaderDoubt {
     }
 
     /// Begins to doubt the leader that was elected with `vote`. Does nothing if that leader is already doubted with
-    /// [`Reason::Unreachable`].
+    /// [`Reason::Slow`].
     pub(crate) fn begin(&self, vote: RaftVote, reason: Reason) {
-        if reason == Reason::Unreachable {
-            *self.unreached.lock() = Some((vote.leader_id.voted_for, runtime::now()));
+        if reason == Reason::Slow {
+            *self.slow.lock() = Some((vote.leader_id.voted_for, runtime::now()));
         }
         let mut doubt = self.doubt.lock();
-        // An unreachable leader may still send heartbeats, which end the other kind of doubt.
-        let lasts = doubt.as_ref().is_some_and(|doubt| doubt.vote == vote && doubt.reason == Reason::Unreachable);
+        // A slow leader may still send heartbeats, which end the other kind of doubt.
+        let lasts = doubt.as_ref().is_some_and(|doubt| doubt.vote == vote && doubt.reason == Reason::Slow);
         if !lasts {
             *doubt = Some(Doubt { vote, reason, since: runtime::now() });
         }
@@ -68,22 +68,14 @@ impl LeaderDoubt {
         *self.doubt.lock() = None;
     }
 
-    /// Records that this member can connect to the leader. This ends a doubt whose reason is `Reason::Unreachable`.
-    pub(crate) fn note_reached(&self) {
-        self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Unreachable);
-        *self.unreached.lock() = None;
+    /// Ends a doubt whose reason is [`Reason::Slow`].
+    pub(crate) fn acquit(&self) {
+        self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Slow);
     }
 
-    /// Records that this member has failed once more to connect to its `leader`.
-    pub(crate) fn note_unreached(&self, leader: u64) {
-        if let Some((_, at)) = self.unreached.lock().as_mut().filter(|(member, _)| *member == leader) {
-            *at = runtime::now();
-        }
-    }
-
-    /// Whether `member` was doubted as an unreachable leader, and was still one at most `within` ago.
-    pub(crate) fn was_unreachable(&self, member: u64, within: Duration) -> bool {
-        self.unreached.lock().is_some_and(|(leader, at)| leader == member && at.elapsed() < within)
+    /// Whether `member` was doubted as a slow leader at most `within` ago.
+    pub(crate) fn was_slow(&self, member: u64, within: Duration) -> bool {
+        self.slow.lock().is_some_and(|(leader, at)| leader == member && at.elapsed() < within)
     }
 
     /// Why this member doubts the leader that was elected with `vote`; `None` if it has no doubt. A doubt about another

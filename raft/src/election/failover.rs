@@ -8,8 +8,7 @@
 //! (Raft thesis, section 9.6). A leader that hangs, or whose machine has failed, cannot be detected this way; the
 //! election timeout covers it.
 //!
-//! Followers also doubt and replace a leader if they cannot connect to it, even though its heartbeats arrive: see
-//! `reachability`.
+//! Followers also doubt and replace a leader that is slow, even though its heartbeats arrive: see `comparison`.
 //!
 //! Upstream: openraft offers no way to report a failed leader. Its followers refuse votes and pre-votes during the
 //! leader lease, a fixed time after the leader's last message. This file can be removed when the application can end
@@ -41,15 +40,15 @@ const ROUNDS: u32 = 6;
 /// so that one is elected before the next begins.
 const SLOTS: u32 = 25;
 
-/// How many slots a round waits for answers. This is enough for a round trip, and keeps a member that does not answer
-/// from delaying the next round.
+/// How many slots a round waits for answers, beyond a round trip. This keeps a member that does not answer from delaying
+/// the next round.
 const ANSWER_SLOTS: u32 = 7;
 
-/// How many entries a candidate may lack and still get a pre-vote while an unreachable leader keeps writing. A
+/// How many entries a candidate may lack and still get a pre-vote while a slow leader keeps writing. A
 /// candidate that lacks more would end the leader's term without being elected.
 const GROWTH_MAX: u64 = 1024;
 
-/// For so many election timeouts, an unreachable leader gets no pre-vote after its term. The others need two of them to
+/// For so many election timeouts, a slow leader gets no pre-vote after its term. The others need two of them to
 /// elect one of their own. After that it is better than no leader.
 const PASSED_OVER_ELECTIONS: u32 = 4;
 
@@ -59,13 +58,12 @@ pub(crate) fn suspect(peers: &Arc<Peers>, member: u64) {
     replace(peers, member, Reason::ProcessEnded);
 }
 
-/// Starts a task that tries to replace `leader`. Called when this member has failed to connect to the leader for a
-/// while, although the leader's heartbeats arrive.
-pub(crate) fn replace_unreachable(peers: &Arc<Peers>, leader: u64) {
+/// Starts a task that tries to replace `leader`. Called for as long as the leader is much slower than the others.
+pub(super) fn replace_slow(peers: &Arc<Peers>, leader: u64) {
     if let Some(raft) = peers.raft() {
-        begin_doubt(peers, &raft, leader, Reason::Unreachable);
+        begin_doubt(peers, &raft, leader, Reason::Slow);
     }
-    replace(peers, leader, Reason::Unreachable);
+    replace(peers, leader, Reason::Slow);
 }
 
 fn replace(peers: &Arc<Peers>, member: u64, reason: Reason) {
@@ -95,17 +93,16 @@ async fn investigate(peers: &Peers, raft: &DaymarkRaft, leader: u64, reason: Rea
     }
     if reason == Reason::ProcessEnded {
         begin_doubt(peers, raft, leader, reason);
+        tracing::warn!(leader = shared.label(leader), why = ?reason, "asking for votes to replace the leader");
     }
-    if shared.campaign.abstains() {
-        return Ok(());
-    }
-    tracing::warn!(leader = shared.label(leader), why = ?reason, "asking for votes to replace the leader");
     let slot = shared.election / SLOTS;
     let earlier = voters.iter().filter(|id| **id != leader && **id < shared.member_id).count();
     runtime::sleep(slot * u32::try_from(earlier).unwrap_or(ROUNDS)).await;
     for _ in 0..ROUNDS {
         let Some((vote, _)) = doubted(peers, raft) else { break };
-        let wins = runtime::timeout(ANSWER_SLOTS * slot, would_win(peers, &voters, vote)).await == Some(true);
+        let patience = ANSWER_SLOTS * slot + peers.quorum_round_trip().unwrap_or_default();
+        let wins =
+            !shared.abstains() && runtime::timeout(patience, would_win(peers, &voters, vote)).await == Some(true);
         // An election is under way while a vote is saved, although `doubted` still sees the old vote. Another member
         // may also lead by now, or the old leader may be back. A new election would end any of that.
         if wins && !shared.campaign.is_saving_vote() && doubted(peers, raft).is_some_and(|(now, _)| now == vote) {
@@ -149,7 +146,7 @@ async fn would_win(peers: &Peers, voters: &[u64], old: RaftVote) -> bool {
 
 /// Answers another member's request for a vote or a pre-vote. A vote is answered once it is durable.
 pub(crate) async fn vote(
-    peers: &Peers,
+    peers: &Arc<Peers>,
     raft: &DaymarkRaft,
     request: VoteRequest<TypeConfig>,
     is_pre_vote: bool,
@@ -165,7 +162,7 @@ pub(crate) async fn vote(
 /// If this member doubts its leader, the leader lease is ignored; openraft alone would refuse votes and pre-votes until
 /// the lease has ended.
 async fn decide_vote(
-    peers: &Peers,
+    peers: &Arc<Peers>,
     raft: &DaymarkRaft,
     request: VoteRequest<TypeConfig>,
     is_pre_vote: bool,
@@ -178,11 +175,11 @@ async fn decide_vote(
     };
     if is_pre_vote {
         let last_log_id = peers.context.shared.last_log_id().map(raft_log_id);
-        // An unreachable leader still writes, so each log has grown by the time that another one is compared with it.
+        // A slow leader still writes, so each log has grown by the time that another one is compared with it.
         // The vote itself then decides by the exact logs.
         let next = |id: &Option<RaftLogId>| id.as_ref().map_or(0, |id| id.index + 1);
         let is_close = next(&request.last_log_id) + GROWTH_MAX >= next(&last_log_id);
-        let has_enough = request.last_log_id >= last_log_id || reason == Reason::Unreachable && is_close;
+        let has_enough = request.last_log_id >= last_log_id || reason == Reason::Slow && is_close;
         let is_granted = has_enough && request.vote.leader_id.term > vote.leader_id.term;
         return Ok(VoteResponse::new(vote, last_log_id, is_granted));
     }
@@ -190,15 +187,27 @@ async fn decide_vote(
     // takes over. If openraft refuses, there is another vote by now.
     let end_lease = TransferLeaderRequest::new(vote, vote.leader_id().voted_for, None);
     raft.handle_transfer_leader(end_lease).await.map(drop).map_err(RaftError::Fatal)?;
-    let is_repeated = request.vote.leader_id.term > vote.leader_id.term + 1;
     let answer = raft.vote(request).await?;
-    // The candidate's log is too short, and the leader does not hear of its terms. It would campaign for ever, and
-    // refuse this member's pre-votes as outdated. An election ends the leader's term. The longest log wins later.
-    if is_repeated && !answer.vote_granted && doubted(peers, raft).is_some_and(|(now, _)| now == vote) {
-        peers.context.shared.doubt.clear();
-        raft.trigger().elect(false).await.map_err(RaftError::Fatal)?;
+    if !answer.vote_granted {
+        runtime::spawn(outbid(peers.clone(), raft.clone(), vote));
     }
     Ok(answer)
+}
+
+/// Campaigns against a candidate whose log was too short for this member's vote, unless the others elect it first. That
+/// candidate would campaign again and again, and refuse this member's pre-votes as outdated. `old` is the vote of the
+/// doubted leader.
+async fn outbid(peers: Arc<Peers>, raft: DaymarkRaft, old: RaftVote) {
+    let shared = &peers.context.shared;
+    let slot = shared.election / SLOTS;
+    runtime::sleep(slot + runtime::random_part(2 * slot)).await;
+    if doubted(&peers, &raft).is_some_and(|(now, _)| now == old) && !shared.abstains() {
+        shared.doubt.clear();
+        // In the next term the candidate has voted for itself, so that one is skipped. The driver reports a fatal error.
+        for _ in 0..2 {
+            let _ = raft.trigger().elect(false).await;
+        }
+    }
 }
 
 /// Returns a refusal for a pre-vote in four cases:
@@ -208,7 +217,7 @@ async fn decide_vote(
 ///   member's log is not ahead of its own.
 /// - The disk is saving a vote, which may take seconds. The candidate that waits for the vote would begin the next
 ///   election, and the vote would come too late, again and again.
-/// - The candidate has just lost its office because nobody could connect to it, and this member still cannot. With the
+/// - The candidate has just lost its office because it was slow, and has no successor yet. With the
 ///   longest log and the earliest timeout, it would win every election that is meant to replace it.
 fn refuse_pre_vote(
     peers: &Peers,
@@ -220,8 +229,8 @@ fn refuse_pre_vote(
     let may_be_won = shared.campaign.is_open(shared.member_id, &vote) || shared.campaign.is_undecided();
     let has_to_wait = shared.campaign.is_saving_vote() || may_be_won && request.last_log_id <= last_log_id;
     let candidate = request.vote.leader_id.voted_for;
-    let is_passed_over = shared.doubt.was_unreachable(candidate, PASSED_OVER_ELECTIONS * shared.election)
-        && peers.peer(candidate).stats.lock().open == 0;
+    let is_passed_over = shared.doubt.was_slow(candidate, PASSED_OVER_ELECTIONS * shared.election)
+        && shared.leadership.view().last_leader == Some(candidate);
     let has_successor = shared.leadership.holds_proposals() && shared.campaign.awaits_target();
     (has_successor || has_to_wait || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
 }

@@ -14,13 +14,15 @@ use futures_util::stream::FuturesUnordered;
 use openraft::raft::AppendEntriesRequest;
 
 use crate::batch::ProposeError;
+use crate::config::propose_timeout;
 use crate::runtime;
 use crate::transport::message::{HeartbeatAnswer, Wire, tag};
 use crate::transport::peers::Peers;
 use crate::types::{LeaderId, RaftVote};
 
 /// Checks that this member still leads in `term`. Fails with `LeaderChanged` if a voter reports a higher vote
-/// (openraft's pair of term and candidate), and with `TimedOut` if no quorum answers within an election timeout.
+/// (openraft's pair of term and candidate), and with `TimedOut` if no quorum answers in the time
+/// that a request may take.
 pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError> {
     let voters = peers.context.shared.leadership.view().voters.clone();
     let vote = RaftVote { leader_id: LeaderId { term, voted_for: peers.context.identity.member_id }, committed: true };
@@ -30,14 +32,15 @@ pub(crate) async fn confirm(peers: &Peers, term: u64) -> Result<(), ProposeError
         Ok(HeartbeatAnswer::HigherVote(_)) => Err(ProposeError::LeaderChanged),
         answer => Ok(answer.is_ok()),
     };
-    match ask_quorum(peers, voters.len(), voters.iter(), tag::HEARTBEAT, heartbeat, agrees).await? {
+    let asking = ask_quorum(peers, voters.len(), voters.iter(), tag::HEARTBEAT, heartbeat, agrees);
+    match runtime::timeout(propose_timeout(peers.context.shared.election), asking).await.unwrap_or(Ok(false))? {
         true => Ok(()),
         false => Err(ProposeError::TimedOut),
     }
 }
 
-/// Sends `body` as a request of the message type `tag` to all `members`, and returns whether a quorum agrees within an
-/// election timeout. `voters` is the number of voters in the cluster.
+/// Sends `body` as a request of the message type `tag` to all `members`, and returns whether a quorum agrees. A silent
+/// member is given up when its connection ends. `voters` is the number of voters in the cluster.
 ///
 /// This member counts as agreeing if it is one of `members`. `agrees` decodes each answer and returns whether the
 /// answering member agrees. If `agrees` fails, this function returns its error at once.
@@ -59,14 +62,11 @@ pub(crate) async fn ask_quorum<E>(
             async move { peer.control.connection().await.ok()?.request(tag, body).await.ok() }
         })
         .collect();
-    let asking = async {
-        while granted < needed {
-            match answers.next().await {
-                Some(answer) => granted += usize::from(answer.map_or(Ok(false), &agrees)?),
-                None => return Ok(false),
-            }
+    while granted < needed {
+        match answers.next().await {
+            Some(answer) => granted += usize::from(answer.map_or(Ok(false), &agrees)?),
+            None => return Ok(false),
         }
-        Ok(true)
-    };
-    runtime::timeout(peers.context.shared.election, asking).await.unwrap_or(Ok(false))
+    }
+    Ok(true)
 }

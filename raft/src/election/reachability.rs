@@ -2,8 +2,7 @@
 //! three situations that Raft's own messages do not reveal:
 //!
 //! - This member gets no connection to the leader, not even a reverse one, but heartbeats still arrive on an older
-//!   connection. The leader would stay in office although its followers cannot forward requests to it. So this member
-//!   tries to replace the leader (see `failover`). The attempt succeeds only if a quorum has the same problem.
+//!   connection. Its next request would be late, so it complains now (see `service`).
 //! - Another follower has failed. Followers send no Raft messages to each other, so only their idle connections
 //!   show such a failure in logs and metrics.
 //! - This member was removed from the cluster. The leader stops sending to a removed member at once, so this member may
@@ -19,17 +18,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use super::failover;
-use crate::config::leader_lease;
+use super::service;
 use crate::leadership::ClusterView;
 use crate::runtime;
 use crate::shared::Shared;
 use crate::transport::hello::Kind;
 use crate::transport::peers::Peers;
-
-/// Maximum pause between two attempts to replace an unreachable leader, in election timeouts. The pause doubles each
-/// time, because the others refuse if only one member cannot reach the leader.
-const REPLACE_PAUSE_MAX: u32 = 64;
 
 /// Every so many election timeouts, a member tries the direct way to those whose reverse connections it uses. As often,
 /// a member without a leader asks the replicas whether it was removed.
@@ -58,10 +52,9 @@ pub struct TooFar {
 }
 
 impl TooFar {
-    /// A leader sends a heartbeat when the last one is answered, and its lease runs from the sending of that one. So
-    /// the lease has to last for two round trips.
+    /// Votes and heartbeats have to be answered within an election timeout, with a margin for the members' own work.
     fn of(round_trip: Duration, election: Duration) -> Option<Self> {
-        (2 * round_trip > leader_lease(election)).then_some(Self { round_trip, election })
+        (round_trip > election * 9 / 10).then_some(Self { round_trip, election })
     }
 
     /// The election timeout that etcd advises for this distance: ten round trips.
@@ -119,30 +112,28 @@ pub(crate) fn too_far(peers: &Peers) -> Option<TooFar> {
 /// returns: `driver` cancels the task when raft stops.
 pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> String {
     let now = runtime::now();
-    // When there was last a leader, and when this member could last connect to it.
-    let (mut led_at, mut reached_at) = (now, now);
+    // When there was last a leader.
+    let mut led_at = now;
     let (mut lost_at, mut logged_at) = (now, now);
-    let mut pause = shared.election;
     let (mut of_voters, mut of_replicas) = (Questions::new(1), Questions::new(PROBE_ELECTIONS));
     let mut connecting = JoinSet::new();
     loop {
         if shared.leadership.view().leads_alone() {
             shared.leadership.wait_for_others().await;
-            [led_at, reached_at, lost_at, logged_at] = [runtime::now(); 4];
+            [led_at, lost_at, logged_at] = [runtime::now(); 3];
         }
         runtime::sleep(shared.election / 2).await;
         let view = shared.leadership.view();
         connect_to_all(&peers, &view, &mut connecting);
         probe_direct_ways(&peers);
         let Some(leader) = view.leader else {
-            reached_at = runtime::now();
             // After a start the server logs whom it waits for.
             if view.leader_changes_seen > 0 && logged_at.elapsed() >= LEADERLESS_LOG_INTERVAL {
-                logged_at = reached_at;
+                logged_at = runtime::now();
                 let lost_secs = lost_at.elapsed().as_secs();
                 tracing::warn!(lost_secs, "still waiting for a leader: {}", reachability(&peers));
             }
-            if reached_at.saturating_duration_since(led_at) >= shared.election {
+            if led_at.elapsed() >= shared.election {
                 // The log of a member that joins may not have a membership yet.
                 let others = peers.context.options.dialer.members().into_iter().filter(|id| *id != shared.member_id);
                 let (replicas, voters) = others.partition(|id| view.replicas.contains(id));
@@ -154,20 +145,10 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
         };
         (lost_at, logged_at) = (runtime::now(), runtime::now());
         // The connection for forwarded batches, which stays open.
-        let is_reached = leader == shared.member_id
-            || peers.peer(leader).forward.connection().await.is_ok()
-            || shared.leadership.view().leader != Some(leader);
+        if leader != shared.member_id && peers.peer(leader).forward.connection().await.is_err() {
+            service::complain(&peers);
+        }
         led_at = runtime::now();
-        if is_reached {
-            (reached_at, pause) = (led_at, shared.election);
-            shared.doubt.note_reached();
-            continue;
-        }
-        shared.doubt.note_unreached(leader);
-        if led_at.saturating_duration_since(reached_at) >= pause {
-            (reached_at, pause) = (led_at, (2 * pause).min(REPLACE_PAUSE_MAX * shared.election));
-            failover::replace_unreachable(&peers, leader);
-        }
     }
 }
 

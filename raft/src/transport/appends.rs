@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::EntryPayload;
-use openraft::errors::{NetworkError, RPCError};
+use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::sync::mpsc;
 
@@ -35,6 +35,10 @@ const FEED_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) fn lost(why: impl std::error::Error + 'static) -> RpcError {
     RPCError::Network(NetworkError::new(&why))
+}
+
+pub(super) fn unreachable(why: String) -> RpcError {
+    RpcError::Unreachable(Unreachable::from_string(why))
 }
 
 /// A stream of appends and their answers, in order.

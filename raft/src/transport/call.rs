@@ -34,6 +34,8 @@ pub(crate) async fn call(
             context.options.calls.serve(member_id, request, reply);
             return answer.await.map_err(|_| CallError::NotServed);
         }
+        let shared = &context.shared;
+        let _wait = (shared.leadership.view().leader == Some(member_id)).then(|| shared.service.begin_wait());
         let unreachable = |why| CallError::Unreachable { member_id, why };
         let connection = peers.peer(member_id).call.connection().await.map_err(unreachable)?;
         if connection.requests_waiting() >= CALLS_MAX {

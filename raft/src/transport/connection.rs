@@ -18,24 +18,30 @@ use super::context::Context;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::PeerStream;
-use super::message::{self, Pong, Wire, tag};
+use super::message::{self, Pong, Wire, ping_flag, tag};
 use super::stats::PeerStats;
 use crate::attempt::ConnectionId;
 use crate::batch::RefusalHandler;
 use crate::runtime::{self, Instant};
 use crate::types::TypeConfig;
 
-/// How often a connection is checked for traffic in one election timeout. It is closed after that many consecutive
-/// checks without traffic.
+/// How often the control connection is checked in one election timeout. It is closed after that many consecutive checks
+/// at which no byte has arrived.
 pub(super) const CHECKS: u32 = 4;
 
-/// A connection that carries entries may be silent for so many election timeouts. Its end would fail the writes on it,
+/// The same for the other connections. They may be silent for longer, because an end would repeat the requests on them,
 /// or begin a transfer again, where TCP only had to repeat some packets.
-const ENTRIES_ELECTIONS: u32 = 3;
+const DATA_CHECKS: u32 = 2;
+/// They are closed after this many checks, which is within three election timeouts of the last byte.
+const DATA_SILENT_CHECKS: u32 = 5;
 
-/// Smaller writes, such as pings, fit into the system's buffers, so their success does not show that the other member
-/// still reads.
-const PROOF_OF_LIFE_BYTES: usize = 512;
+/// The size of a probe and of its answer. It fills a jumbo frame, so it fails wherever large packets are dropped.
+pub(crate) const PROBE_BYTES: usize = 9 << 10;
+static PROBE: [u8; PROBE_BYTES] = {
+    let mut probe = [0; PROBE_BYTES];
+    probe[0] = ping_flag::ECHO;
+    probe
+};
 
 /// What the other member says about a stream of appends (Raft's AppendEntries).
 pub(crate) enum Appended {
@@ -51,8 +57,8 @@ pub(crate) enum Appended {
 /// openraft sends them without waiting, and the answers come in order. openraft may begin a new stream on the same
 /// connection. Answers to earlier streams are then dropped.
 ///
-/// The connection pings the other member when there is no traffic, and closes when the ping is not answered within an
-/// election timeout. Each connection carries one `Kind` of traffic. A connection of the kind `Control`, for heartbeats
+/// The connection is alive only while bytes arrive: a write succeeds as long as the system's buffer has room. So it pings
+/// the other member when nothing arrives, and closes when that does not help. Each connection carries one `Kind` of traffic. A connection of the kind `Control`, for heartbeats
 /// and votes, also pings when there is traffic, to measure round trips and to compare clocks.
 pub(crate) struct Connection {
     // Fixed.
@@ -73,6 +79,9 @@ pub(crate) struct Connection {
     appends: Mutex<Option<AppendStream>>,
     /// When the unanswered ping was sent.
     pinged: Mutex<Option<Instant>>,
+    /// How many bytes the other member has reported as received, and where the last probe has ended.
+    received: watch::Sender<u64>,
+    probed: AtomicU64,
     next_number: AtomicU64,
     /// Why the connection has ended.
     ended: watch::Sender<Option<String>>,
@@ -109,6 +118,8 @@ impl Connection {
             waiting: Mutex::new(Some(HashMap::new())),
             appends: Mutex::new(None),
             pinged: Mutex::new(None),
+            received: watch::Sender::new(0),
+            probed: AtomicU64::new(0),
             next_number: AtomicU64::new(0),
             ended: watch::Sender::new(None),
         })
@@ -150,6 +161,32 @@ impl Connection {
         answer.await.map_err(|_| self.lost())
     }
 
+    /// Sends a large ping behind all that is queued, and waits for its large answer. A probe that was given up is awaited
+    /// first, so that probes do not pile up on a narrow link.
+    pub(crate) async fn probe(&self) -> Result<(), Lost> {
+        self.wait_for_probe().await?;
+        self.outbox.push(tag::PING, &[Bytes::from_static(&PROBE)]);
+        self.probed.store(self.outbox.pushed_bytes(), Ordering::Relaxed);
+        self.wait_for_probe().await
+    }
+
+    async fn wait_for_probe(&self) -> Result<(), Lost> {
+        let end = self.probed.load(Ordering::Relaxed);
+        let mut received = self.received.subscribe();
+        let mut ended = self.ended.subscribe();
+        let is_answered = tokio::select! {
+            biased;
+            _ = ended.wait_for(Option::is_some) => false,
+            _ = received.wait_for(|received| *received >= end) => true,
+        };
+        if is_answered { Ok(()) } else { Err(self.lost()) }
+    }
+
+    /// Tells the other member that this one's requests wait for the leader.
+    pub(crate) fn complain(&self) {
+        self.outbox.push(tag::PING, &[ping_flag::COMPLAINT.encode()]);
+    }
+
     /// The number of requests that still wait for their answer.
     pub(crate) fn requests_waiting(&self) -> usize {
         self.waiting.lock().as_ref().map_or(0, HashMap::len)
@@ -172,25 +209,23 @@ impl Connection {
     }
 
     /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the other
-    /// member shows no sign of life for `election`, or for longer if the connection carries entries.
+    /// member sends nothing for `election`, or for longer if this is not the control connection.
     pub(crate) async fn run(
         self: &Arc<Self>,
         reader: FrameReader,
         writer: WriteHalf<PeerStream>,
         election: Duration,
     ) -> String {
-        let elections = if matches!(self.kind, Kind::Append | Kind::Forward) { ENTRIES_ELECTIONS } else { 1 };
-        let moved = AtomicU64::new(0);
-        let note_written = |bytes: usize| {
-            self.stats.lock().sent_bytes += bytes as u64;
-            if bytes >= PROOF_OF_LIFE_BYTES {
-                moved.fetch_add(1, Ordering::Relaxed);
-            }
+        let (interval, checks) = match self.kind {
+            Kind::Control => (election / CHECKS, CHECKS),
+            _ => (election / DATA_CHECKS, DATA_SILENT_CHECKS),
         };
+        let moved = AtomicU64::new(0);
+        let note_written = |bytes: usize| self.stats.lock().sent_bytes += bytes as u64;
         let why = tokio::select! {
             result = self.outbox.write_to(writer, note_written) => result.err(),
             result = self.read(reader, &moved) => result.err(),
-            () = self.watch(&moved, election / CHECKS, elections * CHECKS) => Some(FrameError::silence(elections * election)),
+            () = self.watch(&moved, interval, checks) => Some(FrameError::silence(checks * interval)),
         };
         self.close(&why.map_or_else(|| "closed by the other member".to_string(), |why| why.to_string()));
         if self.kind == Kind::Control {
@@ -214,7 +249,7 @@ impl Connection {
         }
     }
 
-    /// Returns when nothing has moved for `checks` intervals although pings were sent. The control connection pings
+    /// Returns when nothing has arrived for `checks` intervals although pings were sent. The control connection pings
     /// at every check: it has no large messages, and the answer waits for no disk, so the time is that of the network.
     async fn watch(&self, moved: &AtomicU64, interval: Duration, checks: u32) {
         let (mut last, mut silent) = (0, 0);
@@ -243,6 +278,7 @@ impl Connection {
 
     fn note_pong(&self, pong: Pong) {
         let pinged = self.pinged.lock().take();
+        self.received.send_replace(pong.received_bytes);
         if let Some(appends) = &*self.appends.lock() {
             // An error means that openraft has dropped the stream.
             let _ = appends.answers.send(Appended::Received(pong.received_bytes));

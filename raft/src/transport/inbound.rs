@@ -23,7 +23,7 @@ use super::connection::CHECKS;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::{CallReply, PeerStream};
-use super::message::{self, Fence, HeartbeatAnswer, Pong, Wire, call_outcome, tag};
+use super::message::{self, Fence, HeartbeatAnswer, Pong, Wire, call_outcome, ping_flag, tag};
 use super::peers::{Peer, Peers};
 use crate::batch::{BATCH_BYTES_MAX, ProposeError, RefusalHandler, SealedBatch};
 use crate::election::failover;
@@ -118,7 +118,7 @@ impl Inbound {
         reader: &mut FrameReader,
         note_received: impl Fn(usize),
     ) -> Result<(), FrameError> {
-        // The other member pings several times within its election timeout, which is about as long as that of this
+        // The other member pings once within its election timeout, which is about as long as that of this
         // member.
         let silence_max = (3 * self.shared().election).max(SILENCE_MIN);
         let handshake_bytes = reader.read_bytes() - reader.buffered().len() as u64;
@@ -139,16 +139,16 @@ impl Inbound {
                     arriving_since = now;
                 } else if now - arriving_since >= interval && kind != Kind::Control {
                     arriving_since = now;
-                    self.pong(reader.read_bytes() - handshake_bytes);
+                    self.pong(reader.read_bytes() - handshake_bytes, Bytes::new());
                 }
                 continue;
             };
             note_received(frame.payload.len());
+            self.outbox.wait_for_space(OUTBOX_BYTES_MAX).await;
             if frame.tag == tag::PING {
-                self.pong(reader.read_bytes() - handshake_bytes);
+                self.ping(frame.payload, reader.read_bytes() - handshake_bytes);
                 continue;
             }
-            self.outbox.wait_for_space(OUTBOX_BYTES_MAX).await;
             match kind {
                 // Nothing is read meanwhile, so the end of the connection would go unnoticed.
                 Kind::Append => runtime::timeout(silence_max, self.append(frame)).await.ok_or_else(log_is_stuck)??,
@@ -162,10 +162,18 @@ impl Inbound {
         }
     }
 
-    fn pong(&self, received_bytes: u64) {
+    fn ping(&self, payload: Bytes, received_bytes: u64) {
+        let flags = payload.first().copied().unwrap_or_default();
+        if flags & ping_flag::COMPLAINT != 0 {
+            self.shared().service.note_complaint();
+        }
+        self.pong(received_bytes, if flags & ping_flag::ECHO != 0 { payload } else { Bytes::new() });
+    }
+
+    fn pong(&self, received_bytes: u64, echo: Bytes) {
         let wants_reverse = self.peers.context.reverse.is_wanted(self.from);
         let pong = Pong { clock: runtime::wall_clock(), received_bytes, wants_reverse };
-        self.outbox.push(tag::PONG, &[pong.encode()]);
+        self.outbox.push(tag::PONG, &[pong.encode(), echo]);
     }
 
     /// The leader that openraft follows, which may be this member.

@@ -22,7 +22,8 @@ use crate::types::{LeaderId, RaftEntry, RaftLogId, RaftVote, TypeConfig, log_id,
 /// The tags of frames, which give the type of the message. Members use a separate connection for each kind of traffic.
 /// Tags are unique across all kinds, so the receiver notices a frame on the wrong connection.
 pub(crate) mod tag {
-    /// Checks that the other member is alive. Allowed on every connection.
+    /// Checks that the other member is alive. Allowed on every connection. It is empty, or begins with
+    /// [flags](super::ping_flag).
     pub(crate) const PING: u8 = 8;
     /// The answer to `PING`, a [`Pong`](super::Pong). Also sent unasked while bytes keep arriving.
     pub(crate) const PONG: u8 = 9;
@@ -54,6 +55,14 @@ pub(crate) mod tag {
     pub(crate) const CALL: u8 = 80;
     /// The answer to `CALL`.
     pub(crate) const CALLED: u8 = 81;
+}
+
+/// The bits of the first byte of a `PING`.
+pub(crate) mod ping_flag {
+    /// The answer repeats the payload, so that a large packet travels in both directions.
+    pub(crate) const ECHO: u8 = 1;
+    /// The sender's requests wait for the leader; see `election/service.rs`.
+    pub(crate) const COMPLAINT: u8 = 2;
 }
 
 /// The byte in a `CALLED` frame that says how the call ended.
@@ -103,7 +112,7 @@ pub(crate) trait Wire: Sized {
     }
 }
 
-/// A sign of life from the member that has accepted a connection. A later version may add fields at its end.
+/// A sign of life from the member that has accepted a connection. The echo of a ping may follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pong {
     /// Its wall clock, in whole milliseconds.
@@ -517,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pong_round_trips_and_may_grow() {
+    fn a_pong_round_trips_with_bytes_behind_it() {
         let clock = UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
         let pong = Pong { clock, received_bytes: 7, wants_reverse: true };
         let bytes = pong.encode();

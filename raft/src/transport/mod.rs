@@ -36,6 +36,7 @@ mod append_receiver;
 mod appends;
 pub(crate) mod call;
 mod commit_feed;
+mod heartbeats;
 mod inbound;
 pub(crate) mod network;
 

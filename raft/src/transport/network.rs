@@ -17,19 +17,16 @@ use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 
-use super::appends::{Append, AppendResult, AppendStream, RpcError, lost};
-use super::frame::FrameError;
+use super::appends::{Append, AppendResult, AppendStream, RpcError, unreachable};
+use super::heartbeats::Heartbeats;
 use super::hello::Kind;
-use super::message::{HeartbeatAnswer, Wire, tag};
+use super::message::{Wire, tag};
 use super::peers::{Peer, Peers};
 use super::snapshot::{self, RaftSnapshot, StateAsSnapshot};
 use super::snapshot_turns::Turn;
 use super::stats::Transfer;
-use crate::config::leader_lease;
 use crate::election::quiet_leader::is_quiet;
 use crate::runtime::{self, Instant, VOTE_TIMEOUT};
 use crate::types::{MemberNode, RaftVote, TypeConfig};
@@ -58,6 +55,7 @@ pub(crate) struct Network {
     is_heartbeat: bool,
     /// When this client was created. A heartbeat client is created when this member is elected or the peer is added.
     made: Instant,
+    heartbeats: Heartbeats,
     /// When the last heartbeat was answered or had timed out.
     heartbeat_ended: Option<Instant>,
     /// The pause after the last snapshot that was refused. openraft makes a new client for each snapshot that it needs
@@ -69,7 +67,15 @@ impl Factory {
     fn client(&self, target: u64, is_heartbeat: bool) -> Network {
         let (peers, peer) = (self.0.clone(), self.0.peer(target));
         let (made, refusal_pause) = (runtime::now(), Duration::ZERO);
-        Network { peers, peer, is_heartbeat, made, heartbeat_ended: None, refusal_pause }
+        Network {
+            peers,
+            peer,
+            is_heartbeat,
+            made,
+            heartbeats: Heartbeats::default(),
+            heartbeat_ended: None,
+            refusal_pause,
+        }
     }
 }
 
@@ -85,10 +91,6 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     }
 }
 
-fn unreachable(why: String) -> RpcError {
-    RpcError::Unreachable(Unreachable::from_string(why))
-}
-
 /// The pause after a snapshot was refused. `last` is the pause before, `took` the duration of the attempt.
 fn pause_after_refusal(last: Duration, took: Duration) -> Duration {
     let longest = SNAPSHOT_RETRY_PAUSE_MAX.max(SNAPSHOT_RETRY_PAUSE_ATTEMPTS * took);
@@ -96,51 +98,10 @@ fn pause_after_refusal(last: Duration, took: Duration) -> Duration {
 }
 
 impl Network {
-    /// Sends a request that the peer can answer without its disk, and waits for at most one leader lease. For that
-    /// long, an answer is useful as proof that this member leads. openraft would wait for one heartbeat interval, which
-    /// is too short for distant members.
+    /// Sends a request that the peer can answer without its disk, and waits for at most one election timeout. openraft's
+    /// own limits are too short for distant members.
     async fn request(&self, tag: u8, body: Bytes) -> Result<Bytes, RpcError> {
-        self.request_within(leader_lease(self.peers.context.shared.election), tag, body).await
-    }
-
-    async fn request_within(&self, timeout: Duration, tag: u8, body: Bytes) -> Result<Bytes, RpcError> {
-        let mut was_sent = false;
-        let asking = async {
-            let connection = self.peer.control.connection().await.map_err(unreachable)?;
-            was_sent = true;
-            connection.request(tag, body).await.map_err(lost)
-        };
-        let answer = runtime::timeout(timeout, asking).await;
-        let is_late = answer.is_none() && was_sent;
-        let answer = answer.unwrap_or_else(|| Err(unreachable("no answer in time".into())));
-        if answer.is_err() && !is_late {
-            self.peer.stats.lock().sent_failures += 1;
-        }
-        answer
-    }
-
-    /// Closes the connection if an answer cannot be decoded, because later ones cannot be trusted either.
-    fn decoded<T>(&self, answer: Result<T, FrameError>) -> Result<T, RpcError> {
-        answer.map_err(|error| {
-            self.peer.control.close(&error.to_string());
-            lost(error)
-        })
-    }
-
-    async fn heartbeat(&self, request: Append) -> Result<AppendResult, RpcError> {
-        let (prev, term) = (request.prev_log_id, request.vote.leader_id.term);
-        let answer = self.request(tag::HEARTBEAT, request.encode()).await?;
-        match (self.decoded(HeartbeatAnswer::decode(answer))?, prev) {
-            (HeartbeatAnswer::Accepted, _) => Ok(Ok(prev)),
-            (HeartbeatAnswer::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
-            (HeartbeatAnswer::Conflict, Some(log_id)) => {
-                self.peer.note_missing(term, log_id.index());
-                Ok(Err(AppendError::Conflict { log_id, hint: None }))
-            }
-            (HeartbeatAnswer::Conflict, None) => {
-                self.decoded(Err(FrameError::Malformed("a conflict where nothing can conflict")))
-            }
-        }
+        self.peer.clone().request(self.peers.context.shared.election, tag, body).await
     }
 
     /// Waits until a snapshot may be sent to the peer. Only a replica has to wait.
@@ -197,7 +158,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             if is_quiet(&self.peers, self.made, self.peer.pacing.is_replica()) {
                 return Err(unreachable("no majority confirms this leader: it is quiet for a while".into()));
             }
-            let answer = self.heartbeat(request).await;
+            let answer = self.heartbeats.send(&self.peers.context.shared, &self.peer, request, option.hard_ttl()).await;
             self.heartbeat_ended = Some(runtime::now());
             Ok(Box::pin(stream::iter([Ok(answer?)])) as BoxStream<'s, _>)
         })
@@ -210,8 +171,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let awaited = self.peers.context.shared.campaign.await_vote(request.vote.leader_id.term);
-        let answer = self.request_within(VOTE_TIMEOUT, tag::VOTE, request.encode()).await?;
-        let answer = self.decoded(VoteResponse::decode(answer))?;
+        let answer = self.peer.clone().request(VOTE_TIMEOUT, tag::VOTE, request.encode()).await?;
+        let answer = self.peer.decoded(VoteResponse::decode(answer))?;
         awaited.note_answer(answer.vote_granted);
         Ok(answer)
     }
@@ -227,11 +188,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         if self.peers.context.shared.campaign.is_undecided() {
             return Err(unreachable("the last election may still be decided".into()));
         }
-        if self.peers.context.shared.campaign.abstains() {
+        if self.peers.context.shared.abstains() {
             return Err(unreachable("this member leaves the election to the others".into()));
         }
         let answer = self.request(tag::PRE_VOTE, request.encode()).await?;
-        self.decoded(VoteResponse::decode(answer))
+        self.peer.decoded(VoteResponse::decode(answer))
     }
 
     async fn full_snapshot(
@@ -287,7 +248,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             return Ok(Ok(()));
         }
         let answer = self.request(tag::TRANSFER, request.encode()).await?;
-        match self.decoded(bool::decode(answer))? {
+        match self.peer.decoded(bool::decode(answer))? {
             true => Ok(Ok(())),
             false => Err(unreachable("it does not take over: its vote or its log differs".into())),
         }

@@ -6,13 +6,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use daymark_storage::wal::Identity;
 
+use super::appends::{RpcError, lost, unreachable};
 use super::context::Context;
 use super::fences::Fences;
+use super::frame::FrameError;
 use super::hello::Kind;
 use super::interface::PeerOptions;
 use super::link::Link;
@@ -20,6 +23,7 @@ use super::pacing::Pacing;
 use super::snapshot_turns::SnapshotTurns;
 use super::stats::{PeerStats, PeerTraffic};
 use super::window::Window;
+use crate::runtime;
 use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 
@@ -106,6 +110,31 @@ impl Peer {
                       synced, its votes are lost as well: remove it from the cluster and add it with an empty data directory",
             "a member has lost log entries that it had acknowledged"
         );
+    }
+
+    /// Sends a request on the control connection, and waits for at most `timeout`.
+    pub(super) async fn request(self: Arc<Self>, timeout: Duration, tag: u8, body: Bytes) -> Result<Bytes, RpcError> {
+        let mut was_sent = false;
+        let asking = async {
+            let connection = self.control.connection().await.map_err(unreachable)?;
+            was_sent = true;
+            connection.request(tag, body).await.map_err(lost)
+        };
+        let answer = runtime::timeout(timeout, asking).await;
+        let is_late = answer.is_none() && was_sent;
+        let answer = answer.unwrap_or_else(|| Err(unreachable("no answer in time".into())));
+        if answer.is_err() && !is_late {
+            self.stats.lock().sent_failures += 1;
+        }
+        answer
+    }
+
+    /// Closes the control connection if an answer cannot be decoded, because later ones cannot be trusted either.
+    pub(super) fn decoded<T>(&self, answer: Result<T, FrameError>) -> Result<T, RpcError> {
+        answer.map_err(|error| {
+            self.control.close(&error.to_string());
+            lost(error)
+        })
     }
 
     fn links(&self) -> [&Arc<Link>; 4] {

@@ -22,6 +22,10 @@ pub const SNAPSHOT_BUCKETS: usize = 10;
 /// busy processor.
 const RECENT_PINGS: usize = 8;
 
+/// The usual round trip to a member is the least of the last one or two such periods. A member that has been slow for
+/// longer is distant, for example because its route has changed.
+const USUAL_PERIOD: Duration = Duration::from_mins(5);
+
 /// The [`PeerTraffic`] of one member behind a lock. The thread that runs Raft writes the statistics, and any thread may
 /// read them.
 #[derive(Debug, Default)]
@@ -105,6 +109,8 @@ pub struct PeerTraffic {
     pub round_trip_sum: Duration,
     /// The round-trip times of the last pings, newest first.
     pub recent_round_trips: [Option<Duration>; RECENT_PINGS],
+    /// The least round trip of the current period and of the one before, and when the current one has begun.
+    usual_round_trips: Option<([Duration; 2], Instant)>,
     /// How far the other member's clock was ahead of this member's at the last ping. Negative if it was behind; 0 if
     /// unknown.
     pub clock_ahead_ms: i64,
@@ -146,6 +152,16 @@ impl PeerStats {
         traffic.round_trip_sum += took;
         traffic.recent_round_trips.rotate_right(1);
         traffic.recent_round_trips[0] = Some(took);
+        traffic.usual_round_trips = Some(match traffic.usual_round_trips {
+            Some(([current, before], since)) if since.elapsed() < USUAL_PERIOD => ([current.min(took), before], since),
+            Some(([current, _], _)) => ([took, current], runtime::now()),
+            None => ([took; 2], runtime::now()),
+        });
+    }
+
+    /// The round trip that the member has when it is well; zero if it has never answered.
+    pub(crate) fn usual_round_trip(&self) -> Duration {
+        self.lock().usual_round_trips.map_or(Duration::ZERO, |([current, before], _)| current.min(before))
     }
 
     /// See [`PeerTraffic::round_trip`]. `None` without a connection, too.

@@ -112,6 +112,8 @@ pub struct Condition {
     pub has_leader: bool,
     /// Whether this member is a learner that refuses most calls. A replica is not.
     pub is_learner: bool,
+    /// Whether this member is a voter whose disk has long not counted towards the quorum.
+    pub is_uncounted: bool,
     pub auth_enabled: bool,
     pub raft: RaftCondition,
 }

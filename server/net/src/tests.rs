@@ -708,5 +708,11 @@ fn health_says_what_is_wrong() {
         assert_eq!(status, "200");
         let (_, text) = server.http1("GET /metrics");
         assert!(text.contains("\netcd_server_health_failures 2\n"), "{text}");
+
+        server.seen.corrupt.store(0, Ordering::SeqCst);
+        server.seen.uncounted.store(1, Ordering::SeqCst);
+        let statuses = ["readyz", "health", "livez", "health?serializable=true"]
+            .map(|path| server.http1(&format!("GET /{path}")).0);
+        assert_eq!(statuses, ["503", "503", "200", "200"], "a member that does not count towards the quorum");
     });
 }

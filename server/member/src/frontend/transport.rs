@@ -79,6 +79,7 @@ impl Handler for Frontend {
             alarms,
             has_leader: self.reader.has_leader(),
             is_learner: published.role() == Role::Learner,
+            is_uncounted: self.shared.raft.is_uncounted(),
             auth_enabled: published.auth.load().is_enabled(),
             raft: RaftCondition {
                 member_id: raft.member_id,

@@ -272,7 +272,15 @@ async fn health_failure<D: Handler>(
     if !serializable && !condition.has_leader {
         return Some("RAFT NO LEADER".into());
     }
-    thread.handler.probe(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+    probe_failure(&thread.handler, serializable).await.map(|error| format!("RANGE ERROR:{error}"))
+}
+
+/// Reads a key, and returns the reason if that fails. A member whose disk hangs still serves linearizable reads, but must
+/// not pass for healthy: a drain or a rolling update would stop another member, and with it the quorum.
+async fn probe_failure<D: Handler>(handler: &Rc<D>, serializable: bool) -> Option<String> {
+    let failure = handler.probe(serializable).await.err().map(|error| error.to_string());
+    let is_uncounted = || !serializable && handler.condition().is_uncounted;
+    failure.or_else(|| is_uncounted().then(|| "this member's disk does not keep up with the quorum".into()))
 }
 
 /// The checks of `/livez` and `/readyz`.
@@ -287,7 +295,7 @@ async fn check_failure<D: Handler>(check: &str, handler: &Rc<D>) -> Option<Strin
             corrupt.then(|| "alarm activated: CORRUPT".into())
         }
         "non_learner" => handler.condition().is_learner.then(|| "not supported for learner".into()),
-        read => handler.probe(read == "serializable_read").await.err().map(|error| error.to_string()),
+        read => probe_failure(handler, read == "serializable_read").await,
     }
 }
 

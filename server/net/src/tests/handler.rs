@@ -34,6 +34,7 @@ pub(crate) struct Seen {
     pub ended: AtomicUsize,
     pub pushed: AtomicUsize,
     pub corrupt: AtomicUsize,
+    pub uncounted: AtomicUsize,
     pub learner: AtomicUsize,
     /// Whether authentication is enabled.
     pub auth: AtomicUsize,
@@ -213,7 +214,8 @@ impl Handler for FakeHandler {
         let auth_enabled = self.seen.auth.load(Ordering::SeqCst) > 0;
         let is_learner = self.seen.learner.load(Ordering::SeqCst) > 0;
         let alarms = alarms.into_iter().collect();
-        Condition { alarms, has_leader: true, is_learner, auth_enabled, ..Condition::default() }
+        let is_uncounted = self.seen.uncounted.load(Ordering::SeqCst) > 0;
+        Condition { alarms, has_leader: true, is_learner, is_uncounted, auth_enabled, ..Condition::default() }
     }
 }
 

@@ -25,6 +25,7 @@ mod rows;
 mod serving;
 mod sessions;
 mod setup;
+mod sickness;
 mod start;
 mod tally;
 mod trouble;

@@ -28,8 +28,40 @@ const PIECE_BYTES: usize = 8 << 10;
 const KIND_AT: usize = 19;
 const HELLO_AT: usize = 8;
 const HELLO: &[u8] = b"\x01DAYMARKP";
-const APPENDS: u8 = 1;
+pub const APPENDS: u8 = 1;
 const FORWARDS: u8 = 4;
+
+/// The payload of a packet.
+const PACKET_BYTES: usize = 1400;
+/// After this time TCP sends a lost packet again. It doubles with each further loss of that packet.
+const RESEND_AFTER: Duration = Duration::from_millis(200);
+/// Longer than any run.
+const NEVER: Duration = Duration::from_hours(1000);
+
+/// What is wrong with one direction of a link.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LinkFault {
+    pub delay: Duration,
+    /// A further random delay of up to this.
+    pub jitter: Duration,
+    /// The share of the packets that is lost.
+    pub loss: f64,
+    pub bytes_per_second: Option<u32>,
+    /// A larger write never arrives, and so nothing behind it does.
+    pub packet_bytes_max: Option<usize>,
+}
+
+impl LinkFault {
+    /// How much later a write of `bytes` arrives, apart from its time in a queue.
+    fn delay_of(&self, bytes: usize, random: &mut StdRng) -> Duration {
+        if self.packet_bytes_max.is_some_and(|max| bytes > max) {
+            return NEVER;
+        }
+        let losses = |_| (0..8).take_while(|_| random.random_bool(self.loss)).count();
+        let most_losses = (0..bytes.div_ceil(PACKET_BYTES)).map(losses).max().unwrap_or_default();
+        self.delay + self.jitter.mul_f64(random.random()) + RESEND_AFTER * ((1 << most_losses) - 1)
+    }
+}
 
 /// The network. Clones are the same one.
 #[derive(Clone)]
@@ -54,6 +86,7 @@ struct Inner {
     lookups: BTreeMap<u64, Duration>,
     /// From and to.
     narrow: BTreeMap<(u64, u64), Narrow>,
+    faults: BTreeMap<(u64, u64), LinkFault>,
     /// Members at which nothing arrives on the connections for appends.
     clogged: BTreeSet<u64>,
     loses_packets: bool,
@@ -97,6 +130,8 @@ struct Connection {
     ways: [Way; 2],
     closed: [bool; 2],
     is_broken: bool,
+    /// Nothing arrives in either direction, for good.
+    is_forgotten: bool,
     /// What the opener sends does not arrive.
     is_held: bool,
     /// The opener finds it broken. The other end does not, and still gets what is under way.
@@ -143,6 +178,7 @@ impl Net {
             resets: BTreeSet::new(),
             lookups: BTreeMap::new(),
             narrow: BTreeMap::new(),
+            faults: BTreeMap::new(),
             clogged: BTreeSet::new(),
             loses_packets: true,
             dialed: 0,
@@ -248,6 +284,28 @@ impl Net {
         self.change(|inner| inner.narrow.insert((from, to), Narrow { bytes_per_second, free_at: Instant::now() }));
     }
 
+    /// Replaces what is wrong with the way from `from` to `to`. All that is under way there arrives now.
+    pub fn spoil(&self, from: u64, to: u64, fault: LinkFault) {
+        self.change(|inner| {
+            inner.hurry(|link| link == (from, to));
+            inner.narrow.remove(&(from, to));
+            inner.faults.insert((from, to), fault)
+        });
+        fault.bytes_per_second.into_iter().for_each(|rate| self.narrow(from, to, rate));
+    }
+
+    /// A firewall forgets one of the open connections that `which` accepts by their ends and kind. `choice` picks it.
+    pub fn forget_connection(&self, which: impl Fn([u64; 2], Option<u8>) -> bool, choice: usize) {
+        self.change(|inner| {
+            let is_open = |connection: &&mut Connection| connection.closed == [false; 2] && !connection.is_broken;
+            let open = inner.connections.values_mut().filter(is_open);
+            let mut found: Vec<_> = open.filter(|connection| which(connection.ends, connection.kind)).collect();
+            if let Some(place) = choice.checked_rem(found.len()) {
+                found[place].is_forgotten = true;
+            }
+        });
+    }
+
     /// Appends to this member get stuck. All other messages pass.
     pub fn clog(&self, to: u64) {
         self.change(|inner| inner.clogged.insert(to));
@@ -276,10 +334,9 @@ impl Net {
     /// No cuts, firewalls, clogs, delays and queues any more.
     pub fn mend(&self) {
         self.change(|inner| {
-            for Connection { ends: [one, other], ways, .. } in inner.connections.values_mut() {
-                let both = ways.iter_mut().zip([(*one, *other), (*other, *one)]);
-                both.filter(|(_, link)| inner.narrow.contains_key(link)).for_each(|(way, _)| way.hurry());
-            }
+            let slow: Vec<_> = inner.narrow.keys().chain(inner.faults.keys()).copied().collect();
+            inner.hurry(|link| slow.contains(&link));
+            inner.faults.clear();
             inner.connections.values_mut().for_each(|connection| connection.is_held = false);
             inner.narrow.clear();
             inner.lookups.clear();
@@ -301,6 +358,14 @@ impl Inner {
     fn break_all(&mut self, which: impl Fn(&[u64; 2]) -> bool) {
         for connection in self.connections.values_mut().filter(|connection| which(&connection.ends)) {
             connection.is_broken = true;
+        }
+    }
+
+    /// All that is under way on these links arrives now.
+    fn hurry(&mut self, which: impl Fn((u64, u64)) -> bool) {
+        for Connection { ends: [one, other], ways, .. } in self.connections.values_mut() {
+            let both = ways.iter_mut().zip([(*one, *other), (*other, *one)]);
+            both.filter(|(_, link)| which(*link)).for_each(|(way, _)| way.hurry());
         }
     }
 
@@ -348,7 +413,7 @@ impl Inner {
         let way = &mut connection.ways[1 - side];
         let is_clogged = connection.kind == Some(APPENDS) && self.clogged.contains(&to);
         let is_held = connection.is_held && side == 1;
-        if is_clogged || is_held || self.cut.contains(&(from, to)) {
+        if is_clogged || is_held || connection.is_forgotten || self.cut.contains(&(from, to)) {
             way.reader = Some(context.waker().clone());
             return Read::Waits;
         }
@@ -388,7 +453,7 @@ impl Inner {
         let ends = self.connections[&number].ends;
         let (from, to) = (ends[side], ends[1 - side]);
         let latency = self.latency(from, to);
-        let is_heard = !self.cut.contains(&(to, from));
+        let is_heard = !self.cut.contains(&(to, from)) && !self.connections[&number].is_forgotten;
         let connection = self.connections.get_mut(&number).expect("it is there as long as it has an end");
         if is_heard && (connection.is_broken || connection.closed[1 - side]) {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -409,7 +474,8 @@ impl Inner {
             link.free_at = link.free_at.max(Instant::now()) + Duration::from_secs(room as u64) / link.bytes_per_second;
             link.free_at
         });
-        let due = (sent_at + latency).max(way.last.unwrap_or_else(Instant::now));
+        let fault = self.faults.get(&(from, to)).map(|fault| fault.delay_of(room, &mut self.random));
+        let due = (sent_at + latency + fault.unwrap_or_default()).max(way.last.unwrap_or_else(Instant::now));
         way.last = Some(due);
         way.bytes += room;
         way.under_way.push_back((due, bytes[..room].to_vec()));
@@ -450,6 +516,7 @@ impl Dialer for Port {
                     ways: Default::default(),
                     closed: Default::default(),
                     is_broken: false,
+                    is_forgotten: false,
                     is_held: false,
                     is_half_broken: false,
                 };

@@ -19,6 +19,7 @@ use super::lies::Lie;
 use super::net::Firewall;
 use super::node::Node;
 use super::serving::Serving;
+use super::sickness::Sickness;
 use super::{journal, tally};
 
 /// Fewest and most voters that operators want.
@@ -31,7 +32,7 @@ const CHANGE_MAX: Duration = Duration::from_secs(15);
 const SLOWNESS_MAX_MILLIS: u64 = 2_000;
 
 /// Kinds of trouble: the arms of [`Trouble::begin_one`].
-const KINDS: u32 = 29;
+const KINDS: u32 = 31;
 
 /// Has things go wrong, some at once.
 pub struct Trouble {
@@ -218,6 +219,16 @@ impl Trouble {
                         others.into_iter().for_each(|other| net.reset_forwards(id, other));
                     });
                 }
+            }
+            // Frozen members and slow disks have their own kinds, which end with the run.
+            29 | 30
+                if let sickness @ (Sickness::Link(..) | Sickness::DeadConnection(_)) =
+                    Sickness::draw(&mut self.random) =>
+            {
+                tally::count("faults", "sick links");
+                journal::tell(format_args!("{} has {sickness:?}", node.id));
+                let others = nodes.iter().map(|other| other.id).filter(|id| *id != node.id).collect();
+                spawn_local(sickness.strike(cluster.net.clone(), node.clone(), others, self.millis(500..15_000)));
             }
             _ => node.flush(),
         }

@@ -168,3 +168,33 @@ fn a_candidate_whose_disk_hangs_does_not_lead() {
         assert!(transferred.is_err() && raft.term() > term, "{transferred:?}");
     });
 }
+
+/// Its own vote would stop its Raft node, and with it its clients. With the lowest id, it is the first to campaign.
+#[test]
+fn a_follower_whose_disk_hangs_does_not_campaign() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [hangs, other], term } = trio.settle().await;
+        trio.node(hangs).hang_disk(5 * ELECTION);
+        trio.write_for(ELECTION, &[leader], HEARTBEAT).await;
+        trio.node(leader).kill();
+        sleep(3 * ELECTION).await;
+        // The only election waits for its vote.
+        assert_eq!(trio.leader_of(&[hangs, other]).await, other);
+        assert_eq!(trio.raft(other).term(), term + 1);
+    });
+}
+
+#[test]
+fn a_voter_whose_disk_hangs_for_ten_seconds_is_uncounted() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [hangs, _], .. } = trio.settle().await;
+        let uncounted = || ALL.into_iter().filter(|id| trio.raft(*id).is_uncounted()).collect::<Vec<_>>();
+        trio.node(hangs).hang_disk(12 * ELECTION);
+        trio.write(&[leader]).await;
+        throughout(9 * ELECTION, "all count", || uncounted().is_empty()).await;
+        sleep(2 * ELECTION).await;
+        assert_eq!(uncounted(), [hangs]);
+        trio.write(&[hangs]).await;
+        eventually("it counts again", || uncounted().is_empty()).await;
+    });
+}

@@ -113,13 +113,13 @@ fn many_small_writes_take_one_round_trip_each() {
     });
 }
 
-/// A round trip takes 0.7 of the election timeout, which is more than a leader's lease.
+/// A round trip takes longer than the election timeout.
 #[test]
 fn members_that_are_too_far_apart_say_so() {
     on_every_seed(async |trio| {
         trio.settle().await;
         assert_eq!(ALL.map(|id| trio.raft(id).too_far()), [None; 3]);
-        trio.delay_all(ELECTION * 7 / 20);
+        trio.delay_all(ELECTION * 6 / 10);
         let found = wait_for("a complaint", || ALL.into_iter().find_map(|id| trio.raft(id).too_far())).await;
         assert!(found.to_string().contains("--election-timeout="), "{found}");
         trio.net.mend();

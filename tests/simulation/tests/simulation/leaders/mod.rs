@@ -8,6 +8,7 @@ mod hung_disks;
 mod links;
 mod lost_writes;
 mod network;
+mod sick;
 mod snapshots;
 mod stops;
 mod transfers;
@@ -118,6 +119,9 @@ struct Trio {
     puts: Cell<u64>,
     /// The pause before the script's first fault, so that timers and ticks are in another phase with each seed.
     phase: Duration,
+    seed: u64,
+    /// The size of the values that [`Self::under_clients`] puts.
+    value_bytes: Cell<usize>,
 }
 
 impl Trio {
@@ -130,7 +134,15 @@ impl Trio {
         let net = cluster.net.clone();
         net.lose_no_packets();
         let phase = random.random_range(Duration::ZERO..ELECTION);
-        Self { cluster, net, proposals: RefCell::default(), puts: Cell::new(0), phase }
+        Self {
+            cluster,
+            net,
+            proposals: RefCell::default(),
+            puts: Cell::new(0),
+            phase,
+            seed,
+            value_bytes: Cell::new(100),
+        }
     }
 
     /// Waits until all members serve, have written, and have the same state.
@@ -259,7 +271,7 @@ impl Trio {
         let call = async |id: u64, kind: usize| {
             let begun = Instant::now();
             let result = match kind {
-                0 => self.put(id, 100).await,
+                0 => self.put(id, self.value_bytes.get()).await,
                 1 => self.get(id).await,
                 _ => {
                     self.serving(id).keep_alive(lease.id).await.expect("it keeps running").map(|it| assert!(it.ttl > 0))
