@@ -21,6 +21,7 @@ const GENERATED: &str = "api/src/generated";
 /// whole crate may not use is in `deny.toml`.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("member/services", &["daymark_net"]),
+    ("member/admission", &["daymark_net", "member/services"]),
     ("member/background", &["daymark_net", "member/services"]),
     ("state/watch", &["state/apply", "daymark_raft"]),
     ("state/auth", &["daymark_raft", "daymark_storage"]),
@@ -270,7 +271,7 @@ fn items_without_example(text: &str) -> Vec<String> {
             [format!(".{name}("), format!(".{name}::<"), format!("::{name}(")].iter().any(|call| example.contains(call))
         };
         let is_called = within.and_then(|owner| examples.get(owner)).is_some_and(calls);
-        if example.is_none() && !is_called && !above.contains("for an example") && !above.contains("#[deprecated") {
+        if example.is_none() && !is_called && !above.contains("for an example") {
             missing.push(within.map_or(name.to_owned(), |owner| format!("{owner}::{name}")));
         }
         examples.insert(name, example.unwrap_or_default().to_owned());
@@ -301,8 +302,9 @@ fn no_file_names_what_is_three_modules_above() {
 #[test]
 fn metrics_of_our_own_are_documented() {
     let page = fs::read_to_string(root().join("docs/guides/monitoring.md")).expect("a document");
-    let sources = files(".rs").into_iter().filter(|(path, _)| path.starts_with("server/") && path.contains("metrics"));
-    let metrics: String = sources.map(|(_, text)| text).collect();
+    let has_metrics = |path: &str| path.contains("metrics") || path.ends_with("/exposition.rs");
+    let sources = files(".rs").into_iter().filter(|(path, _)| path.starts_with("server/") && has_metrics(path));
+    let metrics: String = sources.map(|(path, text)| production(&path, &text).to_owned()).collect();
     let names: Vec<_> = metrics.split('"').filter(|text| text.starts_with("daymark_")).collect();
     assert!(!names.is_empty(), "no names found: the rule would check nothing");
     let missing = names.into_iter().filter(|name| !page.contains(&format!("`{name}`"))).map(str::to_owned);
