@@ -349,7 +349,7 @@ fn assert_backups_continue(cluster: &Cluster, release: &Release) {
     let restored = assert_restores(&restore, &directory.path().join("current"), &after_restore(&current));
     for (revision, weight) in [(62, 3), (63, 9)] {
         let revision = format!("--revision={revision}");
-        run(&[&["backup", "verify", &revision], &from[..]].concat());
+        run(&[&["backup", "verify", "--tenant=blue", &revision], &from[..]].concat());
         assert_eq!(restored_weight(&restored, &place, &revision), weight, "{revision}");
     }
 }
@@ -357,10 +357,11 @@ fn assert_backups_continue(cluster: &Cluster, release: &Release) {
 /// Restores a state of the tenant `blue` into a new tenant of `server`, and returns the weight in its settings.
 fn restored_weight(server: &Server, place: &Path, choice: &str) -> u64 {
     let endpoint = server.endpoint();
-    let ask = |words: &[&str]| daymark(words).args(["--endpoints", &endpoint]).args(LONG_TIMEOUTS).run().expect(0, &[]);
+    let ask = |words: &[&str]| daymark(words).args(["--endpoints", &endpoint]).run().expect(0, &[]);
     let name = choice.replace(|letter: char| !letter.is_alphanumeric(), "");
     ask(&["backup", "restore", "--from", text(place), "--tenant=blue", choice, "--into-tenant", &name]);
-    ask(&["tenant", "show", &name, "-w", "json"]).json()["settings"]["weight"].as_u64().expect("a weight")
+    let shown = ask(&["tenant", "show", &name, "-w", "json", "--command-timeout=60s"]).json();
+    shown["settings"]["weight"].as_u64().expect("a weight")
 }
 
 #[test]

@@ -291,6 +291,7 @@ fn each_feature_can_begin_in_the_middle_of_an_upgrade() {
         });
         ask(&cluster, 0, "status")
             .expect(0, &[&format!("Daymark {}", LAST_RELEASE.version), concat!("Daymark ", env!("CARGO_PKG_VERSION"))]);
+        released.command().args(cluster.arguments(0, "status --command-timeout=30s")).run().expect(0, &[]);
         let endpoints = format!("--endpoints={}", VOTERS.map(|member| cluster.endpoint(member)).join(","));
         // No version holds for all of them.
         daymark(&["bench", "put", "--total=1", &endpoints]).run().expect(0, &[": Daymark, revision"]);
