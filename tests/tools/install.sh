@@ -185,7 +185,8 @@ install_kubernetes() {
     mkdir -p "$dir"
     # Without vet, which would go through all that they import.
     (cd "$work/module" && "$go" test -c -vet=off -mod=readonly -trimpath -ldflags=-s -o "$dir/" \
-        ./pkg/storage/{etcd3,cacher,storagebackend/factory} ./pkg/registry/generic/registry ./pkg/reconcilers) </dev/null >&2 ||
+        ./pkg/storage/{etcd3,cacher,cacher/delegator,storagebackend/factory} \
+        ./pkg/registry/generic/registry ./pkg/reconcilers) </dev/null >&2 ||
         fail "Kubernetes' tests of its storage layer could not be built"
     rm -rf "$work"
     stamp "$source"/* >"$dir/built-from"

@@ -3,6 +3,7 @@
 //! pass.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     path::Path,
     process::{Command, Stdio},
@@ -19,12 +20,13 @@ use daymark_tests::{
 /// Packages of `k8s.io/apiserver`, the names with which their tests begin, and how many of these ask a server. Without
 /// one they would prove nothing. The tests mostly wait, so the longest packages are run in two parts at once.
 const SUITES: &[(&str, &str, usize)] = &[
-    ("etcd3", "Test[A-V]", 55),
+    ("etcd3", "Test[A-V]", 61),
     ("etcd3", "TestW", 8),
-    ("cacher", "Test[A-K]", 26),
-    ("cacher", "Test[L-Z]", 16),
-    ("factory", "Test", 2),
-    ("registry", "Test", 43),
+    ("cacher", "Test[A-V]", 8),
+    ("cacher", "TestW", 1),
+    ("delegator", "Test", 20),
+    ("factory", "Test", 6),
+    ("registry", "Test", 54),
     ("reconcilers", "Test", 2),
 ];
 /// Tests that are not run, and why. Benchmarks are not either, nor is the package `peerproxy`, which asks its server
@@ -196,15 +198,30 @@ fn run(program: &Path, server: &Path, tests: &str, longest: &str) -> Vec<Outcome
     // How it ends is in the log, for each test.
     command.status().unwrap_or_else(|error| panic!("{}: {error}", program.display()));
 
-    let mut outcomes: Vec<Outcome> = Vec::new();
-    for line in String::from_utf8_lossy(&fs::read(path).expect("a log")).lines() {
+    outcomes(&String::from_utf8_lossy(&fs::read(path).expect("a log")))
+}
+
+/// Sorts the lines of a verbose log by test. Parallel tests take turns in it, and Go names the test at each change.
+fn outcomes(log: &str) -> Vec<Outcome> {
+    let mut said: BTreeMap<&str, String> = BTreeMap::new();
+    let mut current = None;
+    for line in log.lines() {
+        let heads = ["=== RUN ", "=== CONT ", "=== NAME ", "--- PASS: ", "--- FAIL: ", "--- SKIP: "];
         // Parts of a test have a slash in their names.
-        if let Some(test) = line.strip_prefix("=== RUN   ").filter(|test| !test.contains('/')) {
-            outcomes.push(Outcome { test: test.to_owned(), said: String::new() });
-        } else if let Some(outcome) = outcomes.last_mut() {
-            outcome.said.push_str(line);
-            outcome.said.push('\n');
+        let named = heads.iter().find_map(|head| line.strip_prefix(head)?.trim_start().split([' ', '/']).next());
+        current = named.filter(|test| !test.is_empty()).or(current);
+        if let Some(test) = current {
+            said.entry(test).or_default().extend([line, "\n"]);
         }
     }
-    outcomes
+    said.into_iter().map(|(test, said)| Outcome { test: test.to_owned(), said }).collect()
+}
+
+#[test]
+fn parallel_tests_keep_their_own_lines() {
+    let log = "=== RUN   TestA\n=== PAUSE TestA\n=== RUN   TestB\n=== CONT  TestA\n=== NAME  TestB/part\n    wrong\n\
+               --- PASS: TestA (1s)\n--- FAIL: TestB (1s)\n    --- FAIL: TestB/part (1s)\n";
+    let [a, b] = &outcomes(log)[..] else { panic!("two tests") };
+    assert!(a.is("PASS") && !a.said.contains("wrong"), "{}", a.said);
+    assert!(b.is("FAIL") && b.said.contains("wrong"), "{}", b.said);
 }
