@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use daymark_storage::disk::{Disk, OpenMode, RealDisk};
+use daymark_storage::disk::{Disk, RealDisk, replace_file};
 use daymark_storage::wal::Wal;
 use daymark_storage::{Result, StorageError};
 
@@ -100,15 +100,7 @@ impl Notes {
 
     /// Replaces a file durably. A crash leaves either the old one or the new one.
     fn write(&self, name: &str, text: &str) -> Result<()> {
-        let (disk, unfinished) = (RealDisk::new(), self.dir.join(format!("{name}.tmp")));
-        if disk.exists(&unfinished)? {
-            disk.remove(&unfinished)?;
-        }
-        let file = disk.open(&unfinished, OpenMode::CreateNew)?;
-        file.write_at(text.as_bytes(), 0)?;
-        file.sync_all()?;
-        disk.rename(&unfinished, &self.dir.join(name))?;
-        disk.sync_dir(&self.dir)
+        replace_file(&RealDisk::new(), &self.dir, name, text.as_bytes())
     }
 }
 
