@@ -109,7 +109,7 @@ impl Reporter {
             log_unsynced_entries: log.unsynced_entries,
             log_stalled_seconds: log.stalled_for.as_secs_f64(),
             log_sync_seconds: work.samples.recent_sync_secs().unwrap_or(0.0),
-            last_repair_unix_seconds: repair::last_unix_secs(),
+            last_repair_unix_seconds: repair::last_secs().unwrap_or(0),
             certificates: self.certificates.status(),
             is_root_password_ignored: work.is_root_password_applied.load(Ordering::Relaxed) && !has_users,
             memory: Some(memory::status()),

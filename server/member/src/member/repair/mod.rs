@@ -193,8 +193,3 @@ pub(super) fn expose(out: &mut Exposition) {
     let scrubs = scrub::PASSES.load(Ordering::Relaxed);
     out.counter("daymark_scrubs_total", "complete passes of the scrub since the start", scrubs);
 }
-
-/// The time of the last repair in seconds since 1970, or 0.
-pub(super) fn last_unix_secs() -> u64 {
-    LAST_REPAIR_SECS.load(Ordering::Relaxed)
-}
