@@ -217,13 +217,8 @@ fn bookmarks(published: &Published, out: &mut Exposition) {
 /// log's finer buckets below that are merged into the first.
 fn bucket_histogram(buckets: &[u64], total: Duration) -> HistogramSample {
     const FIRST_BOUND: Duration = Duration::from_millis(1);
-    let mut count = 0;
-    let mut cumulative = Vec::new();
-    for (bucket, seen) in buckets.iter().enumerate() {
-        count += seen;
-        if let Some(bound) = WalStats::bucket_bound(bucket).filter(|bound| *bound >= FIRST_BOUND) {
-            cumulative.push((bound.as_secs_f64(), count));
-        }
-    }
-    HistogramSample { cumulative, count, sum: total.as_secs_f64() }
+    let bounds: Vec<_> = (0..).map_while(WalStats::bucket_bound).collect();
+    let mut sample = traffic::sample(&bounds, buckets, total);
+    sample.cumulative.retain(|(bound, _)| *bound >= FIRST_BOUND.as_secs_f64());
+    sample
 }

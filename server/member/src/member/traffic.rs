@@ -66,8 +66,8 @@ fn snapshots(out: &mut Exposition, verb: &str, direction: &str, traffic: &[(&Str
     }
 }
 
-/// Converts the counts of raft. The last of `counts` has no upper bound.
-fn sample(bounds: &[Duration], counts: &[u64], sum: Duration) -> HistogramSample {
+/// Converts the counts of buckets to a histogram. The last of `counts` has no upper bound.
+pub(super) fn sample(bounds: &[Duration], counts: &[u64], sum: Duration) -> HistogramSample {
     let mut count = 0;
     let cumulative = bounds.iter().zip(counts).map(|(bound, in_bucket)| {
         count += in_bucket;
