@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use daymark_api::daymark::v1::member_status::TenantTotals;
-use daymark_api::daymark::v1::{ListTenantsRequest, ListTenantsResponse, ListedTenant};
+use daymark_api::daymark::v1::{ListTenantsRequest, ListedTenant};
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::finding::{count, size};
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::Survey;
 use daymark_diagnostics::health::tenants::{Rank, Row};
 use futures_util::future::join_all;
-use prost::Message;
 use serde_json::{Value, json};
 
 use crate::cli::connection::Connection;
@@ -48,9 +47,9 @@ pub async fn list(connection: &Connection, survey: &Survey) -> Option<Vec<Listed
 }
 
 async fn ask(connection: &Connection, report: &Report) -> Option<Vec<ListedTenant>> {
-    let request = ListTenantsRequest { serializable: true, ..Default::default() }.encode_to_vec().into();
-    let call = async { connection.client(&report.endpoint)?.raw().read("/daymark.v1.Tenants/List", request).await };
-    Some(ListTenantsResponse::decode(connection.in_time(call).await.ok()?).ok()?.tenants)
+    let request = ListTenantsRequest { serializable: true, ..Default::default() };
+    let call = async { connection.client(&report.endpoint)?.tenants().list_with(request).await };
+    Some(connection.in_time(call).await.ok()?.tenants)
 }
 
 /// A problem if the caller's tenant does not serve, and whether that is because it is suspended.
