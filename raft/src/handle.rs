@@ -236,6 +236,12 @@ impl Handle {
         view.leader.is_none() && view.last_leader.is_some() && (is_new_term || shared.leadership.is_transferring())
     }
 
+    /// Whether this member has lost its leader an election timeout ago, and has seen no election since. Another member
+    /// may then serve its clients sooner.
+    pub fn is_cut_off(&self) -> bool {
+        self.inner.shared.leadership.is_cut_off()
+    }
+
     /// Whether this member cannot keep up with the leader because its disk hangs. Requests that need the latest state
     /// would wait in vain.
     pub fn is_blocked_by_disk(&self) -> bool {

@@ -30,6 +30,8 @@ pub(crate) struct ClusterView {
     pub(crate) last_leader: Option<u64>,
     /// Since when `leader` has had its current value; `None` without a leader.
     pub(crate) leader_since: Option<Instant>,
+    /// Since when there has been no `leader`, if there was one before.
+    pub(crate) leaderless_since: Option<Instant>,
     /// Whether `leader` is the same member that led before contact was lost.
     pub(crate) leader_came_back: bool,
     /// Whether `leader` is this member: it is elected, a quorum answers its heartbeats, and it is not transferring
@@ -134,6 +136,14 @@ impl Leadership {
     /// See [`ClusterView::is_blocked_by_disk`]. As cheap as [`Self::term`].
     pub(crate) fn is_blocked_by_disk(&self) -> bool {
         self.view.load().is_blocked_by_disk
+    }
+
+    /// See [`Handle::is_cut_off`](crate::Handle::is_cut_off). As cheap as [`Self::term`] while there is a leader.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let view = self.view.load();
+        // A new term shows that a quorum is electing.
+        view.leaderless_since
+            .is_some_and(|since| since.max(view.term_since.unwrap_or(since)).elapsed() >= self.election)
     }
 
     /// Returns a receiver that is notified of each new view. The receiver's value counts the views.

@@ -193,6 +193,11 @@ fn view(metrics: &RaftMetrics<TypeConfig>, before: &ClusterView, shared: &Shared
     ClusterView {
         leader,
         leader_since,
+        leaderless_since: match (leader, before.leader) {
+            (Some(_), _) => None,
+            (None, Some(_)) => Some(runtime::now()),
+            (None, None) => before.leaderless_since,
+        },
         leader_came_back,
         last_leader: leader.or(before.last_leader),
         is_leader,

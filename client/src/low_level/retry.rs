@@ -3,7 +3,7 @@
 //! combines the smaller functions in its own way, in `attempt`.
 //!
 //! Four kinds of calls are retried: reads that no member could serve, calls that were certainly not sent, calls that a
-//! learner has refused, and calls whose auth token was refused. Any other write is attempted once, because only the
+//! learner or a member without a leader has refused, and calls whose auth token was refused. Any other write is attempted once, because only the
 //! caller knows whether it may happen twice.
 
 use std::{
@@ -61,6 +61,23 @@ where
 {
     let attempt = || reach(pool, |channel| answer(call(channel)));
     with_token(pool, || until_sent(pool, &attempt)).await
+}
+
+/// Runs `call` with a pool whose calls require a leader, and again while members refuse it for that reason. A member that
+/// is cut off would otherwise let its share of the writes time out. The last member is asked as the configuration says, so
+/// that the call waits for an election if none has a leader.
+pub(crate) async fn at_member_with_leader<T, F, Fut>(pool: &Pool, call: F) -> Result<T>
+where
+    F: Fn(Pool) -> Fut,
+    Fut: Future<Output = Result<T>>,
+{
+    let mut others = pool.members() - 1;
+    loop {
+        match call(if others > 0 { pool.requiring_leader() } else { pool.clone() }).await {
+            Err(error) if others > 0 && error.refusal() == Some(Refusal::NoLeader) => others -= 1,
+            outcome => return outcome,
+        }
+    }
 }
 
 /// Logs in if the client has a user but no token yet, and runs `attempt`. If the server refuses the token, logs in
@@ -236,7 +253,10 @@ where
             }
             Err(ClientError::Unreachable(_)) if others > 0 && !pool.is_lost() => others -= 1,
             Err(error @ ClientError::Unavailable(_)) => {
-                pool.note_unavailable(&member);
+                match error.refusal() {
+                    Some(Refusal::NoLeader) => member.suspect(),
+                    _ => pool.note_unavailable(&member),
+                }
                 return Err(error);
             }
             outcome => return outcome.inspect(|_| member.trust()),

@@ -81,8 +81,12 @@ impl EncodedCall {
         let send = move |channel| self.send(pool, channel);
         match policy {
             Policy::Read => Box::pin(retry::read(pool, send)),
-            Policy::Write => Box::pin(retry::write(pool, send)),
-            Policy::Wait => Box::pin(retry::wait(pool, send)),
+            Policy::Write => Box::pin(retry::at_member_with_leader(pool, move |pool| async move {
+                retry::write(&pool, |channel| self.send(&pool, channel)).await
+            })),
+            Policy::Wait => Box::pin(retry::at_member_with_leader(pool, move |pool| async move {
+                retry::wait(&pool, |channel| self.send(&pool, channel)).await
+            })),
             Policy::At(member) => Box::pin(retry::with_token(pool, move || retry::once(pool, send(member.clone())))),
             Policy::WaitAt(member) => Box::pin(retry::with_token(pool, move || retry::answer(send(member.clone())))),
         }

@@ -1,8 +1,13 @@
 //! Clusters of several members: failover, membership changes, catch-up by snapshot, self-repair and replicas.
 
-use std::fs;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
-use daymark_tests::{cluster::Cluster, links::Cut, wait::eventually};
+use daymark_api::etcdserverpb as pb;
+use daymark_test_support::HANG_TIMEOUT;
+use daymark_tests::{cluster::Cluster, links::Cut, wait::eventually, wire};
 
 use super::{connect, members, ok, texts};
 
@@ -36,6 +41,36 @@ async fn a_cluster_survives_the_loss_of_its_leader() {
 
     cluster.start(leader);
     assert_eq!(connect(&cluster, leader).await.all(0).await, caller.all(0).await);
+}
+
+#[tokio::test]
+async fn a_member_that_is_cut_off_gives_its_clients_back() {
+    let cluster = members(3).relays().start();
+    let away = cluster.follower().await;
+    let kv = cluster.client().kv();
+    cluster.isolate(away, Cut::Silent);
+    let endpoint = cluster.endpoint(away);
+    let as_go_client = |call: wire::Call| call.header("client-api-version", "3.7").header("grpc-timeout", "1S");
+    // The member gives a call back long before its deadline, or it counts as not given back.
+    let is_given_back = async |call: &wire::Call| {
+        let outcome = tokio::time::timeout(Duration::from_millis(900), wire::call(&endpoint, call)).await;
+        outcome.is_ok_and(|outcome| outcome.code == Some(4))
+    };
+    let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    let put = pb::PutRequest { key: "given back".into(), ..Default::default() };
+    for call in [wire::Call::new("KV.Range", &range), wire::Call::new("KV.Put", &put)].map(as_go_client) {
+        let begun = Instant::now();
+        while !is_given_back(&call).await {
+            assert!(begun.elapsed() < HANG_TIMEOUT, "{} is not given back", call.path);
+        }
+    }
+    let stale = wire::Call::new("KV.Range", &pb::RangeRequest { serializable: true, ..range });
+    assert_eq!(wire::call(&endpoint, &as_go_client(stale)).await.code, Some(0));
+
+    // Each member gets its turn.
+    for _ in 0..6 {
+        kv.put("a", "1").await.expect("a member with a leader takes it");
+    }
 }
 
 #[test]

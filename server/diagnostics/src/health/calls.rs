@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use daymark_api::daymark::v1::trouble::Outcome;
-use daymark_api::daymark::v1::{Origin, TopResponse, TopRow, Trouble};
+use daymark_api::daymark::v1::{Origin, TopResponse, TopRow, Trouble, Usage};
 use daymark_core::error::Error;
 use daymark_core::subject::TENANT_PREFIX;
 use daymark_core::text;
@@ -27,6 +27,10 @@ const VERY_SLOW: Duration = Duration::from_secs(1);
 const FLOOD_CALLS_MIN: u64 = 8;
 /// The same while no call fails. When a machine stalls, the calls of an ordinary client pile up, too.
 const SLOW_FLOOD_CALLS_MIN: u64 = 64;
+
+/// A load with fewer calls and fewer bytes a second than these is no flood, however long its calls take: they are waiting.
+const FLOOD_RATE_MIN: u64 = 50;
+const FLOOD_BYTES_MIN: u64 = 1 << 20;
 
 /// The findings that stop a whole store, in the order in which they have to be fixed.
 pub(super) const STOPS: [&str; 9] = [
@@ -190,7 +194,10 @@ pub(super) fn caller(client: &str, user: &str) -> String {
 fn flood(top: &TopResponse, calls_min: u64) -> Option<(String, String)> {
     let time = |row: &TopRow| row.usage.map_or(0, |usage| usage.time_micros);
     let (total, micros) = (top.total?.time_micros, u64::from(top.seconds.max(1)) * 1_000_000);
-    let is_flood = |row: &&TopRow| 2 * time(row) >= total && time(row) >= calls_min * micros;
+    let seconds = u64::from(top.seconds.max(1));
+    let is_work = |it: Usage| it.requests >= FLOOD_RATE_MIN * seconds || it.bytes >= FLOOD_BYTES_MIN * seconds;
+    let is_flood =
+        |row: &&TopRow| 2 * time(row) >= total && time(row) >= calls_min * micros && row.usage.is_some_and(is_work);
     // A flood may have many connections, or many prefixes.
     let of_prefix = top.prefixes.first().filter(is_flood).map(|row| (row, row.client.clone(), row.name.clone()));
     let of_client = |row: &TopRow| (String::from_utf8_lossy(&row.name).into_owned(), row.prefix.clone());
@@ -203,7 +210,7 @@ fn flood(top: &TopResponse, calls_min: u64) -> Option<(String, String)> {
     }
     let in_tenant = || prefix.strip_prefix(format!("{}:", row.user).as_bytes()).unwrap_or_default();
     let prefix = if tenant.is_some() { in_tenant() } else { &prefix[..] };
-    let lower_rate = (row.usage.map_or(0, |usage| usage.requests) / u64::from(top.seconds.max(1)) / 5).clamp(1, 500);
+    let lower_rate = (row.usage.map_or(0, |usage| usage.requests) / seconds / 5).clamp(1, 500);
     let keys = if prefix.is_empty() || prefix == [0] { "all keys".to_owned() } else { text::name(prefix) };
     let cause = format!(
         "Calls of {} for {keys} take {} % of the time of all calls, with {} under way at once. The busiest client is {}.",
@@ -248,4 +255,22 @@ fn of_trials(survey: &Survey, is_explained_at: &dyn Fn(u64) -> bool, tells_slow:
         format!("Calls through {} are slow.", names(&|result| result.as_ref().is_ok_and(|it| *it >= VERY_SLOW)));
     let cause = format!("A {what} that was tried through {name} has taken {}.", millis(took));
     Some(Warning.of("calls-slow", summary, cause, remedies::CALLS_FAIL))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_few_small_calls_that_wait_are_no_flood() {
+        let is_flood = |requests, bytes| {
+            let usage = Some(Usage { requests, bytes, time_micros: 200_000_000 });
+            let clients = vec![TopRow { usage, ..TopRow::default() }];
+            flood(&TopResponse { seconds: 5, total: usage, clients, ..TopResponse::default() }, FLOOD_CALLS_MIN)
+                .is_some()
+        };
+        assert!(!is_flood(30, 75_000), "six puts a second");
+        assert!(is_flood(30, 300_000_000), "six large lists a second");
+        assert!(is_flood(5_000, 75_000), "a thousand small calls a second");
+    }
 }

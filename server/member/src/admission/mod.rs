@@ -17,20 +17,25 @@ use daymark_core::command::Identity;
 use daymark_core::error::Error;
 use daymark_core::parts::{self, WireRange};
 use daymark_core::request::{Context, Request, StreamRequest};
-use daymark_core::rpc::{Rpc, Scope};
+use daymark_core::rpc::{Rpc, Scope, Writes};
 use daymark_raft::Handle;
 use daymark_state::check;
 use daymark_state::published::Published;
 use daymark_state::published::fence::FenceState;
 use daymark_state::published::members::Role;
 use daymark_state::published::tenancy::is_split;
+use tokio::time::Instant;
 
 use crate::access::Access;
 use crate::config::requests::Settings;
+use crate::peers::wait_leader;
 use crate::read::Reader;
 use quota::Quota;
 
 const ALL_KEYS: WireRange<'static> = (&[0], &[0]);
+
+/// A member that is cut off holds a call for the election timeout divided by this number, and then gives it back.
+const GIVE_BACK_SHARE: u32 = 12;
 
 /// A request that has passed [`Admission::admit`].
 #[derive(Debug)]
@@ -91,6 +96,10 @@ impl Admission {
     #[inline]
     pub async fn admit<R: AsAnyRequest>(&self, context: &Context, request: R) -> Result<Admitted<R>, Error> {
         self.check_is_served(context, request.as_any_request())?;
+        // Only etcd's Go client names its API version.
+        if context.caller.client_api_version.is_some() && self.raft.is_cut_off() {
+            Box::pin(self.give_back(request.as_any_request())).await?;
+        }
         let space = self.space_for(request.as_any_request());
         if let Space::OverQuota | Space::DiskFull = space {
             Box::pin(self.admit_without_space(context, request.as_any_request(), space)).await?;
@@ -121,6 +130,23 @@ impl Admission {
             // An open stream outlasts an election. The front end ends it if the store moves or no leader is found.
             AnyRequest::WatchCreate(_) | AnyRequest::LeaseRenewal(_) | AnyRequest::BookmarkStart(_) => Ok(()),
         }
+    }
+
+    /// Refuses a call of etcd's Go client that needs the leader which this member has lost. That client takes turns among
+    /// its endpoints, so it would keep sending a share of its calls here. It retries even a write after `DeadlineExceeded`,
+    /// at its next endpoint, up to 100 times. Because each attempt waits a moment first, a client without another endpoint
+    /// goes on for longer than the request timeout.
+    async fn give_back(&self, request: AnyRequest<'_>) -> Result<(), Error> {
+        let needs_leader = match request {
+            AnyRequest::Unary(Request::Txn(txn)) => !(check::is_read_only(txn) && check::is_serializable(txn)),
+            AnyRequest::Unary(unary) => unary.rpc().writes() != Writes::Nothing || check::needs_read_barrier(unary),
+            _ => false,
+        };
+        if !needs_leader {
+            return Ok(());
+        }
+        let deadline = Instant::now() + self.settings.election / GIVE_BACK_SHARE;
+        wait_leader(&self.raft, deadline).await.map(drop).map_err(|_| Error::DeadlineExceeded)
     }
 
     /// Fails if the client's API version is invalid, or if the call requires a leader and there is none. While a
