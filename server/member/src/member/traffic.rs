@@ -82,17 +82,15 @@ mod tests {
 
     #[test]
     fn members_show_under_etcds_names() {
-        let mut traffic = PeerTraffic {
-            member_id: 0xcd,
-            sent_bytes: 7,
-            received_bytes: 8,
-            sent_failures: 1,
-            late_heartbeats: 2,
-            open: 1,
-            losses: 3,
-            round_trip_sum: Duration::from_millis(5),
-            ..PeerTraffic::default()
-        };
+        let mut traffic = PeerTraffic::default();
+        traffic.member_id = 0xcd;
+        traffic.sent_bytes = 7;
+        traffic.received_bytes = 8;
+        traffic.sent_failures = 1;
+        traffic.late_heartbeats = 2;
+        traffic.open = 1;
+        traffic.losses = 3;
+        traffic.round_trip_sum = Duration::from_millis(5);
         traffic.round_trips[1] = 4;
         traffic.round_trips[16] = 1;
         traffic.sent_snapshots = SnapshotTraffic { under_way: 1, failures: 2, ..SnapshotTraffic::default() };
