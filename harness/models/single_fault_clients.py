@@ -11,9 +11,10 @@ from harness.fixtures.async_gateway import CallError, Client, Message
 from harness.fixtures.gateway import EVERYTHING, decoded, encoded
 from harness.fixtures.members import Server
 from harness.models.single_fault_ledger import DELAYED, DUPLICATE, EXPIRED, FAILED, TOKEN_BYTES, WRONG, Event, Outcome, Store, WatchLog
-from harness.models.single_fault_plan import DISABLING
+from harness.models.single_fault_plan import DELAYING, DISABLING
+from harness.models.single_fault_recovery import Timing
 
-# For each member. An operation has one to five requests.
+# The default for each member. An operation has one to five requests.
 OPERATIONS_PER_SECOND = 8
 # A fault on loopback rarely meets a write in flight. So while it strikes, each member gets an operation at this interval.
 SURGE_INTERVAL_SECONDS = 0.005
@@ -61,6 +62,7 @@ class User:
         self.draw = random.Random(f"{outcome.fault} {outcome.fault.seed} {self.name} {self.store.tenant}")
         self.watched = WatchLog(self.store.checked_revision)
         self.has_session = asyncio.Event()
+        self.timings: list[Timing] = []
 
     def report(self, rule: str, request: str, error: object, details: str = "", is_allowed: bool = False) -> None:
         place = f"in tenant {self.store.tenant}" if self.store.tenant else "outside tenants"
@@ -75,19 +77,24 @@ class User:
         self.outcome.requests += 1
         floor = self.store.seen_revision
         began = time.monotonic()
+        has_failed = False
         try:
             response = await self.client.call(path, request, self.store.tenant)
         except CallError as error:
+            has_failed = True
             self.report_error(path, error, f"after {time.monotonic() - began:.2f} s {token}".strip())
             if token and str(error).startswith(REFUSALS):
                 self.store.refused[token] = str(error)
             raise
         finally:
+            # A lock rightly waits for its holder.
+            if path != "lock/lock":
+                self.timings.append(Timing(began, time.monotonic(), has_failed))
             if not self.may_fail and (path in WRITES or path == "kv/range"):
                 kind = "victim" if self.name == self.outcome.victim else "write" if path in WRITES else "read"
                 self.outcome.slowest[kind] = max(self.outcome.slowest[kind], time.monotonic() - began)
         seconds = time.monotonic() - began
-        if seconds > DELAY_SECONDS_MAX and self.outcome.fault.kind not in DISABLING and path != "lock/lock":
+        if seconds > DELAY_SECONDS_MAX and self.outcome.fault.kind not in DELAYING and path != "lock/lock":
             self.report(DELAYED, path, f"slower than {DELAY_SECONDS_MAX} s", f"{seconds:.2f} s")
         if path.startswith("kv/"):
             revision = revision_of(response)
@@ -219,7 +226,8 @@ def revision_of(response: Message) -> int:
 class Load:
     """The users of all members. Operations start at random times, whether or not earlier ones have ended."""
 
-    def __init__(self, members: Sequence[Server], stores: Sequence[Store], name: str, outcome: Outcome) -> None:
+    def __init__(self, members: Sequence[Server], stores: Sequence[Store], name: str, rate: float, outcome: Outcome) -> None:
+        self.rate = rate
         self.draw = random.Random(f"{outcome.fault} {outcome.fault.seed}")
         self.shared = [Shared(store, f"{name}/") for store in stores]
         # For each member, one user in each store.
@@ -248,7 +256,7 @@ class Load:
     async def arrive(self) -> None:
         while not self.ending.is_set():
             self.operate(self.draw.choice(self.users))
-            await asyncio.sleep(self.draw.expovariate(OPERATIONS_PER_SECOND * len(self.users)))
+            await asyncio.sleep(self.draw.expovariate(self.rate * len(self.users)))
 
     @contextlib.asynccontextmanager
     async def surge(self) -> AsyncIterator[None]:
@@ -283,6 +291,10 @@ class Load:
             await self.operations.pop()
         for shared in self.shared:
             shared.abandoned.clear()
+
+    def timings_beside(self, victim: str) -> list[Timing]:
+        """The requests at all other members."""
+        return [timing for user in itertools.chain(*self.users) if user.name != victim for timing in user.timings]
 
     async def close(self) -> None:
         tasks = self.operations + self.background

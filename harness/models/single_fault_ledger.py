@@ -8,6 +8,7 @@ from typing import NamedTuple
 from harness.fixtures.async_gateway import Message
 from harness.fixtures.gateway import decoded
 from harness.models.single_fault_plan import Fault
+from harness.models.single_fault_recovery import Recovery
 
 # Each value begins with a token that no other write has. A multiple of 3, so that it can be decoded alone.
 TOKEN_BYTES = 24
@@ -19,6 +20,7 @@ LOST = "lost"
 WRONG = "wrong response"
 EXPIRED = "lease expired"
 DIVERGED = "members differ"
+DEPOSED = "needless election"
 UNHEALTHY = "no recovery"
 
 
@@ -39,10 +41,13 @@ class Outcome:
     victim: str = ""
     requests: int = 0
     violations: list[Finding] = dataclasses.field(default_factory=list)
-    # Errors at a victim that was down or had no majority.
+    # Errors at a victim that was down or could not reach a majority in time.
     allowed: list[Finding] = dataclasses.field(default_factory=list)
     # The seconds of the slowest "write" and "read" at the other members, and of either at a "victim" that must serve.
     slowest: dict[str, float] = dataclasses.field(default_factory=lambda: {"write": 0.0, "read": 0.0, "victim": 0.0})
+    recovery: Recovery = dataclasses.field(default_factory=Recovery)
+    # How much the Raft term has grown.
+    elections: int = 0
     timeline: list[str] = dataclasses.field(default_factory=list)
     logs: str = ""
 

@@ -8,12 +8,16 @@ import time
 from collections.abc import Mapping, Sequence
 
 from harness.fixtures.async_gateway import CallError, Client, Message
+from harness.fixtures.bad_link import Detour
 from harness.fixtures.gateway import call, prefix
 from harness.fixtures.isolated import IsolatedMember, start_cluster
 from harness.fixtures.members import Server, run
 from harness.models.single_fault_clients import Load, Shared, User, revision_of
-from harness.models.single_fault_ledger import DIVERGED, DUPLICATE, FAILED, LOST, UNHEALTHY, WRONG, Event, Outcome, Store
+from harness.models.single_fault_ledger import DEPOSED, DIVERGED, DUPLICATE, FAILED, LOST, UNHEALTHY, WRONG, Event, Outcome, Store
 from harness.models.single_fault_plan import Fault
+from harness.models.single_fault_recovery import measure
+from harness.models.single_fault_sickness import Sickness
+from harness.models.single_fault_spells import Spells
 
 TENANT = "blue"
 RECOVERY_SECONDS = 60
@@ -35,8 +39,13 @@ async def ask(member: Server, path: str, request: Mapping[str, object], tenant: 
             raise
 
 
+async def term_of(member: Server) -> int:
+    return int((await ask(member, "maintenance/status", {}))["raftTerm"])
+
+
 class Stage:
     def __init__(self, binary: str, library: str, directory: str, voters: int, cleanup: contextlib.ExitStack) -> None:
+        self.detour = Detour(cleanup)
         self.members = start_cluster(binary, library, directory, voters, 1, cleanup)
         self.voters = self.members[:voters]
         first = self.members[0]
@@ -67,7 +76,7 @@ class Stage:
                 raise Unhealthy(f"after {RECOVERY_SECONDS} s, {why}")
             await asyncio.sleep(0.1)
 
-    async def play(self, fault: Fault, is_last: bool) -> Outcome:
+    async def play(self, fault: Fault, rate: float, is_last: bool) -> Outcome:
         outcome = Outcome(fault)
         draw = random.Random(f"{fault.seed} victim {fault.number}")
         try:
@@ -76,15 +85,23 @@ class Stage:
             victim = {"leader": leader, "follower": follower, "replica": self.members[-1]}[fault.role]
             outcome.victim = victim.name
             outcome.note(f"{leader.name} leads")
-            load = Load(self.members, self.stores, str(next(self.rounds)), outcome)
+            term = await term_of(leader)
+            load = Load(self.members, self.stores, str(next(self.rounds)), rate, outcome)
             try:
                 await load.start()
                 await asyncio.sleep(fault.delay)
-                for seconds in fault.durations:
-                    await self.strike(victim, leader, follower, seconds, load, outcome)
+                began = time.monotonic()
+                if fault.sickness:
+                    await self.sicken(victim, leader, fault.sickness, load, outcome)
+                else:
+                    for seconds in fault.durations:
+                        await self.strike(victim, leader, follower, seconds, load, outcome)
+                ended = time.monotonic()
                 outcome.note(f"all serve, and {(await self.healthy_leader()).name} leads")
                 await asyncio.sleep(AFTERMATH_SECONDS)
                 await load.finish()
+                outcome.recovery = measure(load.timings_beside(victim.name), began, ended)
+                await self.check_leader(leader, term, outcome)
                 for shared, users in zip(load.shared, zip(*load.users, strict=True), strict=True):
                     await self.check_leases(shared, outcome)
                     await self.check_history(shared, users, outcome)
@@ -98,9 +115,26 @@ class Stage:
             outcome.add(UNHEALTHY, "cluster", "check", str(error), error.__notes__[0])
         return outcome
 
+    def partners(self, victim: IsolatedMember, leader: IsolatedMember) -> list[IsolatedMember]:
+        """The members whose connections with the victim carry requests."""
+        return [member for member in self.members if member is not victim] if victim is leader else [leader]
+
+    async def sicken(self, victim: IsolatedMember, leader: IsolatedMember, sickness: Sickness, load: Load, outcome: Outcome) -> None:
+        """All spells of a sickness. Only the first has a surge, because many would overload the members of a small machine."""
+        spells = Spells(self.detour, victim, self.members, self.partners(victim, leader), outcome)
+        for number, seconds in enumerate(outcome.fault.durations):
+            if number:
+                await asyncio.sleep(outcome.fault.respite)
+            async with contextlib.AsyncExitStack() as spell:
+                async with contextlib.nullcontext() if number else load.surge():
+                    outcome.note(f"{outcome.fault.kind} of {victim.name}")
+                    await spell.enter_async_context(spells.of(sickness))
+                await asyncio.sleep(seconds)
+            outcome.note("ended")
+
     async def strike(self, victim: IsolatedMember, leader: IsolatedMember, follower: IsolatedMember, seconds: float, load: Load,
                      outcome: Outcome) -> None:
-        """One occurrence of the fault, from its beginning to its end."""
+        """One occurrence of an outage, from its beginning to its end."""
         kind = outcome.fault.kind
         async with load.surge():
             outcome.note(f"{kind} of {victim.name}")
@@ -137,8 +171,7 @@ class Stage:
             case "cut-off":
                 await asyncio.to_thread(victim.cut_off)
             case "reset":
-                peers = [member for member in self.members if member is not victim] if victim is leader else [leader]
-                self.resets += await asyncio.to_thread(victim.reset_connections, peers)
+                self.resets += await asyncio.to_thread(victim.reset_connections, self.partners(victim, leader))
                 assert self.resets, "ss has reset no connection: the kernel needs CONFIG_INET_DIAG_DESTROY"
             case "hung-disk" | "stalls":
                 await asyncio.to_thread(victim.volume.freeze)
@@ -150,6 +183,14 @@ class Stage:
                     await ask(victim, "maintenance/transfer-leadership", {"targetID": self.ids[follower]})
                 except CallError as error:
                     outcome.add(FAILED, victim.name, "maintenance/transfer-leadership", str(error))
+
+    async def check_leader(self, leader: IsolatedMember, term: int, outcome: Outcome) -> None:
+        """Only its own sickness may depose a leader. The term also reveals a leader that has lost its office and regained it."""
+        successor = await self.healthy_leader()
+        outcome.elections = await term_of(successor) - term
+        if outcome.elections and outcome.fault.sickness and outcome.victim != leader.name:
+            outcome.add(DEPOSED, leader.name, "leadership", f"the sickness of a {outcome.fault.role} has ended the leader's term",
+                        f"{leader.name} led in term {term}, and {successor.name} leads in term {term + outcome.elections}")
 
     async def check_leases(self, shared: Shared, outcome: Outcome) -> None:
         """Only a failed request can have left a lease behind. Revokes those, so that the store comes to rest."""
