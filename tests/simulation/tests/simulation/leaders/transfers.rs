@@ -46,10 +46,15 @@ fn leadership_moves_to_the_only_member_with_a_slow_disk() {
 fn a_leader_whose_lease_has_lapsed_can_hand_over() {
     on_every_seed(async |trio| {
         let Roles { leader, followers, .. } = trio.settle().await;
-        followers.into_iter().for_each(|id| trio.net.delay(id, leader, ELECTION / 2));
+        followers.into_iter().for_each(|id| trio.net.cut(id, leader));
         let raft = trio.raft(leader);
         eventually("its lease lapses", || !raft.status().is_leader).await;
-        assert_eq!(raft.transfer_leader(Some(followers[0])).await, Ok(followers[0]));
+        let mend = async {
+            sleep(HEARTBEAT / 2).await;
+            trio.net.mend();
+        };
+        let (transferred, ()) = tokio::join!(biased; raft.transfer_leader(Some(followers[0])), mend);
+        assert_eq!(transferred, Ok(followers[0]));
     });
 }
 
