@@ -93,6 +93,23 @@ fn a_learner_is_added_promoted_and_removed() {
     ok(&cluster, "put a 2");
 }
 
+/// A learner takes no logins, which says nothing about the password.
+#[test]
+fn the_status_accepts_a_login_beside_a_learner() {
+    let mut cluster = members(1).start();
+    let joiner = cluster.prepare_joiner(&[0]);
+    reconfigure(&cluster, &format!("member add m1 --learner --peer-urls {}", cluster.peer_url(joiner)));
+    cluster.spawn(joiner);
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        ok(&cluster, line);
+    }
+    // A learner serves serializable reads, so this shows that it has applied the last command.
+    cluster.until(joiner, "etcdctl get a --consistency=s", |read| read.says("user name is empty"));
+    cluster.until(0, "member list --user=root:secret", |list| list.says("m1"));
+    let status = cluster.ask(0, "status --user=root:secret -w json");
+    assert!(status.says("learner") && !status.says("no-login"), "{}", status.stdout);
+}
+
 #[tokio::test]
 async fn a_new_member_catches_up_from_a_snapshot() {
     let mut cluster = members(1).start();

@@ -2,7 +2,7 @@
 
 use daymark_tests::{
     cluster::Cluster,
-    command::{Running, daymark},
+    command::{Run, Running, daymark},
     pki::Authority,
     ports,
     process::{Program, http_get},
@@ -76,6 +76,18 @@ async fn streams_end_when_their_address_leaves_the_cell() {
     ok(&directory, &format!("fleet add-cell c0 --at {renamed} --allow-unprotected"));
     assert!(watch.end().await.message.contains("connection lost"));
     quiet.put("a", "1").await;
+}
+
+/// A proxy advertises its own address for every member, and any one of them answers there.
+#[test]
+fn the_status_calls_no_member_down_behind_a_proxy() {
+    let directory = members(1).start();
+    let cell = members(3).flags(&["--daymark-proxy-names=*"]).start();
+    ok(&directory, &format!("fleet add-cell c0 --at {} --allow-unprotected", cell.endpoints().join(",")));
+    ok(&directory, "tenant create shop --fleet");
+    let proxy = Proxy::start(&Program::daymark(), &directory.endpoint(0));
+    let status = daymark(&["status", "--tenant=shop", "--command-timeout=4m", "--endpoints", &proxy.endpoint()]).run();
+    assert!(status.says("could not be asked") && !status.says("is down"), "{}", status.stdout);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use daymark_api::Method;
 use daymark_api::daymark::v1::{MemberStatus, MemberStatusRequest, MemberStatusResponse};
 use daymark_client::dial::Dialer;
-use daymark_client::{Client, ClientError};
+use daymark_client::{Client, ClientError, Refusal};
 use daymark_core::error::Error;
 use daymark_diagnostics::health::report::{Failure, Report};
 use daymark_tls::Time;
@@ -60,7 +60,11 @@ async fn call(report: &mut Report, connection: &Connection) -> Result<(), Failur
         }
         Err(Failure::Login(_)) => {
             let client = connection.client(&report.endpoint).map_err(failure)?;
-            call_with(report, &client, connection.tenant().is_some()).await.map_err(failure)
+            match call_with(report, &client, connection.tenant().is_some()).await {
+                // A learner takes no logins. Its facts have to do.
+                Err(error) if error.refusal() == Some(Refusal::Learner) && report.id().is_some() => Ok(()),
+                outcome => outcome.map_err(failure),
+            }
         }
         Ok(()) if connection.tenant().is_some() && report.has_leader() => {
             // The cluster answers, whatever the tenant does. If it refuses, that is a finding of its own.

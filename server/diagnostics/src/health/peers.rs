@@ -323,8 +323,7 @@ fn of_member(survey: &Survey, member: &Member, after_certificates: bool) -> Opti
         return is_lost.then(|| Problem.of("member-down", summary, cause, remedies::MEMBER_DISCONNECTED));
     };
     if report.failure == Some(Failure::OtherMember) && survey.runs(member) {
-        let cause =
-            format!("Another member answers at its client URL {}. Its peers have a connection to it.", report.endpoint);
+        let cause = format!("Another member answers at its client URL {}, as behind a proxy.", report.endpoint);
         let remedy =
             "Give its address in --endpoints, or run this command on its machine. See its --advertise-client-urls.";
         return Some(Warning.of("wrong-client-url", format!("{name} could not be asked."), cause, remedy));

@@ -151,8 +151,14 @@ impl Survey {
             Some(report) if report.id().is_some() => Pending::of(self, member).is_none(),
             // The connections of a frozen process stay open for a while.
             Some(Report { failure: Some(Failure::Silent), .. }) => false,
+            // Behind a proxy, any member may answer, and none tells of its connections. That is no sign of a failure.
+            Some(Report { failure: Some(Failure::OtherMember), .. }) if !self.is_disconnected(member) => true,
             _ => self.is_connected(member),
         }
+    }
+
+    fn is_disconnected(&self, member: &Member) -> bool {
+        self.answers().any(|(_, report)| report.is_connected_to(member.listed.id) == Some(false))
     }
 
     fn is_connected(&self, member: &Member) -> bool {

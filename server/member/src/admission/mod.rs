@@ -139,6 +139,9 @@ impl Admission {
     async fn give_back(&self, request: AnyRequest<'_>) -> Result<(), Error> {
         let needs_leader = match request {
             AnyRequest::Unary(Request::Txn(txn)) => !(check::is_read_only(txn) && check::is_serializable(txn)),
+            // Their services turn to the leader themselves.
+            AnyRequest::Unary(Request::MemberList(list)) => list.linearizable,
+            AnyRequest::Unary(Request::LeaseTimeToLive(_)) => true,
             AnyRequest::Unary(unary) => unary.rpc().writes() != Writes::Nothing || check::needs_read_barrier(unary),
             _ => false,
         };
