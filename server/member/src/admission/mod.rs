@@ -142,6 +142,8 @@ impl Admission {
             // Their services turn to the leader themselves.
             AnyRequest::Unary(Request::MemberList(list)) => list.linearizable,
             AnyRequest::Unary(Request::LeaseTimeToLive(_)) => true,
+            // An operator learns more from the checks of a reconfiguration, which name the lost quorum at once.
+            AnyRequest::Unary(Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberPromote(_)) => false,
             AnyRequest::Unary(unary) => unary.rpc().writes() != Writes::Nothing || check::needs_read_barrier(unary),
             _ => false,
         };

@@ -198,19 +198,19 @@ async fn the_first_lease_of_a_tenant_ends_in_time() {
 }
 
 #[tokio::test]
-async fn the_first_tenant_needs_all_members() {
-    // A member that has never started may be of any version.
+async fn the_first_tenant_needs_only_a_quorum() {
+    // A member that has never started has the format of tenants, because no version without it can join.
     let (mut cluster, absent) = (Cluster::builder(3).relays().build(), 2);
     for member in 0..absent {
         cluster.spawn(member);
     }
     cluster.wait_healthy_async(0, WAIT_MAX).await;
     let root = Caller::connect(&cluster.endpoint(0)).await;
-    root.refused(v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) }).await;
+    let first = v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) };
+    root.call(first).await.expect("two of three members run");
     cluster.spawn(absent);
     cluster.wait_healthy_async(absent, WAIT_MAX).await;
-    let first = || v1::CreateTenantRequest { allow_unprotected: true, ..creation("first", closed()) };
-    eventually_async("the leader reaches it again", async || root.call(first()).await.is_ok()).await;
+    assert_eq!(names(&Caller::connect(&cluster.endpoint(absent)).await).await, ["first"]);
     cluster.kill(absent);
     root.create_tenant("second", closed()).await;
     assert_eq!(names(&root).await, ["first", "second"]);
