@@ -23,8 +23,8 @@ const SUITES: &[(&str, &str, usize)] = &[
     ("etcd3", "Test[A-V]", 61),
     ("etcd3", "TestW", 8),
     ("cacher", "Test[A-V]", 8),
-    ("cacher", "TestW", 1),
-    ("delegator", "Test", 20),
+    ("cacher", "TestW", 3),
+    ("delegator", "Test", 22),
     ("factory", "Test", 6),
     ("registry", "Test", 54),
     ("reconcilers", "Test", 2),
@@ -36,6 +36,10 @@ const LEFT_OUT: &[(&str, &str)] = &[
     (
         "Test(CacherNoLeak|CacherSend|BookmarksOn|DispatchEventWill|WaitUntilWatch).*",
         "their store is made up, and slow",
+    ),
+    (
+        "TestWatchListIsSynchronisedWhenNoEventsFromStoreReceived",
+        "its store is made up, and it needs a global setting that a test of the other part leaves behind",
     ),
 ];
 /// The only tests that may be repeated, beside [`only_overtaken`]. `TestWatch`, of both the store and the cache, allows

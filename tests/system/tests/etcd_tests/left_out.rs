@@ -121,6 +121,7 @@ pub const LEFT_OUT: &[(&str, &[&str])] = &[
             "TestPeerStreamReadTimeout",
         ],
     ),
+    ("expects the length of a header without etcd 3.8's leader_id", &["TestCtlV3GetFormat"]),
     ("expects the refusal of etcd 3.5's default value, which is accepted here", &["TestV2DeprecationNotYet"]),
     (
         "members without --peer-trusted-ca-file: docs/decisions/0013-judge-certificates-as-go-does.md",
@@ -170,7 +171,6 @@ pub const NOT_IN_A_TENANT: &[(&str, &[&str])] = &[
         ],
     ),
     ("signs a token itself, which names no tenant", &["TestAuthJWTOnly"]),
-    ("expects the bytes of the cluster's id; a tenant has its own", &["TestCtlV3GetFormat"]),
     ("expects an alarm in /health, which describes the member", &["TestHTTPHealthHandler"]),
     (
         "does not listen on a port of localhost, which the stand-in needs",

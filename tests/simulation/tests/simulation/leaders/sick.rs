@@ -120,10 +120,14 @@ fn distant_members_serve_and_keep_their_leader() {
         for round_trip_ms in [300, 550, 800] {
             trio.delay_all(Duration::from_millis(round_trip_ms / 2));
             trio.under_clients(&ALL, ELECTION / 2, sleep(10 * ELECTION)).await;
-            trio.expect_kept(roles).await;
+            assert_eq!(trio.leader_of(&ALL).await, roles.leader);
+            assert_eq!(trio.raft(roles.leader).term(), roles.term);
         }
         trio.node(roles.leader).kill();
         trio.write(&[trio.leader_of(&roles.followers).await]).await;
+        // Checkpoints of leases may come faster than an entry travels, so distant members never have the same log.
+        trio.delay_all(Duration::ZERO);
+        trio.expect_same().await;
     });
 }
 
