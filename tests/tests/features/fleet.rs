@@ -86,8 +86,12 @@ fn the_status_calls_no_member_down_behind_a_proxy() {
     ok(&directory, &format!("fleet add-cell c0 --at {} --allow-unprotected", cell.endpoints().join(",")));
     ok(&directory, "tenant create shop --fleet");
     let proxy = Proxy::start(&Program::daymark(), &directory.endpoint(0));
-    let status = daymark(&["status", "--tenant=shop", "--command-timeout=4m", "--endpoints", &proxy.endpoint()]).run();
-    assert!(status.says("could not be asked") && !status.says("is down"), "{}", status.stdout);
+    // By chance, each member may get the question that is meant for it.
+    for _ in 0..3 {
+        let status =
+            daymark(&["status", "--tenant=shop", "--command-timeout=4m", "--endpoints", &proxy.endpoint()]).run();
+        assert!(status.says("3 members") && !status.says("is down"), "{}", status.stdout);
+    }
 }
 
 #[tokio::test]
