@@ -153,7 +153,9 @@ async fn probe_all(peers: &Peers, leader: u64, patience: Duration) -> Round {
         let time_left = (SLOWER_MIN * others + patience).saturating_sub(begun.elapsed());
         answered = runtime::timeout(time_left, of_leader).await.map(|took| (took, carried()));
     }
-    let (took, carried_after) = answered.unwrap_or_else(|| (begun.elapsed(), carried()));
+    // A probe that has no connection waits behind no traffic, however much the leader sends on its own connections.
+    let given_up = || (begun.elapsed(), if leader.forward.is_up() { carried() } else { carried_before });
+    let (took, carried_after) = answered.unwrap_or_else(given_up);
     Round { leader: took, others, carried_bytes: carried_after - carried_before }
 }
 

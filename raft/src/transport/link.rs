@@ -65,6 +65,11 @@ impl Link {
         connected.unwrap_or_else(|| Err(format!("no connection within {patience:?}; the attempt goes on")))
     }
 
+    /// Whether there is an open connection.
+    pub(crate) fn is_up(&self) -> bool {
+        matches!(&*self.state.lock(), LinkState::Up(connection) if connection.is_open())
+    }
+
     async fn connect(self: &Arc<Self>) -> Result<Arc<Connection>, String> {
         let mut has_waited = false;
         loop {
