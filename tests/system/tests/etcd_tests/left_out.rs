@@ -236,6 +236,12 @@ pub const TIME_CHECKS: &[TimeCheck] = &[
         wrong: &["\" prefix"],
     },
     TimeCheck { test: "TestDeleteEventDrop_Issue18089", late: &["timed out getting watch response"], wrong: &[] },
+    // It types a password for a command that asks for none, and has to be quicker than that command.
+    TimeCheck {
+        test: "TestCtlV3AuthCertCNAndUsernameNoPassword",
+        late: &["write /dev/ptmx: file already closed"],
+        wrong: &[],
+    },
     // etcdctl has to connect between restarts that follow each other within a second.
     TimeCheck {
         test: "TestCtlV3ConsistentMemberList",
