@@ -188,7 +188,7 @@ impl std::fmt::Debug for AssignToken {
     }
 }
 
-/// The command that carries the leader's clock time. Members use this time to measure how far the client of each
+/// The command that carries a time from the leader. Members use this time to measure how far the client of each
 /// bookmark lags, because a member must not read its own clock while it applies a command.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BookmarkTick {

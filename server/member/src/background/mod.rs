@@ -5,6 +5,7 @@
 //! state, a task proposes a command to Raft, just as the handler of a client's request does.
 
 pub mod bookmark_ticks;
+mod bookmark_time;
 pub mod compactor;
 pub mod corruption;
 pub mod disk_space;

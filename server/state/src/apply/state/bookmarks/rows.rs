@@ -262,7 +262,8 @@ impl Listing {
         Ok(Self { records, journals, quota_bytes: i64::from_be_bytes(quota) })
     }
 
-    fn journal_of(&self, record: &Record) -> Option<&JournalRecord> {
+    /// Returns the journal of a bookmark; `None` if the bookmark is lost.
+    pub fn journal_of(&self, record: &Record) -> Option<&JournalRecord> {
         self.journals.binary_search_by_key(&record.journal, |journal| journal.id).ok().map(|at| &self.journals[at])
     }
 
