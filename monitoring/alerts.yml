@@ -75,6 +75,52 @@ groups:
             Look for members that crash, slow disks, a lack of CPU and lost packets. For distant members, raise
             --election-timeout.
 
+      - alert: DaymarkSlowLink
+        expr: avg_over_time(daymark_peer_late_seconds[2m]) >= 5 and daymark_peer_late_seconds
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The member {{ $labels.instance }} gets late answers from {{ $labels.name }}. `daymark status` says which is at fault.
+          finding: slow-link
+          remedy: Check that network for delay, lost packets, a wrong MTU and other traffic that fills it.
+
+      - alert: DaymarkMemberPauses
+        expr: avg_over_time(daymark_paused_seconds[2m]) >= 5 and daymark_paused_seconds
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The member {{ $labels.instance }} stands still again and again.
+          finding: member-pauses
+          remedy: >-
+            Check the machine of {{ $labels.instance }} for swapping, a lack of CPU, a CPU limit that throttles it, and a
+            busy host.
+
+      - alert: DaymarkClockJumped
+        expr: abs(daymark_clock_jump_seconds) > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: The clock of the member {{ $labels.instance }} has jumped by {{ $value | humanizeDuration }}.
+          finding: clock-jumped
+          remedy: >-
+            Check the time service of {{ $labels.instance }}, such as NTP. Certificates, tokens and the times of revisions
+            depend on it.
+
+      # The clock differs from those of most other members.
+      - alert: DaymarkClockDiffers
+        expr: avg by (job, instance) (abs(daymark_peer_clock_ahead_seconds) > bool 1) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The clock of the member {{ $labels.instance }} differs from the others' by more than a second.
+          finding: clock-differs
+          remedy: >-
+            Check the time service of {{ $labels.instance }}, such as NTP. Certificates, tokens and the times of revisions
+            depend on it.
+
       # The member has not applied what a member that knows it had committed two minutes ago. A comparison of present
       # values would measure the time between two scrapes instead.
       - alert: DaymarkMemberLagging

@@ -22,6 +22,7 @@ use daymark_storage::wal::Wal;
 use crate::batch::{CommandBatch, Proposal, ProposeError};
 use crate::election::reachability::{self, Reachability, TooFar};
 use crate::lag::Lag;
+use crate::lateness::Lateness;
 use crate::leader_transfer;
 use crate::membership::{self, MemberInfo};
 use crate::membership_change::{self, MEMBERS_INTERVAL, MemberChange};
@@ -365,6 +366,11 @@ impl Handle {
     /// Set if this member leads or has no leader, and a quorum is too far away for the election timeout.
     pub fn too_far(&self) -> Option<TooFar> {
         reachability::too_far(&self.inner.peers)
+    }
+
+    /// When this member has lately stood still, for example because its machine swaps. A sole voter does not notice that.
+    pub fn pauses(&self) -> Lateness {
+        *self.inner.shared.pauses.lock()
     }
 
     /// How long the network delays the commit of a batch that this member proposes, by the pings of the last seconds.

@@ -167,6 +167,24 @@ pub(crate) async fn sleep(duration: Duration) {
     tokio::time::sleep(duration).await;
 }
 
+/// Lets the periodic checks of one member fall due together. Waking a thread costs more than most checks do.
+pub(crate) struct Ticks {
+    origin: Instant,
+}
+
+impl Ticks {
+    pub(crate) fn new() -> Self {
+        Self { origin: now() }
+    }
+
+    /// Sleeps until the next multiple of `interval` since the member's start, and returns which multiple that is.
+    pub(crate) async fn next(&self, interval: Duration) -> u64 {
+        let number = self.origin.elapsed().as_nanos() / interval.as_nanos() + 1;
+        tokio::time::sleep_until(self.origin + Duration::from_nanos_u128(number * interval.as_nanos())).await;
+        number as u64
+    }
+}
+
 /// Returns the output of `future`, or `None` if it takes longer than `duration`.
 pub(crate) async fn timeout<T>(duration: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(duration, future).await.ok()

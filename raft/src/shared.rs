@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use daymark_base::host::Host;
@@ -21,11 +22,12 @@ use crate::election::campaign::Campaign;
 use crate::election::doubt::LeaderDoubt;
 use crate::election::service::Service;
 use crate::lag::LagMeter;
+use crate::lateness::Lateness;
 use crate::leadership::Leadership;
 use crate::log_retention::LogRetention;
 use crate::pending::Pending;
 use crate::read_gate::ReadGate;
-use crate::runtime::{self, Offload};
+use crate::runtime::{self, Offload, Ticks};
 use crate::stamps::Stamps;
 use crate::transport::interface::Calls;
 use crate::transport::snapshot::Snapshots;
@@ -100,6 +102,9 @@ pub struct Shared {
     pub(crate) doubt: LeaderDoubt,
     /// Whether the leader serves in time.
     pub(crate) service: Service,
+    /// When the thread "raft" has stood still.
+    pub(crate) pauses: Mutex<Lateness>,
+    pub(crate) ticks: Ticks,
     /// Decides how much of the log may be purged.
     pub(crate) retention: LogRetention,
     /// Measures how far the applied state is behind the leader's commits.
@@ -148,6 +153,8 @@ impl Shared {
             campaign: Campaign::default(),
             doubt: LeaderDoubt::default(),
             service: Service::default(),
+            pauses: Mutex::default(),
+            ticks: Ticks::new(),
             retention: LogRetention::default(),
             lag: LagMeter::new(),
             stamps: Arc::default(),

@@ -28,6 +28,9 @@ use crate::state_machine::DaymarkRaft;
 use crate::transport::peers::Peers;
 use crate::types::TypeConfig;
 
+/// A check that is late by the election timeout divided by this number shows that this member has stood still.
+const PAUSE_SHARE: u32 = 10;
+
 /// The state of a member's Raft node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
@@ -100,16 +103,15 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Arc
         }
         // Poll as well, because openraft sends no notification when a quorum stops answering or heartbeats stop
         // arriving.
-        let next_check = async {
-            match view.is_sole_voter {
-                true => std::future::pending().await,
-                false => runtime::sleep(shared.election / CHECKS_PER_ELECTION).await,
-            }
-        };
+        let (interval, checked_at) = (shared.election / CHECKS_PER_ELECTION, runtime::now());
         tokio::select! {
             is_running = role_changed(&mut server, &seen) => if !is_running { return },
             () = leadership.may_have_changed.notified() => {}
-            () = next_check => {}
+            _ = shared.ticks.next(interval), if !view.is_sole_voter => {}
+        }
+        let pause = checked_at.elapsed().saturating_sub(interval);
+        if pause > shared.election / PAUSE_SHARE && !view.is_sole_voter {
+            shared.pauses.lock().note(pause);
         }
     }
 }

@@ -84,6 +84,36 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{instance="m:1"}', value: 1 }]
 
+  - name: a member is late and pauses, another was late once
+    interval: 1m
+    input_series:
+      - { series: 'daymark_peer_late_seconds{job="j", instance="m:1", name="c"}', values: 0 12 3 12 9x9 }
+      - { series: 'daymark_peer_late_seconds{job="j", instance="m:2", name="c"}', values: 0 15 0x11 }
+      - { series: 'daymark_paused_seconds{job="j", instance="m:1"}', values: 0 12x12 }
+      - { series: 'daymark_paused_seconds{job="j", instance="m:2"}', values: 0 15 0x11 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="DaymarkSlowLink", instance="m:1"}', value: 1 }
+          - { labels: '{alertname="DaymarkMemberPauses", instance="m:1"}', value: 1 }
+
+  - name: the clock of one member of three jumps
+    interval: 1m
+    input_series:
+      - { series: 'daymark_clock_jump_seconds{job="j", instance="m:1"}', values: 0 -7200x9 }
+      - { series: 'daymark_clock_jump_seconds{job="j", instance="m:2"}', values: 0x10 }
+      - { series: 'daymark_peer_clock_ahead_seconds{job="j", instance="m:1", name="b"}', values: 0 7200x9 }
+      - { series: 'daymark_peer_clock_ahead_seconds{job="j", instance="m:1", name="c"}', values: 0 7200x9 }
+      - { series: 'daymark_peer_clock_ahead_seconds{job="j", instance="m:2", name="a"}', values: 0 -7200x9 }
+      - { series: 'daymark_peer_clock_ahead_seconds{job="j", instance="m:2", name="c"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="DaymarkClockJumped", instance="m:1"}', value: 1 }
+          - { labels: '{alertname="DaymarkClockDiffers", instance="m:1"}', value: 1 }
+
   - name: a member stands still, another is a few seconds behind
     interval: 1m
     input_series:

@@ -1716,6 +1716,12 @@ pub struct MemberStatus {
     /// Set on a lone member: whether it does not listen at its listed peer URLs.
     #[prost(bool, optional, tag = "24")]
     pub is_peer_url_unserved: ::core::option::Option<bool>,
+    /// The times at which its process has stood still for over a tenth of the election timeout.
+    #[prost(message, optional, tag = "51")]
+    pub pauses: ::core::option::Option<member_status::Lateness>,
+    /// The last jump of its clock, if it was within 15 minutes; negative if it went back.
+    #[prost(double, tag = "52")]
+    pub clock_jump_seconds: f64,
     #[prost(uint64, optional, tag = "25")]
     pub revision: ::core::option::Option<u64>,
     #[prost(int64, tag = "26")]
@@ -1803,13 +1809,31 @@ pub mod member_status {
         #[prost(string, repeated, tag = "6")]
         pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
+    /// Waits that were too long.
+    #[derive(Clone, Copy, PartialEq, ::prost::Message)]
+    pub struct Lateness {
+        /// In how many of the last 15 seconds there was one.
+        #[prost(uint32, tag = "1")]
+        pub seconds: u32,
+        #[prost(double, tag = "2")]
+        pub longest_seconds: f64,
+    }
     /// The connections with another member.
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    #[derive(Clone, Copy, PartialEq, ::prost::Message)]
     pub struct Peer {
         #[prost(uint64, tag = "1")]
         pub id: u64,
         #[prost(bool, tag = "2")]
         pub is_connected: bool,
+        /// Its answers that took over 50 ms more than twice the usual round trip, with the default election timeout.
+        #[prost(message, optional, tag = "3")]
+        pub lateness: ::core::option::Option<Lateness>,
+        /// The shortest of the last round trips.
+        #[prost(double, optional, tag = "4")]
+        pub round_trip_seconds: ::core::option::Option<f64>,
+        /// How far its clock is at least ahead of this member's; negative if it is behind.
+        #[prost(double, tag = "5")]
+        pub clock_ahead_seconds: f64,
     }
     /// A member that this one has failed to reach.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

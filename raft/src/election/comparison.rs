@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::{failover, service};
+use super::failover;
 use crate::leadership::ClusterView;
 use crate::runtime::{self, Instant};
 use crate::transport::connection::PROBE_BYTES;
@@ -102,7 +102,7 @@ async fn judge(peers: &Arc<Peers>, leader: u64) {
         if debt.0 <= 0.0 {
             shared.service.wait_for_complaint(election).await;
         }
-        let limit = service::round_trip_max(peers, leader);
+        let limit = peers.peer(leader).stats.round_trip_max(election);
         let round = probe_all(peers, leader, debt.time_left(election).max(2 * limit)).await;
         let was_due = debt.is_due();
         debt.forgive(booked_at.elapsed(), election);

@@ -122,7 +122,7 @@ pub(crate) async fn watch_peers(shared: Arc<Shared>, peers: Arc<Peers>) -> Strin
             shared.leadership.wait_for_others().await;
             [led_at, lost_at, logged_at] = [runtime::now(); 3];
         }
-        runtime::sleep(shared.election / 2).await;
+        shared.ticks.next(shared.election / 2).await;
         let view = shared.leadership.view();
         connect_to_all(&peers, &view, &mut connecting);
         probe_direct_ways(&peers);

@@ -14,14 +14,6 @@ use tokio::sync::Notify;
 use crate::runtime::{self, Instant};
 use crate::transport::peers::Peers;
 
-/// A round trip may always take the election timeout divided by this number. A follower's request needs two of them, so
-/// by default requests are late after 100 ms.
-const ROUND_TRIP_SHARE: u32 = 20;
-
-/// A member counts as distant, and not as sick, only up to a round trip of the election timeout divided by this number.
-/// That is twice the distance for which etcd advises that timeout.
-const DISTANCE_SHARE: u32 = 5;
-
 /// A complaint lasts for this many election timeouts, so that a fault that comes and goes is watched throughout.
 const COMPLAINT_ELECTIONS: u32 = 3;
 
@@ -71,13 +63,6 @@ impl Service {
     }
 }
 
-/// The longest round trip to `member` that is not late: twice the usual one, and a margin.
-pub(super) fn round_trip_max(peers: &Peers, member: u64) -> Duration {
-    let election = peers.context.shared.election;
-    let usual = peers.peer(member).stats.usual_round_trip();
-    election / ROUND_TRIP_SHARE + 2 * usual.min(election / DISTANCE_SHARE)
-}
-
 /// Complains if the oldest request is late. The module `status` calls this several times per election timeout.
 pub(crate) fn check(peers: &Arc<Peers>) {
     let shared = &peers.context.shared;
@@ -86,7 +71,7 @@ pub(crate) fn check(peers: &Arc<Peers>) {
     // This limit is for one round trip and a request needs two, but the check seldom meets a request at its end.
     let view = shared.leadership.view();
     let mut others = view.voters.iter().filter(|id| **id != shared.member_id);
-    if others.all(|id| oldest.elapsed() > round_trip_max(peers, *id)) {
+    if others.all(|id| oldest.elapsed() > peers.peer(*id).stats.round_trip_max(shared.election)) {
         complain(peers);
     }
 }

@@ -18,22 +18,13 @@ use super::context::Context;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::PeerStream;
+use super::liveness::{CHECKS, Check, Liveness, ROUND_CHECKS, Verdict};
 use super::message::{self, Pong, Wire, ping_flag, tag};
 use super::stats::PeerStats;
 use crate::attempt::ConnectionId;
 use crate::batch::RefusalHandler;
 use crate::runtime::{self, Instant};
 use crate::types::TypeConfig;
-
-/// How often the control connection is checked in one election timeout. It is closed after that many consecutive checks
-/// at which no byte has arrived.
-pub(super) const CHECKS: u32 = 4;
-
-/// The same for the other connections. They may be silent for longer, because an end would repeat the requests on them,
-/// or begin a transfer again, where TCP only had to repeat some packets.
-const DATA_CHECKS: u32 = 2;
-/// They are closed after this many checks, which is within three election timeouts of the last byte.
-const DATA_SILENT_CHECKS: u32 = 5;
 
 /// The size of a probe and of its answer. It fills a jumbo frame, so it fails wherever large packets are dropped.
 pub(crate) const PROBE_BYTES: usize = 9 << 10;
@@ -57,9 +48,9 @@ pub(crate) enum Appended {
 /// openraft sends them without waiting, and the answers come in order. openraft may begin a new stream on the same
 /// connection. Answers to earlier streams are then dropped.
 ///
-/// The connection is alive only while bytes arrive: a write succeeds as long as the system's buffer has room. So it pings
-/// the other member when nothing arrives, and closes when that does not help. Each connection carries one `Kind` of traffic. A connection of the kind `Control`, for heartbeats
-/// and votes, also pings when there is traffic, to measure round trips and to compare clocks.
+/// Each connection carries one `Kind` of traffic. It pings the other member, and closes when no byte arrives: see
+/// [`Liveness`]. A connection of the kind `Control`, for heartbeats and votes, also measures round trips and compares
+/// clocks. It has no large messages, and a ping waits for no disk, so the time is that of the network.
 pub(crate) struct Connection {
     // Fixed.
     /// Unique among the connections that this member has opened; never 0.
@@ -75,7 +66,7 @@ pub(crate) struct Connection {
     /// The queue of frames that wait to be written to the socket.
     pub(crate) outbox: Outbox,
     /// Requests without an answer, by number. None once the connection has ended.
-    waiting: Mutex<Option<HashMap<u64, oneshot::Sender<Bytes>>>>,
+    waiting: Mutex<Option<HashMap<u64, Request>>>,
     appends: Mutex<Option<AppendStream>>,
     /// When the unanswered ping was sent.
     pinged: Mutex<Option<Instant>>,
@@ -85,6 +76,11 @@ pub(crate) struct Connection {
     next_number: AtomicU64,
     /// Why the connection has ended.
     ended: watch::Sender<Option<String>>,
+}
+
+struct Request {
+    sent_at: Instant,
+    answer: oneshot::Sender<Bytes>,
 }
 
 struct AppendStream {
@@ -153,7 +149,7 @@ impl Connection {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         match &mut *self.waiting.lock() {
-            Some(waiting) => waiting.insert(number, sender),
+            Some(waiting) => waiting.insert(number, Request { sent_at: runtime::now(), answer: sender }),
             None => return Err(self.lost()),
         };
         let _remove = RemoveOnDrop { connection: self, number };
@@ -208,24 +204,14 @@ impl Connection {
         (session, receiver)
     }
 
-    /// Sends and receives frames until the connection ends, and returns the reason. Closes the connection if the other
-    /// member sends nothing for `election`, or for longer if this is not the control connection.
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        reader: FrameReader,
-        writer: WriteHalf<PeerStream>,
-        election: Duration,
-    ) -> String {
-        let (interval, checks) = match self.kind {
-            Kind::Control => (election / CHECKS, CHECKS),
-            _ => (election / DATA_CHECKS, DATA_SILENT_CHECKS),
-        };
+    /// Sends and receives frames until the connection ends, and returns the reason.
+    pub(crate) async fn run(self: &Arc<Self>, reader: FrameReader, writer: WriteHalf<PeerStream>) -> String {
         let moved = AtomicU64::new(0);
         let note_written = |bytes: usize| self.stats.lock().sent_bytes += bytes as u64;
         let why = tokio::select! {
             result = self.outbox.write_to(writer, note_written) => result.err(),
             result = self.read(reader, &moved) => result.err(),
-            () = self.watch(&moved, interval, checks) => Some(FrameError::silence(checks * interval)),
+            silence = self.watch(&moved) => Some(FrameError::silence(silence)),
         };
         self.close(&why.map_or_else(|| "closed by the other member".to_string(), |why| why.to_string()));
         if self.kind == Kind::Control {
@@ -249,20 +235,34 @@ impl Connection {
         }
     }
 
-    /// Returns when nothing has arrived for `checks` intervals although pings were sent. The control connection pings
-    /// at every check: it has no large messages, and the answer waits for no disk, so the time is that of the network.
-    async fn watch(&self, moved: &AtomicU64, interval: Duration, checks: u32) {
-        let (mut last, mut silent) = (0, 0);
+    /// Pings, and returns how long the connection has been silent when it is dead.
+    async fn watch(&self, moved: &AtomicU64) -> Duration {
+        let shared = &self.context.shared;
+        let interval = shared.election / CHECKS;
+        let mut liveness = Liveness::new(self.kind == Kind::Control);
         if self.kind == Kind::Control {
             self.ping();
         }
-        // The first answer may take as long as that of the handshake. So a round trip that is too long gets measured.
-        while silent < if last == 0 && self.kind == Kind::Control { 2 * checks } else { checks } {
-            runtime::sleep(interval).await;
-            let now = moved.load(Ordering::Relaxed);
-            (last, silent) = if now == last { (last, silent + 1) } else { (now, 0) };
-            if silent > 0 || self.kind == Kind::Control {
-                self.ping();
+        let mut round = None;
+        loop {
+            let (received, sent) = (moved.load(Ordering::Relaxed), self.outbox.pushed_bytes());
+            let this_round = shared.ticks.next(interval).await / u64::from(ROUND_CHECKS);
+            let check = Check {
+                has_received: moved.load(Ordering::Relaxed) != received,
+                has_sent: self.outbox.pushed_bytes() != sent,
+                is_pinging: self.pinged.lock().is_some(),
+                is_round: round.replace(this_round) != Some(this_round),
+                is_late: self.stats.lock().lateness.seconds() > 0,
+            };
+            match liveness.check(check) {
+                Verdict::Wait => {}
+                Verdict::Ping => self.ping(),
+                verdict @ (Verdict::Overdue | Verdict::Dead) => {
+                    self.stats.note_answer(liveness.unanswered_checks() * interval, shared.election);
+                    if verdict == Verdict::Dead {
+                        return liveness.silent_checks() * interval;
+                    }
+                }
             }
         }
     }
@@ -286,7 +286,8 @@ impl Connection {
         if let Some(at) = pinged.filter(|_| self.kind == Kind::Control) {
             let took = at.elapsed();
             self.stats.note_round_trip(took);
-            self.stats.note_clock(pong.clock, runtime::wall_clock() - took / 2);
+            self.stats.note_answer(took, self.context.shared.election);
+            self.stats.note_clock(pong.clock, runtime::wall_clock(), took);
             self.context.reverse.set_asking(self.target, pong.wants_reverse);
         }
     }
@@ -309,8 +310,11 @@ impl Connection {
                 let number = u64::take(&mut payload)?;
                 let request = self.waiting.lock().as_mut().and_then(|waiting| waiting.remove(&number));
                 if let Some(request) = request {
+                    if self.kind == Kind::Control {
+                        self.stats.note_answer(request.sent_at.elapsed(), self.context.shared.election);
+                    }
                     // An error means that the caller has just stopped waiting.
-                    let _ = request.send(payload);
+                    let _ = request.answer.send(payload);
                 }
             }
             tag::REFUSED => {

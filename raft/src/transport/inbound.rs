@@ -19,10 +19,10 @@ use tokio::sync::Semaphore;
 
 use super::append_receiver::AppendReceiver;
 use super::call::CALLS_MAX;
-use super::connection::CHECKS;
 use super::frame::{Frame, FrameError, FrameReader, Outbox};
 use super::hello::Kind;
 use super::interface::{CallReply, PeerStream};
+use super::liveness::CHECKS;
 use super::message::{self, Fence, HeartbeatAnswer, Pong, Wire, call_outcome, ping_flag, tag};
 use super::peers::{Peer, Peers};
 use crate::batch::{BATCH_BYTES_MAX, ProposeError, RefusalHandler, SealedBatch};
@@ -118,8 +118,7 @@ impl Inbound {
         reader: &mut FrameReader,
         note_received: impl Fn(usize),
     ) -> Result<(), FrameError> {
-        // The other member pings once within its election timeout, which is about as long as that of this
-        // member.
+        // The other member pings once within two of its election timeouts, which are about as long as this member's.
         let silence_max = (3 * self.shared().election).max(SILENCE_MIN);
         let handshake_bytes = reader.read_bytes() - reader.buffered().len() as u64;
         let (interval, mut arriving_since) = (self.shared().election / CHECKS, runtime::now());

@@ -142,7 +142,7 @@ impl Link {
         let connection = Connection::new(context.clone(), self.target, self.kind, id, self.stats.clone());
         context.note_open(self.target, &self.stats);
         self.set(LinkState::Up(connection.clone()));
-        let why = connection.run(reader, writer, context.shared.election).await;
+        let why = connection.run(reader, writer).await;
         context.note_lost(self.target, self.kind, &self.stats, &why);
         context.shared.pending.note_closed(connection.number);
         // A short pause, because the other member may accept connections and drop them.

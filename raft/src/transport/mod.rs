@@ -18,6 +18,7 @@ pub(crate) mod interface;
 mod fences;
 pub(crate) mod frame;
 pub(crate) mod hello;
+mod liveness;
 pub(crate) mod message;
 mod pacing;
 pub(crate) mod recode;

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::lateness::Lateness;
 use crate::runtime::{self, Instant};
 
 /// Histograms have etcd's buckets: each upper bound is twice the one before.
@@ -18,13 +19,20 @@ pub const ROUND_TRIP_BUCKETS: usize = 16;
 /// Number of bounded histogram buckets for the duration of snapshot transfers. One more bucket counts all longer times.
 pub const SNAPSHOT_BUCKETS: usize = 10;
 
-/// The round trip to a member is the least of so many pings, two seconds by default. The others have met a queue or a
-/// busy processor.
+/// The round trip to a member is the least of so many pings. The others have met a queue or a busy processor.
 const RECENT_PINGS: usize = 8;
 
 /// The usual round trip to a member is the least of the last one or two such periods. A member that has been slow for
 /// longer is distant, for example because its route has changed.
 const USUAL_PERIOD: Duration = Duration::from_mins(5);
+
+/// A round trip may always take the election timeout divided by this number. A follower's request needs two of them, so
+/// by default requests are late after 100 ms.
+const ROUND_TRIP_SHARE: u32 = 20;
+
+/// A member counts as distant, and not as sick, only up to a round trip of the election timeout divided by this number.
+/// That is twice the distance for which etcd advises that timeout.
+const DISTANCE_SHARE: u32 = 5;
 
 /// The [`PeerTraffic`] of one member behind a lock. The thread that runs Raft writes the statistics, and any thread may
 /// read them.
@@ -111,8 +119,10 @@ pub struct PeerTraffic {
     pub recent_round_trips: [Option<Duration>; RECENT_PINGS],
     /// The least round trip of the current period and of the one before, and when the current one has begun.
     usual_round_trips: Option<([Duration; 2], Instant)>,
-    /// How far the other member's clock was ahead of this member's at the last ping. Negative if it was behind; 0 if
-    /// unknown.
+    /// When pings, heartbeats and votes have waited too long for their answers.
+    pub lateness: Lateness,
+    /// How far the other member's clock was at least ahead of this member's at the last ping. Negative if it was behind;
+    /// 0 if unknown.
     pub clock_ahead_ms: i64,
     pub sent_snapshots: SnapshotTraffic,
     pub received_snapshots: SnapshotTraffic,
@@ -159,9 +169,17 @@ impl PeerStats {
         });
     }
 
-    /// The round trip that the member has when it is well; zero if it has never answered.
-    pub(crate) fn usual_round_trip(&self) -> Duration {
-        self.lock().usual_round_trips.map_or(Duration::ZERO, |([current, before], _)| current.min(before))
+    /// The longest round trip to the member that is not late: twice the one that it has when it is well, and a margin.
+    pub(crate) fn round_trip_max(&self, election: Duration) -> Duration {
+        let usual = self.lock().usual_round_trips.map_or(Duration::ZERO, |([current, before], _)| current.min(before));
+        election / ROUND_TRIP_SHARE + 2 * usual.min(election / DISTANCE_SHARE)
+    }
+
+    /// Records that a message has waited so long for its answer.
+    pub(crate) fn note_answer(&self, waited: Duration, election: Duration) {
+        if waited > self.round_trip_max(election) {
+            self.lock().lateness.note(waited);
+        }
     }
 
     /// See [`PeerTraffic::round_trip`]. `None` without a connection, too.
@@ -170,11 +188,12 @@ impl PeerStats {
         traffic.round_trip().filter(|_| traffic.open > 0)
     }
 
-    /// Records the difference between the other member's clock and this member's, both read at about the same time.
-    pub(crate) fn note_clock(&self, theirs: SystemTime, ours: SystemTime) {
+    /// Records the difference between two clocks. The other member has read `theirs` at some time within the
+    /// `round_trip` that has ended when this member read `ours`.
+    pub(crate) fn note_clock(&self, theirs: SystemTime, ours: SystemTime, round_trip: Duration) {
         self.lock().clock_ahead_ms = match theirs.duration_since(ours) {
             Ok(ahead) => ahead.as_millis() as i64,
-            Err(behind) => -(behind.duration().as_millis() as i64),
+            Err(behind) => -(behind.duration().saturating_sub(round_trip).as_millis() as i64),
         };
     }
 }
@@ -200,9 +219,11 @@ mod tests {
         let (stats, now) = (PeerStats::default(), SystemTime::UNIX_EPOCH);
         let later = now + Duration::from_millis(1500);
         for (theirs, ours, ahead) in [(later, now, 1500), (now, later, -1500), (now, now, 0)] {
-            stats.note_clock(theirs, ours);
+            stats.note_clock(theirs, ours, Duration::ZERO);
             assert_eq!(stats.lock().clock_ahead_ms, ahead);
         }
+        stats.note_clock(now, later, Duration::from_secs(3));
+        assert_eq!(stats.lock().clock_ahead_ms, 0, "a slow answer says nothing about the clock");
     }
 
     #[test]

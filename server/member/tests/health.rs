@@ -42,6 +42,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
     let member = "{{ $labels.instance }}";
     let secs = |text| parse_nanos(text).unwrap() as u64 / 1_000_000_000;
     assert_eq!(secs(consumers::LAG_TIME_TEXT), consumers::LAG_TIME.as_secs());
+    assert_eq!(health::lateness::WINDOW_SECS, daymark_raft::LATENESS_SECS);
     let certificate = remedies::certificate("the {{ $labels.use }} certificate", member);
     let quorum = format!("{} {}", remedies::bring_back("a majority of the voters"), remedies::QUORUM_GONE);
     let reserves = space::FREE_RESERVES_MIN;
@@ -59,6 +60,10 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("ConnectionLimitNear", "connection-limit-near", remedies::CONNECTION_LIMIT.into()),
         ("ConnectionLimitReached", "connection-limit", remedies::CONNECTION_LIMIT.into()),
         ("FrequentElections", "frequent-elections", remedies::FREQUENT_ELECTIONS.into()),
+        ("SlowLink", "slow-link", remedies::SLOW_LINK.into()),
+        ("MemberPauses", "member-pauses", remedies::member_pauses(member)),
+        ("ClockJumped", "clock-jumped", remedies::set_clock(member)),
+        ("ClockDiffers", "clock-differs", remedies::set_clock(member)),
         ("RootPasswordIgnored", "root-password-ignored", remedies::ROOT_PASSWORD_IGNORED.into()),
         ("MemoryLow", "memory-low", remedies::MEMORY_LOW.into()),
         ("LogHangs", "log-hangs", remedies::log_hangs(member)),
@@ -86,6 +91,10 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("CallsSlow", format!(">= {} ", health::calls::SLOW_PERCENT_MIN as f64 / 100.0)),
         ("ConnectionLimitNear", format!(">= {} ", CONNECTIONS_PERCENT_MAX as f64 / 100.0)),
         ("FrequentElections", format!("[{}m]) > {} ", peers::ELECTIONS_SECS / 60, peers::ELECTIONS_MAX)),
+        ("SlowLink", format!(">= {} ", health::lateness::LATE_SECS_MIN)),
+        ("MemberPauses", format!(">= {} ", health::lateness::LATE_SECS_MIN)),
+        ("ClockJumped", format!("> {} ", health::clocks::DIFFERENCE_SECS_MAX)),
+        ("ClockDiffers", format!("> bool {}) ", health::clocks::DIFFERENCE_SECS_MAX)),
         ("MemoryLow", format!("_bytes >= {} ", memory::USED_PERCENT_MAX as f64 / 100.0)),
         ("MemoryLow", format!("_seconds >= {} ", memory::WAITING_SECS_MAX)),
         ("LogHangs", format!(">= {} ", health::report::LOG_STALL_SECS_MAX)),

@@ -14,7 +14,7 @@ use daymark_core::text;
 use super::finding::Severity::{Problem, Warning};
 use super::finding::{Finding, count, listing, millis};
 use super::survey::Survey;
-use super::{admission, remedies, space};
+use super::{admission, lateness, remedies, space};
 use crate::load::troubles::{OUTCOMES, WINDOW};
 
 /// Fewer failed calls are no finding. A client may give up for reasons of its own.
@@ -111,7 +111,8 @@ pub fn findings(survey: &Survey, top: Option<&TopResponse>, tenant: Option<&str>
         !is_of_space && !trouble.origin.as_ref().is_some_and(|origin| is_explained_at(origin.member_id))
     });
     let slow_disks = space::slow_disks(survey);
-    let mut findings = Vec::from_iter(of_clients(&troubles, top, tenant, &slow_disks));
+    let late = causes.iter().find(|cause| lateness::KINDS.contains(&cause.kind));
+    let mut findings = Vec::from_iter(of_clients(&troubles, top, tenant, &slow_disks, late));
     if findings.iter().all(|finding| finding.severity != Problem) {
         findings.extend(of_trials(survey, &is_explained_at, findings.is_empty()));
     }
@@ -123,6 +124,7 @@ fn of_clients(
     top: Option<&TopResponse>,
     tenant: Option<&str>,
     slow_disks: &[Finding],
+    late: Option<&Finding>,
 ) -> Option<Finding> {
     let ([failed, refused, limited, slow], top) = (counts(troubles), top.filter(|top| !top.restricted));
     let do_fail = failed + refused + limited >= FAILED_MIN;
@@ -150,13 +152,13 @@ fn of_clients(
     }
     let kind = if do_fail { "calls-fail" } else { "calls-slow" };
     let limit = worst.iter().any(|trouble| trouble.outcome() == Outcome::Limited).then_some(tenant).flatten();
-    let (cause, remedy) = match (limit, slow_disks.first()) {
+    let (cause, remedy) = match (limit, slow_disks.first().or(late)) {
         (Some(name), _) => {
             let remedy =
                 format!("`daymark tenant list` shows the limits, and `daymark tenant update {name}` changes them.");
             ("A limit of the tenant delays or refuses them.".to_owned(), remedy)
         }
-        (None, Some(disk)) => (disk.summary.clone(), disk.remedy.clone()),
+        (None, Some(cause)) => (cause.summary.clone(), cause.remedy.clone()),
         (None, None) => {
             ("No member shows a cause. After an election, this passes.".into(), remedies::CALLS_FAIL.into())
         }

@@ -2,6 +2,7 @@
 //! that is taking over etcd's data has only these.
 
 use daymark_api::daymark::v1::MemberStatus;
+use daymark_api::daymark::v1::member_status::Peer;
 use daymark_api::daymark::v1::member_status::unreachable::Kind;
 use daymark_core::metrics::exposition::{Exposition, Labels};
 use daymark_core::metrics::memory;
@@ -15,6 +16,7 @@ pub fn expose(status: &MemberStatus, out: &mut Exposition) {
     identity(status, out);
     log(status, out);
     peers(status, out);
+    timing(status, out);
     status.memory.iter().for_each(|memory| memory::expose(memory, out));
     let is_ignored = u8::from(status.is_root_password_ignored);
     out.gauge("daymark_root_password_ignored", "1: a root password is set, but the store is open", is_ignored);
@@ -87,4 +89,23 @@ fn peers(status: &MemberStatus, out: &mut Exposition) {
         out.gauges("daymark_quorum_too_far_seconds", "a round trip that is too long for the election timeout")
             .row(&[("cause", &format!("{}: {}", found.cause, found.remedy))], found.round_trip_seconds);
     }
+}
+
+fn timing(status: &MemberStatus, out: &mut Exposition) {
+    let paused = status.pauses.unwrap_or_default().seconds;
+    out.gauge("daymark_paused_seconds", "in how many of the last 15 seconds this member has stood still", paused);
+    let help = "the last jump of this member's clock within 15 minutes";
+    out.gauge("daymark_clock_jump_seconds", help, status.clock_jump_seconds);
+    let mut of_peers = |metric, help, value: fn(&Peer) -> f64| {
+        let mut gauges = out.gauges(metric, help);
+        for member in &status.members {
+            if let Some(peer) = status.peers.iter().find(|peer| peer.id == member.id) {
+                gauges.row(&[("id", &format!("{:x}", peer.id)), ("name", &member.name)], value(peer));
+            }
+        }
+    };
+    let help = "in how many of the last 15 seconds the answers of another member were late";
+    of_peers("daymark_peer_late_seconds", help, |peer| peer.lateness.unwrap_or_default().seconds.into());
+    let help = "how far the clock of another member is at least ahead";
+    of_peers("daymark_peer_clock_ahead_seconds", help, |peer| peer.clock_ahead_seconds);
 }

@@ -27,7 +27,7 @@ pub fn status(page: &str) -> MemberStatus {
         let locked_out_attempts = sum(metrics, ONGOING, &[("stage", stage.label()), ("locked_out", "true")]);
         Some(Rejections { attempts, locked_out_attempts })
     });
-    let peer = |it: &Series| Some(Peer { id: it.id("Remote")?, is_connected: it.value > 0.0 });
+    let peer = |it: &Series| Some(Peer { id: it.id("Remote")?, is_connected: it.value > 0.0, ..Peer::default() });
     MemberStatus {
         member_id: id("etcd_server_id", "server_id"),
         cluster_id: id("daymark_member_info", "cluster_id"),

@@ -9,10 +9,12 @@
 pub mod admission;
 pub mod calls;
 pub mod certificates;
+pub mod clocks;
 pub mod consumers;
 pub mod exposition;
 pub mod finding;
 pub mod from_metrics;
+pub mod lateness;
 pub mod memory;
 pub mod metrics;
 pub mod peers;
@@ -78,6 +80,8 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(repairs::findings(survey, now_secs));
     findings.extend(root_password::finding(survey));
     findings.extend(peers::findings(survey, has_expired, now_secs));
+    findings.extend(lateness::findings(survey, &findings));
+    findings.extend(clocks::findings(survey));
     findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));
     findings.extend(calls::findings(survey, top, tenant, &findings));
     findings.extend(admission::findings(survey, top, tenant));

@@ -24,6 +24,7 @@ pub const LOGINS_REJECTED: &str = "Give these clients valid credentials, or crea
                                    add` and grant them a role.";
 pub const FREQUENT_ELECTIONS: &str = "Look for members that crash, slow disks, a lack of CPU and lost packets. For \
                                       distant members, raise --election-timeout.";
+pub const SLOW_LINK: &str = "Check that network for delay, lost packets, a wrong MTU and other traffic that fills it.";
 pub const ROOT_PASSWORD_IGNORED: &str = "Run `daymark user add root` if that user is missing, and then `daymark auth \
                                          enable`. If the store is meant to be open, remove the setting.";
 /// Follows [`bring_back`] where it is safe.
@@ -69,6 +70,18 @@ pub fn replica_behind(replica: &str) -> String {
     format!(
         "Check the network between {replica} and the voters, and its disk. It catches up by itself, and the other \
          members serve meanwhile."
+    )
+}
+
+pub fn member_pauses(member: &str) -> String {
+    format!(
+        "Check the machine of {member} for swapping, a lack of CPU, a CPU limit that throttles it, and a busy host."
+    )
+}
+
+pub fn set_clock(member: &str) -> String {
+    format!(
+        "Check the time service of {member}, such as NTP. Certificates, tokens and the times of revisions depend on it."
     )
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use daymark_api::daymark::v1::MemberStatus;
+use daymark_api::daymark::v1::member_status::Peer;
 use daymark_api::etcdserverpb as pb;
 use daymark_tls::Time;
 
@@ -172,7 +173,12 @@ impl Report {
 
     /// Whether this member has a connection to the member `id`. `None` if it does not say.
     pub fn is_connected_to(&self, id: u64) -> Option<bool> {
-        self.facts.peers.iter().find(|peer| peer.id == id).map(|peer| peer.is_connected)
+        self.peer(id).map(|peer| peer.is_connected)
+    }
+
+    /// What this member says about its connections to the member `id`.
+    pub fn peer(&self, id: u64) -> Option<&Peer> {
+        self.facts.peers.iter().find(|peer| peer.id == id)
     }
 
     /// The errors in the member's status.

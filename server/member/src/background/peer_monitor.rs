@@ -3,19 +3,20 @@
 //! - This member has seen no leader since it started. The message lists the unreachable members.
 //! - A snapshot from the leader takes long to arrive.
 //! - A peer belongs to another cluster. The cause and the remedy also appear in the metrics.
-//! - A peer's clock differs from this member's clock.
+//! - A peer's clock differs from this member's clock, or this member's has jumped.
 //! - The other members are too far away for the election timeout.
 //!
 //! Each problem is logged when it appears, and again at long intervals. The task also stops a replica that a restore
 //! has left behind.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use daymark_core::failure::OnFatal;
 use daymark_core::limits::{WAIT_LOG_INTERVAL, WAIT_LOGGED_AFTER};
 use daymark_core::messages::member_name;
 use daymark_core::values::duration_text;
+use daymark_diagnostics::health::clocks::DIFFERENCE_SECS_MAX;
 use daymark_raft::{Handle, Unreachable};
 use daymark_state::published::Published;
 use daymark_state::published::members::Role;
@@ -31,8 +32,6 @@ use crate::peers::tls::PeerTls;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two messages about a problem that stays until an operator solves it.
 const REMINDER: Duration = Duration::from_secs(600);
-/// A larger difference between two clocks is logged, as in etcd.
-const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 /// Time between two questions to a member of another cluster.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a member of another cluster may take to answer.
@@ -85,11 +84,36 @@ impl LogTimes {
     }
 }
 
+/// A reading of the wall clock, between two of the monotonic clock. The process may stand still between any two of them.
+#[derive(Clone, Copy)]
+struct Clocks {
+    before: Instant,
+    wall: SystemTime,
+    after: Instant,
+}
+
+impl Clocks {
+    fn read() -> Self {
+        Self { before: Instant::now(), wall: SystemTime::now(), after: Instant::now() }
+    }
+
+    /// By how many seconds the wall clock has at least jumped since `earlier`; negative if it went back.
+    fn jump_secs_since(self, earlier: Self) -> f64 {
+        let wall_secs = self
+            .wall
+            .duration_since(earlier.wall)
+            .map_or_else(|back| -back.duration().as_secs_f64(), |it| it.as_secs_f64());
+        let [least, most] = [self.before - earlier.after, self.after - earlier.before].map(|it| it.as_secs_f64());
+        wall_secs - wall_secs.clamp(least, most)
+    }
+}
+
 impl PeerMonitor {
     /// Checks the other members at intervals and logs problems, until this member has to stop.
     pub async fn run(self) {
         let (mut logged, mut led) = (LogTimes::default(), Instant::now());
         let mut receiving_since = None;
+        let mut clocks = Clocks::read();
         loop {
             self.published.activity.pause(LOOK_INTERVAL).await;
             let mut unreachable = self.raft.unreachable();
@@ -110,6 +134,7 @@ impl PeerMonitor {
             }
             self.follow_snapshot(&mut receiving_since, &mut logged);
             self.compare_clocks(&mut logged);
+            self.follow_own_clock(&mut clocks);
             self.check_distance(&mut logged);
             if self.published.role() == Role::Replica
                 && self.raft.is_leaderless()
@@ -204,10 +229,20 @@ impl PeerMonitor {
         }
     }
 
+    fn follow_own_clock(&self, last: &mut Clocks) {
+        let now = Clocks::read();
+        let jump_secs = now.jump_secs_since(std::mem::replace(last, now));
+        if jump_secs.abs() > DIFFERENCE_SECS_MAX {
+            self.published.diagnosis.note_clock_jump(jump_secs, now.after.into_std());
+            tracing::warn!(jump_secs = jump_secs.round() as i64, "the clock of this machine has jumped");
+        }
+    }
+
     fn compare_clocks(&self, logged: &mut LogTimes) {
         for peer in self.raft.peer_traffic() {
             let difference = Duration::from_millis(peer.clock_ahead_ms.unsigned_abs());
-            if difference > CLOCK_DIFFERENCE_MAX && logged.is_due(Subject::Clock(peer.member_id), REMINDER) {
+            if difference.as_secs_f64() > DIFFERENCE_SECS_MAX && logged.is_due(Subject::Clock(peer.member_id), REMINDER)
+            {
                 let members = self.published.known_members();
                 let member = members.iter().find(|member| member.id == peer.member_id);
                 tracing::warn!(
@@ -226,6 +261,20 @@ impl PeerMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pause_is_no_jump_of_the_clock() {
+        let (start, secs) = (Clocks::read(), Duration::from_secs);
+        let start = Clocks { after: start.before, ..start };
+        let later = |before, wall, after| Clocks {
+            before: start.before + secs(before),
+            wall,
+            after: start.before + secs(after),
+        };
+        assert_eq!(later(1, start.wall + secs(7201), 1).jump_secs_since(start), 7200.0);
+        assert_eq!(later(1, start.wall - secs(59), 1).jump_secs_since(start), -60.0);
+        assert_eq!(later(1, start.wall + secs(30), 30).jump_secs_since(start), 0.0);
+    }
 
     #[test]
     fn a_lasting_problem_is_logged_rarely() {

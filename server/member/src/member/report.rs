@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use daymark_api::daymark::v1::bookmark::State;
 use daymark_api::daymark::v1::member_status::unreachable::Kind;
-use daymark_api::daymark::v1::member_status::{BookmarkTotals, KnownMember, Peer, TakeOver, TooFar, Unreachable};
+use daymark_api::daymark::v1::member_status::{
+    BookmarkTotals, KnownMember, Lateness, Peer, TakeOver, TooFar, Unreachable,
+};
 use daymark_api::daymark::v1::{Bookmark, ListedTenant, MemberStatus};
 use daymark_core::machine::unix_secs;
 use daymark_core::metrics::memory;
@@ -67,7 +69,6 @@ impl Reporter {
         let leadership = raft.status();
         let log = published.diagnosis.log_health(Instant::now());
         let [in_tenants, behind_in_tenants] = tenant_metrics::watchers(tenants);
-        let peers = raft.peer_traffic().into_iter().map(|it| Peer { id: it.member_id, is_connected: it.open > 0 });
         MemberStatus {
             member_id: published.member_id,
             cluster_id: published.cluster_id,
@@ -88,11 +89,13 @@ impl Reporter {
             recent_elections: sampling::recent_elections(published) as u64,
             replica_lag_seconds: (published.role() == Role::Replica).then(|| raft.lag().time.as_secs_f64()),
             members: self.members(shows_addresses),
-            peers: peers.collect(),
+            peers: raft.peer_traffic().iter().map(peer).collect(),
             unreachable: self.unreachable(shows_addresses),
             too_far: raft.too_far().and_then(too_far),
             strangers_asking_seconds: published.diagnosis.asked_for(Instant::now()).as_secs(),
             is_peer_url_unserved: self.is_peer_url_unserved(),
+            pauses: lateness(raft.pauses()),
+            clock_jump_seconds: published.diagnosis.recent_clock_jump_secs(Instant::now()),
             revision: Some(published.keyspace.current_revision() as u64),
             compact_revision: published.keyspace.compact_revision(),
             keys: published.keyspace.key_count(),
@@ -161,6 +164,22 @@ impl Reporter {
     pub fn watch_total(&self, gauge: fn(&WatchGauges) -> &AtomicU64) -> u64 {
         self.watched.iter().map(|thread| gauge(thread).load(Ordering::Relaxed)).sum()
     }
+}
+
+fn peer(traffic: &daymark_raft::PeerTraffic) -> Peer {
+    let is_connected = traffic.open > 0;
+    Peer {
+        id: traffic.member_id,
+        is_connected,
+        lateness: lateness(traffic.lateness),
+        round_trip_seconds: traffic.round_trip().map(|time| time.as_secs_f64()),
+        clock_ahead_seconds: if is_connected { traffic.clock_ahead_ms as f64 / 1000.0 } else { 0.0 },
+    }
+}
+
+fn lateness(found: daymark_raft::Lateness) -> Option<Lateness> {
+    Some(Lateness { seconds: found.seconds(), longest_seconds: found.longest().as_secs_f64() })
+        .filter(|lateness| lateness.seconds > 0)
 }
 
 fn too_far(found: daymark_raft::TooFar) -> Option<TooFar> {

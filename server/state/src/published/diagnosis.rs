@@ -16,6 +16,9 @@ use parking_lot::Mutex;
 /// asks every 5 s.
 const QUESTION_GAP_MAX: Duration = Duration::from_secs(12);
 
+/// A jump of the clock is reported for this long.
+const CLOCK_JUMP_MEMORY: Duration = Duration::from_mins(15);
+
 /// The facts for `daymark status`. The member's behaviour does not depend on them.
 #[derive(Default)]
 pub struct Diagnosis {
@@ -24,6 +27,8 @@ pub struct Diagnosis {
     other_clusters: Mutex<BTreeMap<u64, (String, String)>>,
     /// The times of the first and the last request in the latest series of requests for the member list.
     questions: Mutex<Option<(Instant, Instant)>>,
+    /// When the clock has last jumped, and by how many seconds.
+    clock_jump: Mutex<Option<(Instant, f64)>>,
     log: OnceLock<Wal>,
     /// Weak, because the source holds the published state.
     status: OnceLock<Weak<status::Source>>,
@@ -88,6 +93,19 @@ impl Diagnosis {
     /// The cause and the remedy that were last recorded for `member_id` by [`Diagnosis::note_other_cluster`].
     pub fn other_cluster(&self, member_id: u64) -> Option<(String, String)> {
         self.other_clusters.lock().get(&member_id).cloned()
+    }
+
+    /// Records that the clock has just jumped forward by `secs`, or back if that is negative.
+    pub fn note_clock_jump(&self, secs: f64, now: Instant) {
+        *self.clock_jump.lock() = Some((now, secs));
+    }
+
+    /// The seconds of the last jump of the clock within 15 minutes, or zero.
+    pub fn recent_clock_jump_secs(&self, now: Instant) -> f64 {
+        self.clock_jump
+            .lock()
+            .filter(|(at, _)| now.duration_since(*at) < CLOCK_JUMP_MEMORY)
+            .map_or(0.0, |(_, secs)| secs)
     }
 
     /// Records that a process outside the cluster has asked this member for the member list.

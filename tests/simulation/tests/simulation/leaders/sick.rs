@@ -148,3 +148,40 @@ fn members_in_three_regions_keep_their_leader() {
         trio.expect_kept(roles).await;
     });
 }
+
+fn traffic(trio: &Trio, id: u64, other: u64) -> daymark_raft::PeerTraffic {
+    trio.raft(id).peer_traffic().into_iter().find(|peer| peer.member_id == other).expect("a peer")
+}
+
+/// `daymark status` draws its conclusions from these counts.
+#[test]
+fn the_members_of_an_idle_cluster_see_which_of_them_is_late() {
+    let delay = link(LinkFault { delay: ELECTION / 10, ..LinkFault::default() });
+    for (sickness, is_paused) in [(delay, false), (Sickness::Pauses(ELECTION * 7 / 10, ELECTION / 10), true)] {
+        on_every_seed(async move |trio| {
+            trio.net.lose_no_packets();
+            let Roles { leader, followers: [victim, follower], .. } = trio.settle().await;
+            sleep(20 * ELECTION).await;
+            sickness.strike(trio.net.clone(), trio.node(victim), others(victim), 10 * ELECTION).await;
+            let late = |id, other| traffic(trio, id, other).lateness.seconds();
+            assert!(late(leader, victim) >= 8 && late(follower, victim) >= 5, "{sickness:?}");
+            assert_eq!([late(leader, follower), late(follower, leader)], [0; 2]);
+            assert_eq!(trio.raft(victim).pauses().seconds() >= 8, is_paused);
+            sleep(20 * ELECTION).await;
+            assert_eq!([late(leader, victim), late(follower, victim), trio.raft(victim).pauses().seconds()], [0; 3]);
+        });
+    }
+}
+
+#[test]
+fn idle_followers_ping_each_other_less_than_once_per_election_timeout() {
+    on_every_seed(async |trio| {
+        trio.net.lose_no_packets();
+        let Roles { followers: [one, other], .. } = trio.settle().await;
+        let pings = || traffic(trio, one, other).round_trips.iter().sum::<u64>();
+        sleep(20 * ELECTION).await;
+        let before = pings();
+        sleep(35 * ELECTION).await;
+        assert!((19..=21).contains(&(pings() - before)), "{} pings", pings() - before);
+    });
+}
