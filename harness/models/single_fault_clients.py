@@ -251,7 +251,7 @@ class Load:
         self.operations.append(asyncio.create_task(operation))
 
     def operate(self, users: Sequence[User], delay: float = 0) -> None:
-        self.launch(users[self.draw.random() < TENANT_SHARE].operate(delay))
+        self.launch(users[-1 if self.draw.random() < TENANT_SHARE else 0].operate(delay))
 
     async def arrive(self) -> None:
         while not self.ending.is_set():

@@ -21,6 +21,7 @@ WRONG = "wrong response"
 EXPIRED = "lease expired"
 DIVERGED = "members differ"
 DEPOSED = "needless election"
+UNNAMED = "not named by status"
 UNHEALTHY = "no recovery"
 
 
@@ -48,6 +49,8 @@ class Outcome:
     recovery: Recovery = dataclasses.field(default_factory=Recovery)
     # How much the Raft term has grown.
     elections: int = 0
+    # The findings of `status` at the end of a steady sickness, as kind and summary.
+    findings: list[tuple[str, str]] | None = None
     timeline: list[str] = dataclasses.field(default_factory=list)
     logs: str = ""
 

@@ -39,7 +39,8 @@ class Spells:
     async def bad_link(self, link: BadLink) -> AsyncIterator[None]:
         outbound = Direction(link.outbound, self.draw)
         inbound = Direction(link.inbound, self.draw)
-        async with self.detour.spoil(self.victim.host, [peer.host for peer in self.peers], outbound, inbound):
+        paths = {(self.victim.host, peer.host): outbound for peer in self.peers}
+        async with self.detour.spoil(paths | {(peer.host, self.victim.host): inbound for peer in self.peers}):
             yield
         self.outcome.note(f"out: {outbound}; in: {inbound}")
 

@@ -2,21 +2,24 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import random
+import re
 import signal
+import subprocess
 import time
 from collections.abc import Mapping, Sequence
 
 from harness.fixtures.async_gateway import CallError, Client, Message
 from harness.fixtures.bad_link import Detour
 from harness.fixtures.gateway import call, prefix
-from harness.fixtures.isolated import IsolatedMember, start_cluster
+from harness.fixtures.isolated import IsolatedEtcd, IsolatedMember, start_cluster
 from harness.fixtures.members import Server, run
 from harness.models.single_fault_clients import Load, Shared, User, revision_of
-from harness.models.single_fault_ledger import DEPOSED, DIVERGED, DUPLICATE, FAILED, LOST, UNHEALTHY, WRONG, Event, Outcome, Store
+from harness.models.single_fault_ledger import DEPOSED, DIVERGED, DUPLICATE, FAILED, LOST, UNHEALTHY, UNNAMED, WRONG, Event, Outcome, Store
 from harness.models.single_fault_plan import Fault
 from harness.models.single_fault_recovery import measure
-from harness.models.single_fault_sickness import Sickness
+from harness.models.single_fault_sickness import BadLink, Pauses, Sickness
 from harness.models.single_fault_spells import Spells
 
 TENANT = "blue"
@@ -44,13 +47,19 @@ async def term_of(member: Server) -> int:
 
 
 class Stage:
-    def __init__(self, binary: str, library: str, directory: str, voters: int, cleanup: contextlib.ExitStack) -> None:
+    """With `plain`, which is "etcd" or "daymark", the cluster has only what both stores have: no replica, tenant or `status`."""
+
+    def __init__(self, binary: str, library: str, directory: str, voters: int, cleanup: contextlib.ExitStack, plain: str = "") -> None:
         self.detour = Detour(cleanup)
-        self.members = start_cluster(binary, library, directory, voters, 1, cleanup)
+        self.plain = plain
+        member_type = IsolatedEtcd if plain == "etcd" else IsolatedMember
+        self.members = start_cluster(binary, library, directory, voters, 0 if plain else 1, cleanup, member_type)
         self.voters = self.members[:voters]
         first = self.members[0]
-        run([binary, "--endpoints", first.client_url(), "tenant", "create", TENANT, "--open", "--allow-unprotected"])
-        self.stores = [Store(tenant, revision_of(call(first, "kv/range", prefix("0/"), tenant))) for tenant in ("", TENANT)]
+        if not plain:
+            run([binary, "--endpoints", first.client_url(), "tenant", "create", TENANT, "--open", "--allow-unprotected"])
+        tenants = [""] if plain else ["", TENANT]
+        self.stores = [Store(tenant, revision_of(call(first, "kv/range", prefix("0/"), tenant))) for tenant in tenants]
         self.ids = {member: call(member, "maintenance/status", {})["header"]["member_id"] for member in self.members}
         self.rounds = itertools.count()
         self.resets = 0
@@ -130,7 +139,16 @@ class Stage:
                     outcome.note(f"{outcome.fault.kind} of {victim.name}")
                     await spell.enter_async_context(spells.of(sickness))
                 await asyncio.sleep(seconds)
+                if not outcome.fault.respite and not self.plain:
+                    outcome.findings = await self.findings()
+                    outcome.note(f"status: {outcome.findings}")
             outcome.note("ended")
+
+    async def findings(self) -> list[tuple[str, str]]:
+        endpoints = ",".join(member.client_url() for member in self.members)
+        command = [self.members[0].binary, "status", "-w", "json", "--command-timeout=2s", "--endpoints", endpoints]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, check=False)
+        return [(finding["kind"], finding["summary"]) for finding in json.loads(done.stdout)["findings"]]
 
     async def strike(self, victim: IsolatedMember, leader: IsolatedMember, follower: IsolatedMember, seconds: float, load: Load,
                      outcome: Outcome) -> None:
@@ -191,6 +209,11 @@ class Stage:
         if outcome.elections and outcome.fault.sickness and outcome.victim != leader.name:
             outcome.add(DEPOSED, leader.name, "leadership", f"the sickness of a {outcome.fault.role} has ended the leader's term",
                         f"{leader.name} led in term {term}, and {successor.name} leads in term {term + outcome.elections}")
+        # A slow disk and a dead connection harm nobody once the member only follows.
+        if outcome.elections and outcome.findings is not None and isinstance(outcome.fault.sickness, BadLink | Pauses):
+            words = {word for _, summary in outcome.findings for word in re.findall(r"\w+", summary)}
+            if outcome.victim == leader.name and outcome.victim not in words:
+                outcome.add(UNNAMED, outcome.victim, "status", "it was replaced as leader", str(outcome.findings))
 
     async def check_leases(self, shared: Shared, outcome: Outcome) -> None:
         """Only a failed request can have left a lease behind. Revokes those, so that the store comes to rest."""

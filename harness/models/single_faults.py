@@ -7,6 +7,7 @@ Each member has clients of its own, which never retry. Exits with 1 if
   - a lease expires although it is renewed, or a watch misses an event;
   - the members do not recover, or differ afterwards;
   - the sickness of a follower or a replica causes an election;
+  - `status` does not name a leader that was replaced because of its link or its pauses, while these last;
   - in a run of at least 20 faults, the other members need over 5 s to answer within 100 ms again, at the 95th percentile.
 
 Needs root, a C compiler, e2fsprogs, iproute2, iptables and /dev/net/tun.
@@ -55,14 +56,15 @@ def keep_logs(stage: Stage, outcome: Outcome, options: argparse.Namespace) -> No
         print(outcome.fault, *sorted(outcome.timeline + findings), sep="\n", file=log)
 
 
-def work(faults: list[Fault], options: argparse.Namespace, library: str, results: multiprocessing.connection.Connection) -> None:
-    """A process that plays faults on one cluster, or on a new one if that does not recover."""
+def work(faults: list[Fault], options: argparse.Namespace, library: str, plain: str,
+         results: multiprocessing.connection.Connection) -> None:
+    """A process that plays faults on one cluster, or on a new one if that does not recover. `plain` is that of `Stage`."""
     # The parent passes an interrupt on as SIGTERM.
     signal.signal(signal.SIGINT, lambda *_: None)
     isolate()
     while faults:
         with tempfile.TemporaryDirectory(prefix="single-faults-") as directory, contextlib.ExitStack() as cleanup:
-            stage = Stage(options.daymark, library, directory, faults[0].voters, cleanup)
+            stage = Stage(options.etcd if plain == "etcd" else options.daymark, library, directory, faults[0].voters, cleanup, plain)
             while faults:
                 fault = faults.pop(0)
                 outcome = asyncio.run(stage.play(fault, options.rate, is_last=not faults))
@@ -84,7 +86,7 @@ def batches(faults: Sequence[Fault], jobs: int) -> Iterator[list[Fault]]:
             yield sorted(alike[first::clusters], key=lambda fault: fault.number)
 
 
-def play_all(faults: Sequence[Fault], options: argparse.Namespace, library: str) -> Iterator[Outcome]:
+def play_all(faults: Sequence[Fault], options: argparse.Namespace, library: str, plain: str = "") -> Iterator[Outcome]:
     context = multiprocessing.get_context("fork")
     waiting = list(batches(faults, options.jobs))
     running: dict[multiprocessing.connection.Connection, multiprocessing.process.BaseProcess] = {}
@@ -92,7 +94,7 @@ def play_all(faults: Sequence[Fault], options: argparse.Namespace, library: str)
         while waiting or running:
             while waiting and len(running) < options.jobs:
                 receiver, sender = context.Pipe(duplex=False)
-                running[receiver] = context.Process(target=work, args=(waiting.pop(0), options, library, sender))
+                running[receiver] = context.Process(target=work, args=(waiting.pop(0), options, library, plain, sender))
                 running[receiver].start()
                 sender.close()
             ready = multiprocessing.connection.wait(list(running))
