@@ -287,7 +287,7 @@ impl Connection {
             let took = at.elapsed();
             self.stats.note_round_trip(took);
             self.stats.note_answer(took, self.context.shared.election);
-            self.stats.note_clock(pong.clock, runtime::wall_clock(), took);
+            self.stats.note_clock(pong.clock);
             self.context.reverse.set_asking(self.target, pong.wants_reverse);
         }
     }

@@ -121,9 +121,8 @@ pub struct PeerTraffic {
     usual_round_trips: Option<([Duration; 2], Instant)>,
     /// When pings, heartbeats and votes have waited too long for their answers.
     pub lateness: Lateness,
-    /// How far the other member's clock was at least ahead of this member's at the last ping. Negative if it was behind;
-    /// 0 if unknown.
-    pub clock_ahead_ms: i64,
+    /// The other member's clock in its last pong, and when that has arrived.
+    clock: Option<(SystemTime, Instant)>,
     pub sent_snapshots: SnapshotTraffic,
     pub received_snapshots: SnapshotTraffic,
 }
@@ -132,6 +131,21 @@ impl PeerTraffic {
     /// The time that the network takes to the member and back. `None` until three pings were answered.
     pub fn round_trip(&self) -> Option<Duration> {
         self.recent_round_trips[2].and(self.recent_round_trips.iter().flatten().min().copied())
+    }
+
+    /// How far the other member's clock is at least ahead of this member's; negative if it is behind, and `None` if it is
+    /// unknown. Its last reading is carried on by the monotonic clock, so a jump of this member's clock shows at once.
+    pub fn clock_ahead_ms(&self) -> Option<i64> {
+        let ((theirs, arrived_at), round_trip) = self.clock.zip(self.recent_round_trips[0])?;
+        Some(ahead_ms(theirs.checked_add(arrived_at.elapsed())?, runtime::wall_clock(), round_trip))
+    }
+}
+
+/// The least difference between two clocks, if `theirs` may be outdated by up to `round_trip`.
+fn ahead_ms(theirs: SystemTime, ours: SystemTime, round_trip: Duration) -> i64 {
+    match theirs.duration_since(ours) {
+        Ok(ahead) => ahead.as_millis() as i64,
+        Err(behind) => -(behind.duration().saturating_sub(round_trip).as_millis() as i64),
     }
 }
 
@@ -188,13 +202,9 @@ impl PeerStats {
         traffic.round_trip().filter(|_| traffic.open > 0)
     }
 
-    /// Records the difference between two clocks. The other member has read `theirs` at some time within the
-    /// `round_trip` that has ended when this member read `ours`.
-    pub(crate) fn note_clock(&self, theirs: SystemTime, ours: SystemTime, round_trip: Duration) {
-        self.lock().clock_ahead_ms = match theirs.duration_since(ours) {
-            Ok(ahead) => ahead.as_millis() as i64,
-            Err(behind) => -(behind.duration().saturating_sub(round_trip).as_millis() as i64),
-        };
+    /// Records the other member's clock, from the pong whose round trip was recorded last.
+    pub(crate) fn note_clock(&self, theirs: SystemTime) {
+        self.lock().clock = Some((theirs, runtime::now()));
     }
 }
 
@@ -216,14 +226,12 @@ mod tests {
 
     #[test]
     fn a_clock_may_be_ahead_or_behind() {
-        let (stats, now) = (PeerStats::default(), SystemTime::UNIX_EPOCH);
+        let now = SystemTime::UNIX_EPOCH;
         let later = now + Duration::from_millis(1500);
         for (theirs, ours, ahead) in [(later, now, 1500), (now, later, -1500), (now, now, 0)] {
-            stats.note_clock(theirs, ours, Duration::ZERO);
-            assert_eq!(stats.lock().clock_ahead_ms, ahead);
+            assert_eq!(ahead_ms(theirs, ours, Duration::ZERO), ahead);
         }
-        stats.note_clock(now, later, Duration::from_secs(3));
-        assert_eq!(stats.lock().clock_ahead_ms, 0, "a slow answer says nothing about the clock");
+        assert_eq!(ahead_ms(now, later, Duration::from_secs(3)), 0, "a slow answer says nothing about the clock");
     }
 
     #[test]

@@ -80,11 +80,11 @@ pub async fn run(published: &Published, raft: &Handle, pool: &Pool, proposer: &P
 fn read_clock(clock: &mut ClusterClock, raft: &Handle) -> Option<ClusterTime> {
     let voters = raft.status().voters.clone();
     let mut peers = raft.peer_traffic();
-    peers.retain(|peer| voters.contains(&peer.member_id) && peer.open > 0 && peer.recent_round_trips[0].is_some());
-    let ahead_secs: Vec<_> = peers.iter().map(|peer| peer.clock_ahead_ms / 1000).collect();
+    peers.retain(|peer| voters.contains(&peer.member_id) && peer.open > 0);
+    let ahead_secs: Vec<_> = peers.iter().filter_map(|peer| Some(peer.clock_ahead_ms()? / 1000)).collect();
     let local = LocalTime { instant: Instant::now(), unix_secs: machine::unix_secs() as i64 };
     // A member that has not joined yet knows no voters, but is not alone.
-    if voters.is_empty() { None } else { clock.read(local, &ahead_secs, voters.len()) }
+    (!voters.is_empty()).then(|| clock.read(local, &ahead_secs, voters.len()))
 }
 
 /// Reads all bookmarks from storage, on `pool`. Returns `None` if no bookmark was ever created.

@@ -8,16 +8,9 @@
 //! The caller passes all clock readings in, so tests need no clock.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use daymark_state::apply::state::bookmarks::rows::Listing;
-
-/// The wall clock has jumped if it has moved by more than this against the monotonic clock. It is read in whole
-/// seconds.
-const JUMP_SECS: u64 = 2;
-/// The other clocks are known as differences from this member's, so a jump makes them wrong until the next pings. They
-/// are not used for this long.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// A reading of this member's clocks.
 #[derive(Clone, Copy)]
@@ -49,8 +42,6 @@ pub struct ClusterTime {
 pub struct ClusterClock {
     /// The first upper bound from a majority. Counted on from there, it still holds after all clocks have jumped.
     first: Option<LocalTime>,
-    previous: Option<LocalTime>,
-    jumped_at: Option<Instant>,
 }
 
 impl ClusterClock {
@@ -59,28 +50,21 @@ impl ClusterClock {
         self.first.is_some()
     }
 
-    /// Returns the time, or `None` shortly after this member's clock has jumped. `ahead_secs` says how far the known
-    /// clocks of the other voters are ahead of it, and `voters` counts all voters.
-    pub fn read(&mut self, local: LocalTime, ahead_secs: &[i64], voters: usize) -> Option<ClusterTime> {
+    /// Returns the time. `ahead_secs` says how far the known clocks of the other voters are ahead of this member's, and
+    /// `voters` counts all voters.
+    pub fn read(&mut self, local: LocalTime, ahead_secs: &[i64], voters: usize) -> ClusterTime {
         let instant = local.instant;
-        let expected_secs = self.previous.replace(local).unwrap_or(local).unix_secs_at(instant);
-        if expected_secs.abs_diff(local.unix_secs) > JUMP_SECS {
-            self.jumped_at = Some(instant);
-        }
-        if self.jumped_at.is_some_and(|at| instant.duration_since(at) < SETTLE_TIME) {
-            return None;
-        }
         let mut clocks: Vec<_> = ahead_secs.iter().map(|ahead| local.unix_secs.saturating_add(*ahead)).collect();
         clocks.push(local.unix_secs);
         clocks.sort_unstable();
         let majority = voters / 2 + 1;
         let Some(spare) = clocks.len().checked_sub(majority) else {
-            return Some(ClusterTime { instant, unix_secs_min: None, unix_secs_max: local.unix_secs });
+            return ClusterTime { instant, unix_secs_min: None, unix_secs_max: local.unix_secs };
         };
         let unix_secs_max = clocks[majority - 1];
         let first = self.first.get_or_insert(LocalTime { instant, unix_secs: unix_secs_max });
         let unix_secs_min = Some(clocks[spare].min(first.unix_secs_at(instant)));
-        Some(ClusterTime { instant, unix_secs_min, unix_secs_max })
+        ClusterTime { instant, unix_secs_min, unix_secs_max }
     }
 }
 
@@ -166,6 +150,8 @@ impl Lags {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use daymark_api::daymark::v1;
     use daymark_state::apply::state::bookmarks::rows::{JournalRecord, Record, Totals};
 
@@ -234,13 +220,12 @@ mod tests {
             let instant = self.start + Duration::from_secs(self.real_secs as u64);
             let local = LocalTime { instant, unix_secs: EPOCH_SECS + self.real_secs + self.errors_secs[index] };
             let others = (0..self.members.len()).filter(|other| *other != index);
-            let ahead_secs: Vec<_> = others.map(|other| self.pinged_secs[other] - self.pinged_secs[index]).collect();
+            let ahead_secs: Vec<_> = others.map(|other| self.pinged_secs[other] - self.errors_secs[index]).collect();
             let member = &mut self.members[index];
             let time = member.clock.read(local, &ahead_secs, ahead_secs.len() + 1);
             if index != self.leader {
                 return member.lags.note_following();
             }
-            let Some(time) = time else { return };
             member.lags.update(Some(&self.listing), time);
             let tick = member.lags.tick(time);
             // A tick may be proposed at any time, to delete old events.
@@ -370,7 +355,7 @@ mod tests {
         cluster.lag(LIMIT_SECS);
         cluster.run(1);
         let local = LocalTime { instant: cluster.start, unix_secs: EPOCH_SECS + 7200 };
-        let time = ClusterClock::default().read(local, &[], 3).unwrap();
+        let time = ClusterClock::default().read(local, &[], 3);
         let mut lags = Lags::default();
         lags.update(Some(&cluster.listing), time);
         let tick = lags.tick(time);

@@ -240,7 +240,8 @@ impl PeerMonitor {
 
     fn compare_clocks(&self, logged: &mut LogTimes) {
         for peer in self.raft.peer_traffic() {
-            let difference = Duration::from_millis(peer.clock_ahead_ms.unsigned_abs());
+            let ahead_ms = peer.clock_ahead_ms().unwrap_or(0);
+            let difference = Duration::from_millis(ahead_ms.unsigned_abs());
             if difference.as_secs_f64() > DIFFERENCE_SECS_MAX && logged.is_due(Subject::Clock(peer.member_id), REMINDER)
             {
                 let members = self.published.known_members();
@@ -249,7 +250,7 @@ impl PeerMonitor {
                     "remote-peer-id" = format!("{:x}", peer.member_id),
                     name = member.map(member_name),
                     "clock-drift" = duration_text(difference),
-                    "is-ahead" = peer.clock_ahead_ms > 0,
+                    "is-ahead" = ahead_ms > 0,
                     remedy = "set the clocks of both machines, as by NTP: certificates and tokens depend on them",
                     "prober found high clock drift"
                 );

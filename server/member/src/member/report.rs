@@ -173,7 +173,7 @@ fn peer(traffic: &daymark_raft::PeerTraffic) -> Peer {
         is_connected,
         lateness: lateness(traffic.lateness),
         round_trip_seconds: traffic.round_trip().map(|time| time.as_secs_f64()),
-        clock_ahead_seconds: if is_connected { traffic.clock_ahead_ms as f64 / 1000.0 } else { 0.0 },
+        clock_ahead_seconds: traffic.clock_ahead_ms().filter(|_| is_connected).map_or(0.0, |ms| ms as f64 / 1000.0),
     }
 }
 
