@@ -16,7 +16,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use daymark_api::{Method, etcdserverpb::DefragmentRequest};
+use daymark_api::{
+    Method,
+    etcdserverpb::{DefragmentRequest, MoveLeaderRequest},
+};
 use daymark_client::dial::{Dialer, Stream};
 use daymark_core::error::Error as ServerError;
 use h2::{Ping, Reason, RecvStream, SendStream, client};
@@ -435,12 +438,12 @@ fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallError> {
 }
 
 fn decode<C: Method>(message: Bytes) -> Result<C::Response, CallError> {
-    let has_header = C::PATH == DefragmentRequest::PATH || has_header(&message);
+    let has_header = [DefragmentRequest::PATH, MoveLeaderRequest::PATH].contains(&C::PATH) || has_header(&message);
     let response = C::Response::decode(message).map_err(|_| CallError::Protocol("answer cannot be decoded"))?;
     if has_header { Ok(response) } else { Err(CallError::Protocol("answer without a header")) }
 }
 
-/// Each response that a load gets has etcd's `ResponseHeader`, as field 1. That of a defragmentation is empty.
+/// Each response that a load gets has etcd's `ResponseHeader`, as field 1. Those of `Defragment` and `MoveLeader` are empty.
 fn has_header(mut message: &[u8]) -> bool {
     while let Ok((number, kind)) = decode_key(&mut message) {
         if number == 1 || skip_field(kind, number, &mut message, DecodeContext::default()).is_err() {

@@ -2,12 +2,15 @@
 //! the baseline, normally etcd, and the second is the candidate, normally Daymark.
 //!
 //! `plan` has the loads, `side` runs one of them on one store, `capacity` searches for a limit, `results` and `stats`
-//! compare the runs, and `page` and `plots` make the HTML report. `incidents` causes faults under load.
+//! compare the runs, and `page` and `plots` make the HTML report. `incidents` causes faults under load, with
+//! signals and with `disk`, `network` and `log_pipe`.
 
 mod capacity;
 mod disk;
 mod incidents;
+mod log_pipe;
 mod machine;
+mod network;
 mod page;
 mod plan;
 mod plots;
@@ -39,7 +42,7 @@ use incidents::{Incident, IncidentSettings, Incidents, Run, Skipped};
 use machine::Machine;
 use plan::{Case, MIX_SECONDS, Pair, Preset, RESOURCE_SECONDS_MIN, Settings};
 use results::{Contender, Results, number};
-use servers::Program;
+use servers::{Equipment, Program};
 use side::Side;
 
 const INTERRUPTED: &str = "the comparison was interrupted";
@@ -52,7 +55,8 @@ pub struct CompareArgs {
     preset: Preset,
     /// Run only these loads of the preset `quick`: put, lone-put, update, get, list, watch, kubernetes, realistic.
     /// Or only these incidents: defrag, leader-disk-hang, leader-disk-stalls, own-disk-stalls, leader-kill,
-    /// leader-freeze, own-disk-hang, rolling-restart, own-kill.
+    /// leader-freeze, own-disk-hang, rolling-restart, own-kill, leader-pauses, blocked-log, all-disks-hang,
+    /// leader-slow-link, leader-mtu, follower-cut-off.
     #[arg(long, value_delimiter = ',')]
     loads: Vec<String>,
     /// How often each load runs on each side. Default: 6 for `quick`, 3 for `capacity`, 1 for `incidents` and with
@@ -60,7 +64,8 @@ pub struct CompareArgs {
     #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// The length of a run. Default: 10 for `quick` and 30 for its Kubernetes mixes, or 3 on existing clusters; 300 for
-    /// `steady`; 600 for `capacity`. For `incidents`, how long a disk hangs or the leader is frozen. Default: 8.
+    /// `steady`; 600 for `capacity`. For `incidents`, how long a hang, a freeze or another lasting fault goes on.
+    /// Default: 8.
     #[arg(long, value_parser = seconds)]
     seconds: Option<Duration>,
     /// Nodes of the Kubernetes mixes. Default: 5000 for `quick`, 2000 for `steady`. For `capacity`, it replaces the
@@ -220,7 +225,7 @@ impl CompareArgs {
             None => directory.join("snapshot"),
         };
         let side = |(path, flags)| Side::Started {
-            program: Program { path, flags, has_tls, has_disks: false },
+            program: Program { path, flags, has_tls, equipment: None },
             snapshot_directory: snapshot_directory.clone(),
             members,
             directory: directory.clone(),
@@ -236,16 +241,20 @@ impl CompareArgs {
         })
     }
 
-    /// Removes the incidents that need file systems of their own from `cases`, if those cannot be made.
-    fn skip_disk_incidents(&self, cases: &mut Vec<Case>, side: &Side) -> Result<Vec<Skipped>> {
-        let needs_disks = |case: &Case| Incident::of(case).needs_disks();
-        let Side::Started { directory, .. } = side else { return Ok(Vec::new()) };
-        let Some(first) = cases.iter().find(|case| needs_disks(case)) else { return Ok(Vec::new()) };
-        let Err(error) = servers::check_disks(directory) else { return Ok(Vec::new()) };
-        ensure!(self.loads.is_empty(), "{} cannot be carried out: {error:#}", first.name);
-        say(&format!("The incidents of disks are skipped: {error:#}."));
-        let skipped = cases.extract_if(.., |case| needs_disks(case));
-        Ok(skipped.map(|case| Skipped { load: case.name, why: format!("{error:#}") }).collect())
+    /// Removes the incidents from `cases` whose equipment this machine or user cannot provide.
+    fn skip_impossible_incidents(&self, cases: &mut Vec<Case>, side: &Side) -> Result<Vec<Skipped>> {
+        let mut skipped = Vec::new();
+        let Side::Started { directory, .. } = side else { return Ok(skipped) };
+        for (equipment, subject) in [(Equipment::Disk, "disks"), (Equipment::Network, "links")] {
+            let needs_it = |case: &Case| Incident::named(case.name).equipment() == Some(equipment);
+            let Some(first) = cases.iter().find(|case| needs_it(case)) else { continue };
+            let Err(error) = equipment.check(directory) else { continue };
+            ensure!(self.loads.is_empty(), "{} cannot be carried out: {error:#}", first.name);
+            say(&format!("The incidents of {subject} are skipped: {error:#}."));
+            let impossible = cases.extract_if(.., |case| needs_it(case));
+            skipped.extend(impossible.map(|case| Skipped { load: case.name, why: format!("{error:#}") }));
+        }
+        Ok(skipped)
     }
 
     fn cases(&self, settings: &Settings, prefix: &str) -> Result<Vec<Case>> {
@@ -286,7 +295,7 @@ pub fn run(args: &CompareArgs, clusters: Option<[Target; 2]>) -> Result<()> {
     let products = [sides[0].examine(bytes)?.product, sides[1].examine(bytes)?.product];
     let contenders = contenders(&sides, products, [sides[0].size()?, sides[1].size()?]);
     let incidents = match args.incident_settings(&settings) {
-        Some(settings) => Some(Incidents::new(settings, args.skip_disk_incidents(&mut loads, &sides[0])?)),
+        Some(settings) => Some(Incidents::new(settings, args.skip_impossible_incidents(&mut loads, &sides[0])?)),
         None => None,
     };
     let mut results = Results {

@@ -32,7 +32,7 @@ pub enum Preset {
     Steady,
     /// The most Kubernetes nodes that three members with TLS carry in every round. Three hours or more.
     Capacity,
-    /// Late and failed requests during defragmentation, slow disks and failures of members. About 5 minutes.
+    /// Late and failed requests during defragmentation, slow disks, bad links and failures of members. About 8 minutes.
     Incidents,
 }
 

@@ -24,7 +24,7 @@ use rustix::{
     process::{Pid, Signal, getpid, getppid, kill_process_group, set_parent_process_death_signal},
 };
 
-use super::disk::Disk;
+use super::{disk::Disk, log_pipe::LogPipe, network::Network};
 use crate::{grpc::Address, interrupt, proc::Usage, store};
 
 /// Large enough for every preset.
@@ -54,8 +54,34 @@ pub struct Program {
     pub flags: Vec<String>,
     /// Whether clients and peers use TLS.
     pub has_tls: bool,
-    /// Whether each member gets a [`Disk`] for its data.
-    pub has_disks: bool,
+    pub equipment: Option<Equipment>,
+}
+
+/// What each member gets, so that a fault can be caused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Equipment {
+    /// A [`Disk`] for its data.
+    Disk,
+    /// A namespace in a [`Network`].
+    Network,
+    /// A [`LogPipe`] for its output.
+    LogPipe,
+}
+
+impl Equipment {
+    /// Fails unless this machine and user can provide it to members in `directory`, which must not exist.
+    pub fn check(self, directory: &Path) -> Result<()> {
+        match self {
+            Self::Disk => {
+                create_directory(directory)?;
+                let outcome = Disk::mount(&directory.join("probe")).and_then(|disk| disk.freeze().map(drop));
+                fs::remove_dir_all(directory)?;
+                outcome
+            }
+            Self::Network => Network::create(0).map(drop),
+            Self::LogPipe => Ok(()),
+        }
+    }
 }
 
 impl Program {
@@ -97,6 +123,9 @@ pub struct Servers {
     members: Vec<Member>,
     /// Empty, or one for each member.
     disks: Vec<Disk>,
+    /// Empty, or one for each member.
+    log_pipes: Vec<LogPipe>,
+    network: Option<Network>,
     /// How a client reaches the members.
     pub config: Config,
 }
@@ -125,13 +154,26 @@ impl Servers {
         create_directory(directory)?;
         let mut config = Config::new([""; 0]);
         config.tls = program.has_tls.then(|| Tls { insecure_skip_verify: true, ..Tls::default() });
-        let mut servers = Self { directory: directory.to_owned(), members: Vec::new(), disks: Vec::new(), config };
-        let urls = free_urls(if program.has_tls { "https" } else { "http" }, 2 * members)?;
+        let mut servers = Self {
+            directory: directory.to_owned(),
+            members: Vec::new(),
+            disks: Vec::new(),
+            log_pipes: Vec::new(),
+            network: None,
+            config,
+        };
+        let scheme = if program.has_tls { "https" } else { "http" };
+        let urls = if program.equipment == Some(Equipment::Network) {
+            servers.network = Some(Network::create(members as usize)?);
+            namespace_urls(scheme, members)
+        } else {
+            free_urls(scheme, 2 * members)?
+        };
         let (client_urls, peer_urls) = urls.split_at(members as usize);
         let founders: Vec<_> = peer_urls.iter().enumerate().map(|(place, url)| format!("m{place}={url}")).collect();
         for (place, (client_url, peer_url)) in client_urls.iter().zip(peer_urls).enumerate() {
             let mut data = directory.join(format!("m{place}"));
-            if program.has_disks {
+            if program.equipment == Some(Equipment::Disk) {
                 servers.disks.push(Disk::mount(&data)?);
                 data.push("data");
             }
@@ -146,8 +188,18 @@ impl Servers {
             settings.filter(|name| name != "ETCD_UNSUPPORTED_ARCH").for_each(|name| _ = command.env_remove(name));
             // The log is outside the member's disk, so that a frozen disk does not block it.
             let log = File::create(servers.log(place))?;
+            if program.equipment == Some(Equipment::LogPipe) {
+                let pipe = LogPipe::to(log)?;
+                command.stdout(pipe.writer()?).stderr(pipe.writer()?);
+                servers.log_pipes.push(pipe);
+            } else {
+                command.stdout(log.try_clone()?).stderr(log);
+            }
+            if let Some(network) = &servers.network {
+                network.attach(place, &mut command)?;
+            }
             // In a group of its own, it gets no Ctrl-C from the terminal.
-            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
+            command.stdin(Stdio::null()).process_group(0);
             die_with_thread(&mut command);
             let process = command.spawn().with_context(|| {
                 format!("cannot run {}; --etcd and --daymark name the programs", program.path.display())
@@ -240,6 +292,14 @@ impl Servers {
         self.disks.get(place).context("the member has no file system of its own")
     }
 
+    pub fn log_pipe(&self, place: usize) -> Result<&LogPipe> {
+        self.log_pipes.get(place).context("the member does not log to a pipe")
+    }
+
+    pub fn network(&self) -> Result<&Network> {
+        self.network.as_ref().context("the members have no network of their own")
+    }
+
     fn process(&mut self, place: usize) -> Result<&mut Child> {
         self.members[place].process.as_mut().context("the member is stopped")
     }
@@ -293,14 +353,6 @@ fn create_directory(directory: &Path) -> Result<()> {
         .with_context(|| format!("cannot create {}; give --dir a directory that you can write to", directory.display()))
 }
 
-/// Fails unless members in `directory`, which must not exist, can have a [`Disk`] that freezes.
-pub fn check_disks(directory: &Path) -> Result<()> {
-    create_directory(directory)?;
-    let outcome = Disk::mount(&directory.join("probe")).and_then(|disk| disk.freeze().map(drop));
-    fs::remove_dir_all(directory)?;
-    outcome
-}
-
 impl Drop for Servers {
     fn drop(&mut self) {
         // The data is thrown away, so there is no reason for an orderly stop.
@@ -331,6 +383,13 @@ pub fn die_with_thread(command: &mut Command) {
 fn free_urls(scheme: &str, count: u32) -> Result<Vec<String>> {
     let listeners = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
     listeners.iter().map(|listener| Ok(format!("{scheme}://{}", listener.local_addr()?))).collect()
+}
+
+/// The client URLs of the members of a [`Network`], and then their peer URLs.
+fn namespace_urls(scheme: &str, members: u32) -> Vec<String> {
+    let urls =
+        |port| (0..members as usize).map(move |member| format!("{scheme}://{}:{port}", Network::address(member)));
+    urls(2379).chain(urls(2380)).collect()
 }
 
 /// Waits for the background work that earlier writes have caused in these processes, for at most `limit`.

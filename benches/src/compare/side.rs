@@ -145,8 +145,8 @@ impl Side {
         let Self::Started { program, members, directory, snapshot_directory } = self else {
             bail!("incidents do not run on existing clusters");
         };
-        let incident = Incident::of(case);
-        let program = Program { has_disks: incident.needs_disks(), ..program.clone() };
+        let incident = Incident::named(case.name);
+        let program = Program { equipment: incident.equipment(), ..program.clone() };
         with_servers(&program, *members, directory, |servers| {
             match &case.prepare {
                 Some(line) => Cluster::of(servers, snapshot_directory)?.prepare(line, INCIDENT_REST_MAX)?,

@@ -163,7 +163,7 @@ async fn no_disk_stays_frozen_after_a_signal_or_a_kill() {
 }
 
 #[tokio::test]
-async fn incidents_of_disks_are_skipped_without_root() {
+async fn incidents_of_disks_and_links_are_skipped_without_root() {
     const NOBODY: u32 = 65_534;
     let dir = tempfile::tempdir().expect("a directory");
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).expect("writable");
@@ -180,12 +180,13 @@ async fn incidents_of_disks_are_skipped_without_root() {
     };
     compare("--loads=own-disk-hang").run().expect(1, &["own-disk-hang cannot be carried out", "needs root"]);
     let mut running = Running::start(&mut compare("--megabytes=1"));
-    running.says("[1/5,", 1).await;
+    running.says("[1/7,", 1).await;
     running.signal(Signal::INT);
     running.end().await;
     for file in ["daymark-compare.json", "daymark-compare.html"] {
         let report = fs::read_to_string(dir.path().join(file)).expect("a report");
-        assert!(report.contains("own-disk-hang, which were skipped: mounting a file system needs root"), "{report}");
+        assert!(report.contains("all-disks-hang, which were skipped: mounting a file system needs root"), "{report}");
+        assert!(report.contains("cut-off, which were skipped: creating a network namespace needs root"), "{report}");
     }
 }
 

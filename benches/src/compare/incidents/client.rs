@@ -1,15 +1,17 @@
-//! A client of one member that behaves as etcd's Go client does. All calls share one connection, wait while there is
-//! none (gRPC's wait-for-ready), and are repeated by the rules of `retry`.
+//! A client that behaves as etcd's Go client does. It has one connection to each endpoint. The attempts of all calls take
+//! turns among those that are open (gRPC's `round_robin`), wait while there is none (wait-for-ready), and are repeated by
+//! the rules of `retry`.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use daymark_api::Method;
+use http::HeaderValue;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout, timeout_at},
@@ -25,10 +27,14 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// As in gRPC.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The Go client sends this with each call, and Daymark recognizes it by that.
+const API_VERSION: &str = "3.7";
 
 pub struct RetryingClient {
-    /// `None` while there is no connection.
-    link: watch::Sender<Option<Arc<Link>>>,
+    /// One for each endpoint; `None` while that has no connection.
+    links: watch::Sender<Vec<Option<Arc<Link>>>>,
+    /// How often a connection was picked.
+    turns: AtomicUsize,
     /// The number of random numbers that were drawn.
     draws: AtomicU64,
 }
@@ -48,13 +54,17 @@ pub struct Called<T> {
 
 impl RetryingClient {
     /// Connects in the background, for as long as the runtime lives.
-    pub fn start(address: Address) -> Arc<Self> {
-        let client = Arc::new(Self { link: watch::Sender::new(None), draws: AtomicU64::new(0) });
-        tokio::spawn(client.clone().stay_connected(address));
+    pub fn start(addresses: Vec<Address>) -> Arc<Self> {
+        let links = watch::Sender::new(vec![None; addresses.len()]);
+        let client = Arc::new(Self { links, turns: AtomicUsize::new(0), draws: AtomicU64::new(0) });
+        for (endpoint, mut address) in addresses.into_iter().enumerate() {
+            address.headers.insert("client-api-version", HeaderValue::from_static(API_VERSION));
+            tokio::spawn(client.clone().stay_connected(endpoint, address));
+        }
         client
     }
 
-    async fn stay_connected(self: Arc<Self>, address: Address) {
+    async fn stay_connected(self: Arc<Self>, endpoint: usize, address: Address) {
         let mut failures = 0;
         loop {
             let Ok(Ok((connection, closed))) = timeout(CONNECT_TIMEOUT, Connection::open_confirmed(&address)).await
@@ -65,12 +75,12 @@ impl RetryingClient {
             };
             failures = 0;
             let link = Arc::new(Link { connection, unusable: Notify::new() });
-            self.link.send_replace(Some(link.clone()));
+            self.links.send_modify(|links| links[endpoint] = Some(link.clone()));
             tokio::select! {
                 _ = closed => {}
                 () = link.unusable.notified() => {}
             }
-            self.link.send_replace(None);
+            self.links.send_modify(|links| links[endpoint] = None);
         }
     }
 
@@ -78,11 +88,11 @@ impl RetryingClient {
         fraction(0, self.draws.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Waits for a connection that takes calls.
-    async fn ready(&self, deadline: Instant) -> Client {
-        let mut links = self.link.subscribe();
+    /// Waits for the next connection that takes calls.
+    pub async fn ready(&self, deadline: Instant) -> Client {
+        let mut links = self.links.subscribe();
         loop {
-            let link = links.borrow_and_update().clone();
+            let link = pick(&links.borrow_and_update(), self.turns.fetch_add(1, Ordering::Relaxed)).cloned();
             if let Some(link) = link {
                 let mut client = link.connection.client(Some(deadline.saturating_duration_since(Instant::now()))).await;
                 if client.is_ready().await {
@@ -96,7 +106,7 @@ impl RetryingClient {
 
     pub async fn call<C: Method>(&self, request: &C, mutability: Mutability) -> Called<C::Response> {
         let deadline = Instant::now() + CALL_TIMEOUT;
-        let mut attempts = Attempts::new(mutability);
+        let mut attempts = Attempts::new(mutability, self.links.borrow().len());
         let mut sent = 0;
         let repeat = async {
             loop {
@@ -115,5 +125,23 @@ impl RetryingClient {
         };
         let outcome = timeout_at(deadline, repeat).await.unwrap_or(Err(CallError::TimedOut));
         Called { outcome, sent }
+    }
+}
+
+/// The open connection whose turn it is.
+fn pick<T>(links: &[Option<T>], turn: usize) -> Option<&T> {
+    let mut open = links.iter().flatten();
+    open.nth(turn.checked_rem(open.clone().count())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_connections_take_turns() {
+        let links = [Some('a'), None, Some('c')];
+        assert_eq!([0, 1, 2].map(|turn| pick(&links, turn).copied()), ['a', 'c', 'a'].map(Some));
+        assert_eq!(pick::<char>(&[None], 0), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The load during an incident: an API server that sends guarded writes and linearizable reads in turn to one member.
+//! The load during an incident: an API server that sends guarded writes and linearizable reads in turn.
 //!
 //! It does not use `driver`, whose clients wait for their responses and whose runs have a known length. Here each request
 //! is a task that starts on schedule, and the run lasts until the store has recovered.
@@ -22,6 +22,8 @@ use tokio::{sync::oneshot, task::JoinSet};
 use super::{
     audit::{self, Write},
     client::RetryingClient,
+    leases::{LeaseCounts, LeaseHolders},
+    plan::Incident,
     retry::Mutability,
 };
 use crate::{
@@ -33,7 +35,6 @@ use crate::{
 
 /// A request that takes longer is late, as is one that fails.
 pub const LATENCY_MAX: Duration = Duration::from_millis(100);
-const VALUE_BYTES: u32 = 1 << 10;
 
 /// A request that has ended.
 #[derive(Clone, Debug)]
@@ -58,6 +59,7 @@ pub struct History {
     pub writes: Vec<Write>,
     /// Reads that did not find a write that had been acknowledged before.
     pub stale_reads: u64,
+    pub leases: LeaseCounts,
     last_acknowledged: Option<Bytes>,
     /// The latest time at which a request was due that was late, or that was served in time.
     last_late: Duration,
@@ -81,10 +83,10 @@ struct Shared {
 }
 
 impl Load {
-    pub fn start(address: Address, per_second: f64) -> Result<Self> {
-        let values = Values::like_objects(VALUE_BYTES, 1);
+    pub fn start(incident: Incident, addresses: Vec<Address>, per_second: f64) -> Result<Self> {
+        let values = Values::like_objects(incident.value_bytes(), 1);
         let shared = Arc::new(Shared { start: Instant::now(), values, history: Mutex::default() });
-        let requests = shared.clone().run(address, Schedule::new(per_second));
+        let requests = shared.clone().run(addresses, Schedule::new(per_second), incident.leases());
         let (alive, dropped) = oneshot::channel();
         let run = async {
             tokio::select! {
@@ -121,8 +123,9 @@ impl Shared {
         self.history.lock().expect("no request panicked")
     }
 
-    async fn run(self: Arc<Self>, address: Address, schedule: Schedule) -> Result<()> {
-        let client = RetryingClient::start(address);
+    async fn run(self: Arc<Self>, addresses: Vec<Address>, schedule: Schedule, leases: u32) -> Result<()> {
+        let client = RetryingClient::start(addresses);
+        let holders = LeaseHolders::start(&client, leases);
         let mut timer = Timer::new()?;
         let mut requests = JoinSet::new();
         for number in 0.. {
@@ -137,6 +140,8 @@ impl Shared {
             }
         }
         requests.join_all().await;
+        let leases = holders.finish().await?;
+        self.history().leases = leases;
         Ok(())
     }
 

@@ -7,8 +7,9 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 
 use super::{
+    leases::LeaseCounts,
     load::{LATENCY_MAX, Sample},
-    plan::IncidentSettings,
+    plan::{Incident, IncidentSettings},
 };
 use crate::compare::plan::{Case, Pair};
 
@@ -69,12 +70,14 @@ pub struct Run {
     pub has_recovered: bool,
     /// Writes that are missing or were applied twice, and stale reads.
     pub violations: Vec<String>,
+    /// All zero in an incident without leases.
+    pub leases: LeaseCounts,
     /// The slowest of the requests that were due in each 100 ms, or 0.
     pub slowest_millis_by_slot: Vec<f64>,
     pub failed_by_slot: Vec<u64>,
 }
 
-/// Something that was done to a member, which is named by its role before the incident.
+/// Something that was done to a member, which is named by its role before the incident, or to the whole cluster.
 #[derive(Serialize)]
 pub struct Step {
     pub action: &'static str,
@@ -163,9 +166,9 @@ impl Incidents {
         self.rounds = (1..=self.pairs.last().map_or(0, |pair| pair.round)).filter_map(round).collect();
         self.total = Sum::of("total".to_owned(), self.complete()).unwrap_or_default();
         let mut notes = Vec::new();
-        if let Some(first) = self.skipped.first() {
-            let names: Vec<_> = self.skipped.iter().map(|skipped| skipped.load).collect();
-            notes.push(format!("The total leaves out {}, which were skipped: {}.", names.join(", "), first.why));
+        for alike in self.skipped.chunk_by(|one, next| one.why == next.why) {
+            let names: Vec<_> = alike.iter().map(|skipped| skipped.load).collect();
+            notes.push(format!("The total leaves out {}, which were skipped: {}.", names.join(", "), alike[0].why));
         }
         for Pair { load, round, reports } in &self.pairs {
             for (run, label) in reports.iter().zip(labels) {
@@ -228,10 +231,17 @@ impl Incidents {
             return "No incident was carried out on both sides.".to_owned();
         }
         let [theirs, ours] = self.total.sides;
-        format!(
+        let mut conclusion = format!(
             "With {candidate}, {} requests were late, of which {} failed. With {baseline}, {} were late, of which {} failed.",
             ours.late, ours.failed, theirs.late, theirs.failed
-        )
+        );
+        for (side, label) in [(1, candidate), (0, baseline)] {
+            let leases: LeaseCounts = self.complete().map(|pair| pair.reports[side].leases).sum();
+            if leases.granted > 0 {
+                conclusion += &format!("\nWith {label}, {leases}.");
+            }
+        }
+        conclusion
     }
 
     /// How to read the table.
@@ -241,6 +251,9 @@ impl Incidents {
              takes more than {LATENCY_MAX:?}. The ratio is the late requests of {candidate} divided by those of {baseline}.",
             self.settings.rate
         );
+        for load in self.rows.iter().map(|row| &row.name).filter(|name| Incident::named(name).uses_all_endpoints()) {
+            legend += &format!("\nIn {load}, the requests were spread over all members.");
+        }
         if self.rounds.len() > 1 {
             legend += &format!("\nThe counts are sums over {} rounds.", self.rounds.len());
         }
@@ -306,6 +319,20 @@ mod tests {
         assert_eq!(incidents.rounds.iter().map(|round| round.late_ratio).collect::<Vec<_>>(), [Some(0.0), Some(1.0)]);
         assert!(notes[0].contains("needs root") && notes[1].starts_with("own-kill on Daymark in round 2"), "{notes:?}");
         assert!(incidents.check().is_err());
+    }
+
+    #[test]
+    fn the_conclusion_sums_the_leases_of_all_rounds() {
+        let mut incidents = Incidents::new(SETTINGS, Vec::new());
+        let losing = |lost| Run {
+            leases: LeaseCounts { granted: 20, lost, renewals: 50, failed_renewals: 2 * lost },
+            ..run(&[(1, false)])
+        };
+        incidents.pairs.extend([1, 2].map(|round| Pair { load: "all-disks-hang", round, reports: [3, 0].map(losing) }));
+        incidents.conclude(&SETTINGS.cases(), LABELS);
+        let conclusion = incidents.conclusion(LABELS);
+        assert!(conclusion.contains("With Daymark, 0 of 40 leases were lost"), "{conclusion}");
+        assert!(conclusion.ends_with("With etcd, 6 of 40 leases were lost, and 12 of 100 renewals failed."));
     }
 
     #[test]

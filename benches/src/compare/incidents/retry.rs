@@ -1,4 +1,4 @@
-//! When etcd's Go client (`clientv3` 3.7, with one endpoint, no users and default settings) repeats a unary call, and
+//! When etcd's Go client (`clientv3` 3.7, with no users and default settings) repeats a unary call, and
 //! when it connects again. These are pure functions, which `client` follows.
 //!
 //! The rules have two layers. gRPC repeats an attempt once, and at once, if the server says that it has not processed
@@ -39,6 +39,8 @@ pub enum Mutability {
 #[derive(Debug)]
 pub struct Attempts {
     mutability: Mutability,
+    /// A majority of the endpoints. The client pauses only after so many attempts.
+    quorum: u32,
     /// Those that the interceptor has seen fail.
     failed: u32,
     /// Whether gRPC has already repeated the current one.
@@ -46,8 +48,8 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    pub fn new(mutability: Mutability) -> Self {
-        Self { mutability, failed: 0, was_repeated: false }
+    pub fn new(mutability: Mutability, endpoints: usize) -> Self {
+        Self { mutability, quorum: endpoints as u32 / 2 + 1, failed: 0, was_repeated: false }
     }
 
     /// The pause before the next attempt, or `None` if the call fails with `error`. The caller ends the call at its
@@ -65,7 +67,8 @@ impl Attempts {
             ((UNAVAILABLE, message), Mutability::Mutable) => NOT_SENT.contains(&message),
             _ => false,
         };
-        (is_retryable && self.failed < ATTEMPTS_MAX).then(|| jitter(BACKOFF, BACKOFF_JITTER, random))
+        let pause = if self.failed.is_multiple_of(self.quorum) { BACKOFF } else { Duration::ZERO };
+        (is_retryable && self.failed < ATTEMPTS_MAX).then(|| jitter(pause, BACKOFF_JITTER, random))
     }
 }
 
@@ -120,14 +123,14 @@ mod tests {
             (answer(8, "etcdserver: too many requests"), [false, false]),
             (answer(2, "there is no connection available"), [false, false]),
         ] {
-            let is_repeated = [Immutable, Mutable].map(|kind| Attempts::new(kind).after(&error, 0.5).is_some());
+            let is_repeated = [Immutable, Mutable].map(|kind| Attempts::new(kind, 1).after(&error, 0.5).is_some());
             assert_eq!(is_repeated, expected, "{error}");
         }
     }
 
     #[test]
     fn a_read_has_100_attempts_25_ms_apart() {
-        let mut attempts = Attempts::new(Immutable);
+        let mut attempts = Attempts::new(Immutable, 1);
         let error = answer(14, "etcdserver: no leader");
         let pauses: Vec<_> = (0..200).map_while(|at| attempts.after(&error, f64::from(at % 3) / 2.0)).collect();
         assert_eq!(pauses.len(), 99);
@@ -135,10 +138,18 @@ mod tests {
     }
 
     #[test]
+    fn a_client_with_three_endpoints_pauses_after_every_second_attempt() {
+        let mut attempts = Attempts::new(Mutable, 3);
+        let error = answer(4, "context deadline exceeded");
+        let pauses = [(); 4].map(|()| attempts.after(&error, 0.5).map(|pause| pause.as_millis()));
+        assert_eq!(pauses, [0, 25, 0, 25].map(Some));
+    }
+
+    #[test]
     fn an_unprocessed_attempt_is_repeated_once_without_a_pause() {
         let refused = CallError::Unprocessed { leaves: false };
         let pauses = |kind| {
-            let mut attempts = Attempts::new(kind);
+            let mut attempts = Attempts::new(kind, 1);
             (0..4).map_while(|_| attempts.after(&refused, 0.5)).map(|pause| pause.as_millis()).collect::<Vec<_>>()
         };
         assert_eq!(pauses(Mutable), [0]);
