@@ -33,6 +33,22 @@ groups:
           finding: member-down
           remedy: Start it, or repair the network to it.
 
+      # Other members do reach it, so the alert above stays silent.
+      - alert: DaymarkLinkDown
+        expr: |
+          etcd_network_active_peers == 0
+            and on (job, instance, Remote) etcd_network_known_peers
+            and on (job, instance) daymark_disk_writes_refused
+            and on (job, instance) etcd_server_has_leader == 1
+            and on (job, Remote) etcd_network_active_peers == 1
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: The member {{ $labels.instance }} has no connection to the member {{ $labels.Remote }}, although others have.
+          finding: link-down
+          remedy: Check network, firewall and peer certificates between these members, before you stop any member.
+
       - alert: DaymarkNoLeader
         expr: |
           etcd_server_has_leader == 0 and on (job, instance) daymark_disk_writes_refused

@@ -8,6 +8,10 @@ use crate::runtime::{self, Instant};
 /// How many seconds are remembered.
 pub const LATENESS_SECS: u32 = 15;
 
+/// A wait may always take the election timeout divided by this number. A request may first have to wait for an
+/// earlier one, so by default requests are then late after 100 ms.
+pub(crate) const MARGIN_SHARE: u32 = 20;
+
 /// The recent seconds in which something was late. Counting seconds, and not events, makes the figure independent of how
 /// many messages were sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -177,11 +177,17 @@ impl Ticks {
         Self { origin: now() }
     }
 
-    /// Sleeps until the next multiple of `interval` since the member's start, and returns which multiple that is.
-    pub(crate) async fn next(&self, interval: Duration) -> u64 {
+    /// The next multiple of `interval` since the member's start, and which multiple that is.
+    pub(crate) fn upcoming(&self, interval: Duration) -> (Instant, u64) {
         let number = self.origin.elapsed().as_nanos() / interval.as_nanos() + 1;
-        tokio::time::sleep_until(self.origin + Duration::from_nanos_u128(number * interval.as_nanos())).await;
-        number as u64
+        (self.origin + Duration::from_nanos_u128(number * interval.as_nanos()), number as u64)
+    }
+
+    /// Sleeps until that time, and returns its number.
+    pub(crate) async fn next(&self, interval: Duration) -> u64 {
+        let (due, number) = self.upcoming(interval);
+        tokio::time::sleep_until(due).await;
+        number
     }
 }
 

@@ -19,6 +19,7 @@ use crate::config;
 use crate::disk_block::DiskBlock;
 use crate::election::disk_watch::DiskWatch;
 use crate::election::service;
+use crate::lateness::MARGIN_SHARE;
 use crate::leader_transfer;
 use crate::leadership::{CHECKS_PER_ELECTION, ClusterView};
 use crate::membership::{is_alone, is_sole_voter, replica_ids, stored_id};
@@ -27,9 +28,6 @@ use crate::shared::Shared;
 use crate::state_machine::DaymarkRaft;
 use crate::transport::peers::Peers;
 use crate::types::TypeConfig;
-
-/// A check that is late by the election timeout divided by this number shows that this member has stood still.
-const PAUSE_SHARE: u32 = 10;
 
 /// The state of a member's Raft node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,14 +101,16 @@ pub(crate) async fn follow(raft: &DaymarkRaft, shared: &Arc<Shared>, peers: &Arc
         }
         // Poll as well, because openraft sends no notification when a quorum stops answering or heartbeats stop
         // arriving.
-        let (interval, checked_at) = (shared.election / CHECKS_PER_ELECTION, runtime::now());
+        let interval = shared.election / CHECKS_PER_ELECTION;
+        let (due, _) = shared.ticks.upcoming(interval);
         tokio::select! {
             is_running = role_changed(&mut server, &seen) => if !is_running { return },
             () = leadership.may_have_changed.notified() => {}
             _ = shared.ticks.next(interval), if !view.is_sole_voter => {}
         }
-        let pause = checked_at.elapsed().saturating_sub(interval);
-        if pause > shared.election / PAUSE_SHARE && !view.is_sole_voter {
+        // The same margin as for answers, so that a pause which makes those late is not blamed on the network.
+        let pause = due.elapsed();
+        if pause > shared.election / MARGIN_SHARE && !view.is_sole_voter {
             shared.pauses.lock().note(pause);
         }
     }

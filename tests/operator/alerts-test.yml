@@ -35,6 +35,21 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{Remote="c"}', value: 1 }]
 
+  - name: one member cannot reach c, and none can reach d
+    interval: 1m
+    input_series:
+      - { series: 'daymark_disk_writes_refused{job="j", instance="m:1"}', values: 0x9 }
+      - { series: 'etcd_server_has_leader{job="j", instance="m:1"}', values: 1x9 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:1", Remote="c"}', values: 1x9 }
+      - { series: 'etcd_network_known_peers{job="j", instance="m:1", Remote="d"}', values: 1x9 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:1", Remote="c"}', values: 1 0x9 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:1", Remote="d"}', values: 1 0x9 }
+      - { series: 'etcd_network_active_peers{job="j", instance="m:2", Remote="c"}', values: 1x9 }
+    promql_expr_test:
+      - expr: count by (instance, Remote) (ALERTS{alertname="DaymarkLinkDown", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{ labels: '{instance="m:1", Remote="c"}', value: 1 }]
+
   - name: no leader
     interval: 1m
     input_series:

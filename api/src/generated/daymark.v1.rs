@@ -1716,7 +1716,7 @@ pub struct MemberStatus {
     /// Set on a lone member: whether it does not listen at its listed peer URLs.
     #[prost(bool, optional, tag = "24")]
     pub is_peer_url_unserved: ::core::option::Option<bool>,
-    /// The times at which its process has stood still for over a tenth of the election timeout.
+    /// The times at which its process has stood still for over a twentieth of the election timeout.
     #[prost(message, optional, tag = "51")]
     pub pauses: ::core::option::Option<member_status::Lateness>,
     /// The last jump of its clock, if it was within 15 minutes; negative if it went back.

@@ -1,12 +1,12 @@
 //! The health rules name the machine that is slow, pauses or has a wrong clock.
 
 use daymark_api::daymark::v1::MemberStatus;
-use daymark_api::daymark::v1::member_status::{Lateness, Peer};
+use daymark_api::daymark::v1::member_status::{Lateness, Peer, Unreachable};
 use daymark_api::etcdserverpb as pb;
 use daymark_diagnostics::health::finding::{Finding, Severity};
 use daymark_diagnostics::health::report::Report;
 use daymark_diagnostics::health::survey::{Member, Survey};
-use daymark_diagnostics::health::{clocks, lateness};
+use daymark_diagnostics::health::{clocks, lateness, peers};
 
 /// A cluster of the members `a`, `b` and so on, whose ids are their letters. `fill` gets each member's view of another one.
 fn cluster(size: u8, fill: impl Fn(char, char, &mut Peer)) -> Survey {
@@ -49,6 +49,9 @@ fn late_answers_are_blamed_on_what_they_have_in_common() {
         (3, &[('a', 'c', 4), ('b', 'c', 4)], &[]),
         (3, &[('a', 'c', 15), ('c', 'b', 2)], &["of c"]),
         (3, &[('c', 'a', 15), ('c', 'b', 15), ('a', 'b', 1)], &["of c"]),
+        (3, &[('a', 'c', 15), ('b', 'c', 15), ('a', 'b', 6)], &["of c", "between a and b"]),
+        (3, &[('a', 'c', 15), ('b', 'c', 15), ('a', 'b', 3)], &["of c"]),
+        (3, &[('a', 'c', 15), ('b', 'c', 2), ('a', 'b', 2)], &["between a and c"]),
         (3, &[('a', 'c', 15)], &["between a and c"]),
         (2, &[('b', 'a', 15)], &["between a and b"]),
         (3, &[('a', 'b', 9), ('a', 'c', 9), ('b', 'c', 9)], &["between all members"]),
@@ -68,6 +71,16 @@ fn a_member_that_pauses_or_has_another_problem_explains_its_late_answers() {
     assert!(lateness::findings(&survey, &[hangs]).is_empty());
     facts(&mut survey, 2).pauses = Some(Lateness { seconds: 12, longest_seconds: 0.7 });
     assert_eq!(summaries(lateness::findings(&survey, &[])), ["c stands still again and again."]);
+}
+
+#[test]
+fn a_dead_link_between_two_followers_is_a_problem() {
+    let mut survey = cluster(3, |by, of, peer| peer.is_connected = by == 'a' || of == 'a');
+    let failed = |of: char| vec![Unreachable { id: of.into(), ..Unreachable::default() }];
+    facts(&mut survey, 1).unreachable = failed('c');
+    assert!(peers::findings(&survey, false, 0).is_empty(), "c may have just started");
+    facts(&mut survey, 2).unreachable = failed('b');
+    assert_eq!(summaries(peers::findings(&survey, false, 0)), ["There is no connection between b and c."]);
 }
 
 #[test]

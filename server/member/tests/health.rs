@@ -60,6 +60,7 @@ fn alerts_have_the_thresholds_and_remedies_of_the_rules() {
         ("ConnectionLimitNear", "connection-limit-near", remedies::CONNECTION_LIMIT.into()),
         ("ConnectionLimitReached", "connection-limit", remedies::CONNECTION_LIMIT.into()),
         ("FrequentElections", "frequent-elections", remedies::FREQUENT_ELECTIONS.into()),
+        ("LinkDown", "link-down", remedies::LINK_DOWN.into()),
         ("SlowLink", "slow-link", remedies::SLOW_LINK.into()),
         ("MemberPauses", "member-pauses", remedies::member_pauses(member)),
         ("ClockJumped", "clock-jumped", remedies::set_clock(member)),

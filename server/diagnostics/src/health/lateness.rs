@@ -1,6 +1,7 @@
 //! The part of the health rules that names a sick machine: a member that stands still again and again, or a network that
 //! is slow or loses packets. Each member reports its own pauses, and the late answers of the others. A late answer does not
-//! say which end is at fault, so the links are compared: a member is named if all of its links are late.
+//! say which end is at fault, so the links are compared: a member is named if all of its links are late, and the
+//! other links much less so.
 
 use std::time::Duration;
 
@@ -66,25 +67,27 @@ pub fn findings(survey: &Survey, causes: &[Finding]) -> Vec<Finding> {
     }
     let pairs =
         members.iter().enumerate().flat_map(|(at, first)| members[at + 1..].iter().map(|second| [*first, *second]));
-    let links: Vec<_> = pairs.filter_map(Link::between).collect();
-    let links_of = |member| links.iter().filter(move |link| link.touches(member));
-    let is_at_fault = |member| {
-        links_of(member).count() > 1
-            && links_of(member).any(Link::is_late)
-            && links_of(member).all(|link| link.lateness.seconds >= CONFIRMING_SECS_MIN)
-    };
-    let at_fault: Vec<_> = members.iter().copied().filter(|member| is_at_fault(member)).collect();
-    if at_fault.len() == members.len() {
-        findings.extend(slow_network("between all members", links.iter()));
-        return findings;
+    let mut links: Vec<_> = pairs.filter_map(Link::between).collect();
+    while let Some(member) = at_fault(&members, &links) {
+        let own: Vec<_> = links.extract_if(.., |link| link.touches(member)).collect();
+        findings.extend(slow_network(&format!("of {}", member.label()), &own).map(|it| it.about(member.listed.id)));
     }
-    for member in &at_fault {
-        let finding = slow_network(&format!("of {}", member.label()), links_of(member));
-        findings.extend(finding.map(|it| it.about(member.listed.id)));
-    }
-    let others = links.iter().filter(|link| link.is_late() && !at_fault.iter().any(|member| link.touches(member)));
-    findings.extend(slow_network(&listing(others.clone().map(Link::name)), others));
+    let is_general = findings.is_empty() && links.len() > 1 && links.iter().all(Link::is_late);
+    links.retain(Link::is_late);
+    let whose = if is_general { "between all members".to_owned() } else { listing(links.iter().map(Link::name)) };
+    findings.extend(slow_network(&whose, &links));
     findings
+}
+
+/// The member whose best link is worst, if that is at least twice as late as the best link between the others.
+fn at_fault<'a>(members: &[&'a Member], links: &[Link]) -> Option<&'a Member> {
+    let late_secs = |member: &'a Member| {
+        let (own, others): (Vec<_>, Vec<_>) = links.iter().partition(|link| link.touches(member));
+        let least = |links: &[&Link]| links.iter().map(|link| link.lateness.seconds).min().unwrap_or(0);
+        let stands_out = least(&own) >= CONFIRMING_SECS_MIN.max(2 * least(&others));
+        (own.len() > 1 && own.iter().any(|link| link.is_late()) && stands_out).then(|| (least(&own), member))
+    };
+    members.iter().copied().filter_map(late_secs).max_by_key(|(secs, _)| *secs).map(|(_, member)| member)
 }
 
 fn pauses(member: &Member) -> Option<Finding> {
@@ -96,8 +99,8 @@ fn pauses(member: &Member) -> Option<Finding> {
 }
 
 /// The finding about the network `whose`, with the figures of the worst of its `links`.
-fn slow_network<'a>(whose: &str, links: impl Iterator<Item = &'a Link<'a>>) -> Option<Finding> {
-    let worst = links.max_by_key(|link| link.lateness.seconds)?;
+fn slow_network(whose: &str, links: &[Link]) -> Option<Finding> {
+    let worst = links.iter().max_by_key(|link| link.lateness.seconds)?;
     let mut cause = format!("Answers {} were late {}.", worst.name(), how_often(worst.lateness));
     if let Some(secs) = worst.round_trip_secs {
         cause += &format!(" The fastest recent round trip of a small message took {}.", time(secs));

@@ -81,6 +81,10 @@ pub fn findings(evidence: &Evidence, of_files: Vec<Finding>) -> Vec<Finding> {
     findings.extend(root_password::finding(survey));
     findings.extend(peers::findings(survey, has_expired, now_secs));
     findings.extend(lateness::findings(survey, &findings));
+    // On a bad link, an attempt to connect may lose against the other direction without any firewall.
+    if findings.iter().any(|finding| finding.kind == "slow-link") {
+        findings.retain(|finding| finding.kind != "one-way");
+    }
     findings.extend(clocks::findings(survey));
     findings.extend(tenant.map_or_else(|| space::of_store(survey), |name| tenants::from_within(survey, name)));
     findings.extend(calls::findings(survey, top, tenant, &findings));

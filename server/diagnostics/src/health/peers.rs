@@ -64,6 +64,7 @@ pub fn findings(survey: &Survey, after_certificates: bool, now_secs: i64) -> Vec
     findings.extend(take_over::diverged(survey));
     findings.extend(too_far(survey));
     findings.extend(survey.members.iter().filter_map(|member| one_way(survey, member, now_secs)));
+    findings.extend(links_down(survey));
     findings.extend(unserved_peer_url(survey));
     findings.extend(frequent_elections(survey));
     for stray in &survey.strays {
@@ -195,6 +196,22 @@ fn one_way(survey: &Survey, member: &Member, now_secs: i64) -> Option<Finding> {
         "They work together over connections that {name} opens{why}. Two such members cannot reach each other."
     );
     Some(Warning.of("one-way", format!("{other} cannot connect to {name}."), cause, remedy).about(member.listed.id))
+}
+
+/// Reports members that follow the leader, but have failed to connect to each other in both directions.
+fn links_down(survey: &Survey) -> Option<Finding> {
+    let has_failed = |report: &Report, to: &Member| {
+        report.is_connected_to(to.listed.id) == Some(false)
+            && report.facts.unreachable.iter().any(|it| it.id == to.listed.id && it.kind() == Kind::NoConnection)
+    };
+    let led: Vec<_> = survey.answers().filter(|(_, report)| report.has_leader()).collect();
+    let pairs = led.iter().enumerate().flat_map(|(at, first)| led[at + 1..].iter().map(move |second| (first, second)));
+    let down = pairs.filter(|(first, second)| has_failed(first.1, second.0) && has_failed(second.1, first.0));
+    let links = listing(down.map(|(first, second)| format!("between {} and {}", first.0.label(), second.0.label())));
+    let cause =
+        "They reach the leader, but not each other. Once that leader stops, they may be unable to elect another.";
+    (!links.is_empty())
+        .then(|| Problem.of("link-down", format!("There is no connection {links}."), cause, remedies::LINK_DOWN))
 }
 
 /// Reports a lone member that a new member could not reach.

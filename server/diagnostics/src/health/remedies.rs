@@ -24,6 +24,8 @@ pub const LOGINS_REJECTED: &str = "Give these clients valid credentials, or crea
                                    add` and grant them a role.";
 pub const FREQUENT_ELECTIONS: &str = "Look for members that crash, slow disks, a lack of CPU and lost packets. For \
                                       distant members, raise --election-timeout.";
+pub const LINK_DOWN: &str =
+    "Check network, firewall and peer certificates between these members, before you stop any member.";
 pub const SLOW_LINK: &str = "Check that network for delay, lost packets, a wrong MTU and other traffic that fills it.";
 pub const ROOT_PASSWORD_IGNORED: &str = "Run `daymark user add root` if that user is missing, and then `daymark auth \
                                          enable`. If the store is meant to be open, remove the setting.";
