@@ -75,6 +75,12 @@ impl Campaign {
         AwaitedVote { campaign: self, term, asked_at }
     }
 
+    /// Whether this member's last election is that of `term`, and votes are outstanding.
+    pub(crate) fn awaits_votes(&self, term: u64) -> bool {
+        let election = self.own.lock();
+        election.term == term && election.votes_awaited > 0
+    }
+
     /// Whether this member is a candidate that may still win: some votes are outstanding, and either none was refused
     /// or they are not late yet. `vote` is this member's current vote.
     pub(crate) fn is_open(&self, own_id: u64, vote: &RaftVote) -> bool {

@@ -22,7 +22,7 @@ use crate::transport::peers::{Peer, Peers};
 const SLOWER_MIN: u32 = 3;
 
 /// The share of the passing time by which a debt or a credit shrinks. A leader may be late for that share of the time.
-const FORGIVEN: f64 = 1.0 / 8.0;
+const FORGIVEN: f64 = 1.0 / 16.0;
 
 /// While the leader has a debt, a probe begins this many times per election timeout.
 const PROBES_PER_ELECTION: u32 = 8;
@@ -51,7 +51,7 @@ struct Round {
 struct Debt(f64);
 
 impl Debt {
-    /// `limit` is the longest round trip to the leader that is not late.
+    /// `limit` is the longest probe of the leader that is not late.
     fn add(&mut self, round: Round, limit: Duration, election: Duration) {
         if round.leader.max(round.others) <= limit {
             return;
@@ -102,7 +102,7 @@ async fn judge(peers: &Arc<Peers>, leader: u64) {
         if debt.0 <= 0.0 {
             shared.service.wait_for_complaint(election).await;
         }
-        let limit = peers.peer(leader).stats.round_trip_max(election);
+        let limit = peers.peer(leader).stats.time_max(2, election);
         let round = probe_all(peers, leader, debt.time_left(election).max(2 * limit)).await;
         let was_due = debt.is_due();
         debt.forgive(booked_at.elapsed(), election);
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_is_quick_or_like_the_others_stays() {
-        let once = [&[(900, 1)][..], &[(1, 1); 80]].concat();
+        let once = [&[(900, 1)][..], &[(1, 1); 160]].concat();
         for rounds in [&[(45, 1)][..], &[(300, 300)], &[(500, 200)], &[(600, 1), (1, 600)], &once] {
             assert_eq!(due_after(rounds, 0), None, "{rounds:?}");
         }

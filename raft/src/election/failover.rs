@@ -210,13 +210,14 @@ async fn outbid(peers: Arc<Peers>, raft: DaymarkRaft, old: RaftVote) {
     }
 }
 
-/// Returns a refusal for a pre-vote in four cases:
+/// Returns a refusal for a pre-vote in five cases:
 ///
 /// - This member has just told a voter with the whole log to take over, which may still be saving its own vote.
 /// - The last election may still be won, by this member or by the one that it has just voted for, and the other
 ///   member's log is not ahead of its own.
 /// - The disk is saving a vote, which may take seconds. The candidate that waits for the vote would begin the next
 ///   election, and the vote would come too late, again and again.
+/// - The disk hangs, so the vote itself would not come. The candidate would end the term of a leader that it needs.
 /// - The candidate has just lost its office because it was slow, and has no successor yet. With the
 ///   longest log and the earliest timeout, it would win every election that is meant to replace it.
 fn refuse_pre_vote(
@@ -232,7 +233,8 @@ fn refuse_pre_vote(
     let is_passed_over = shared.doubt.was_slow(candidate, PASSED_OVER_ELECTIONS * shared.election)
         && shared.leadership.view().last_leader == Some(candidate);
     let has_successor = shared.leadership.holds_proposals() && shared.campaign.awaits_target();
-    (has_successor || has_to_wait || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
+    let does_hang = shared.log_stalled_for() >= shared.election;
+    (has_successor || has_to_wait || does_hang || is_passed_over).then(|| VoteResponse::new(vote, last_log_id, false))
 }
 
 /// Whether the process of a member has ended: connections are refused, or end before the handshake.

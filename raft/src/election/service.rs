@@ -71,7 +71,7 @@ pub(crate) fn check(peers: &Arc<Peers>) {
     // This limit is for one round trip and a request needs two, but the check seldom meets a request at its end.
     let view = shared.leadership.view();
     let mut others = view.voters.iter().filter(|id| **id != shared.member_id);
-    if others.all(|id| oldest.elapsed() > peers.peer(*id).stats.round_trip_max(shared.election)) {
+    if others.all(|id| oldest.elapsed() > peers.peer(*id).stats.time_max(1, shared.election)) {
         complain(peers);
     }
 }

@@ -157,12 +157,16 @@ impl Connection {
         answer.await.map_err(|_| self.lost())
     }
 
-    /// Sends a large ping behind all that is queued, and waits for its large answer. A probe that was given up is awaited
-    /// first, so that probes do not pile up on a narrow link.
+    /// Makes two round trips behind all that is queued, as a follower's request does. The first has a large ping and a large
+    /// answer. The second is small, because TCP repairs the loss of a lone packet much later than one among many.
+    ///
+    /// A probe that was given up is awaited first, so that probes do not pile up on a narrow link.
     pub(crate) async fn probe(&self) -> Result<(), Lost> {
-        self.wait_for_probe().await?;
-        self.outbox.push(tag::PING, &[Bytes::from_static(&PROBE)]);
-        self.probed.store(self.outbox.pushed_bytes(), Ordering::Relaxed);
+        for payload in [&PROBE[..], &[]] {
+            self.wait_for_probe().await?;
+            self.outbox.push(tag::PING, &[Bytes::from_static(payload)]);
+            self.probed.store(self.outbox.pushed_bytes(), Ordering::Relaxed);
+        }
         self.wait_for_probe().await
     }
 

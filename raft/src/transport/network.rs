@@ -165,13 +165,35 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     /// The answer comes when the vote is durable on the other member.
+    ///
+    /// No new election begins while this one waits for a vote, which may be that of a hung disk. So for that long, a
+    /// request that has failed is repeated whenever there is a connection again.
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let awaited = self.peers.context.shared.campaign.await_vote(request.vote.leader_id.term);
-        let answer = self.peer.clone().request(VOTE_TIMEOUT, tag::VOTE, request.encode()).await?;
+        let (campaign, term) = (&self.peers.context.shared.campaign, request.vote.leader_id.term);
+        let (request, begun) = (request.encode(), runtime::now());
+        let time_left = || VOTE_TIMEOUT.saturating_sub(begun.elapsed());
+        let (awaited, answer) = loop {
+            let awaited = campaign.await_vote(term);
+            let error = match self.peer.clone().request(time_left(), tag::VOTE, request.clone()).await {
+                Ok(answer) => break (awaited, answer),
+                Err(error) => error,
+            };
+            drop(awaited);
+            loop {
+                self.peer.control.wait_for_next_try().await;
+                let is_connected = self.peer.control.connection().await.is_ok();
+                if !campaign.awaits_votes(term) || time_left().is_zero() {
+                    return Err(error);
+                }
+                if is_connected {
+                    break;
+                }
+            }
+        };
         let answer = self.peer.decoded(VoteResponse::decode(answer))?;
         awaited.note_answer(answer.vote_granted);
         Ok(answer)

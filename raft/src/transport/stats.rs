@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::lateness::Lateness;
+use crate::lateness::{Lateness, MARGIN_SHARE};
 use crate::runtime::{self, Instant};
 
 /// Histograms have etcd's buckets: each upper bound is twice the one before.
@@ -25,10 +25,6 @@ const RECENT_PINGS: usize = 8;
 /// The usual round trip to a member is the least of the last one or two such periods. A member that has been slow for
 /// longer is distant, for example because its route has changed.
 const USUAL_PERIOD: Duration = Duration::from_mins(5);
-
-/// A round trip may always take the election timeout divided by this number. A follower's request needs two of them, so
-/// by default requests are late after 100 ms.
-const ROUND_TRIP_SHARE: u32 = 20;
 
 /// A member counts as distant, and not as sick, only up to a round trip of the election timeout divided by this number.
 /// That is twice the distance for which etcd advises that timeout.
@@ -183,15 +179,16 @@ impl PeerStats {
         });
     }
 
-    /// The longest round trip to the member that is not late: twice the one that it has when it is well, and a margin.
-    pub(crate) fn round_trip_max(&self, election: Duration) -> Duration {
+    /// The longest time for so many round trips to the member that is not late: twice what they take when it is well, and
+    /// a margin.
+    pub(crate) fn time_max(&self, round_trips: u32, election: Duration) -> Duration {
         let usual = self.lock().usual_round_trips.map_or(Duration::ZERO, |([current, before], _)| current.min(before));
-        election / ROUND_TRIP_SHARE + 2 * usual.min(election / DISTANCE_SHARE)
+        election / MARGIN_SHARE + 2 * round_trips * usual.min(election / DISTANCE_SHARE)
     }
 
     /// Records that a message has waited so long for its answer.
     pub(crate) fn note_answer(&self, waited: Duration, election: Duration) {
-        if waited > self.round_trip_max(election) {
+        if waited > self.time_max(1, election) {
             self.lock().lateness.note(waited);
         }
     }

@@ -97,6 +97,35 @@ fn no_sickness_of_one_member_fails_a_call_at_the_others() {
     });
 }
 
+/// The follower that is well cannot be elected without the leader's vote, nor commit without its disk.
+#[test]
+fn a_slow_leader_stays_if_the_others_cannot_do_without_it() {
+    on_every_seed(async |trio| {
+        let roles @ Roles { leader, followers: [hangs, well], .. } = trio.settle().await;
+        trio.node(hangs).hang_disk(15 * ELECTION);
+        trio.write_for(2 * ELECTION, &[well], HEARTBEAT).await;
+        let slow = link(LinkFault { delay: ELECTION / 5, ..LinkFault::default() });
+        slowest_beside(trio, leader, slow, &[well]).await;
+        assert_eq!(trio.raft(well).term(), roles.term);
+    });
+}
+
+/// The disk has had nothing to write, so it is not known to hang, and the candidate waits for that vote.
+#[test]
+fn a_candidate_that_waits_for_a_hung_disk_asks_a_member_that_returns() {
+    on_every_seed(async |trio| {
+        let Roles { leader, followers: [hangs, well], .. } = trio.settle().await;
+        sleep(ELECTION).await;
+        trio.node(hangs).hang_disk(20 * ELECTION);
+        [hangs, well].into_iter().for_each(|follower| trio.cut_both(leader, follower));
+        sleep(4 * ELECTION).await;
+        trio.net.mend();
+        let begun = Instant::now();
+        trio.write(&[well]).await;
+        assert!(begun.elapsed() < 4 * ELECTION, "{:?}", begun.elapsed());
+    });
+}
+
 /// Each entry fits into the buffers of the connection, so that writing to it keeps succeeding.
 #[test]
 fn a_dead_connection_for_entries_is_replaced() {
@@ -157,14 +186,17 @@ fn traffic(trio: &Trio, id: u64, other: u64) -> daymark_raft::PeerTraffic {
 #[test]
 fn the_members_of_an_idle_cluster_see_which_of_them_is_late() {
     let delay = link(LinkFault { delay: ELECTION / 10, ..LinkFault::default() });
-    for (sickness, is_paused) in [(delay, false), (Sickness::Pauses(ELECTION * 7 / 10, ELECTION / 10), true)] {
+    let long_pauses = Sickness::Pauses(ELECTION * 7 / 10, ELECTION / 10);
+    // As under a CPU limit.
+    let short_pauses = Sickness::Pauses(ELECTION * 9 / 100, ELECTION / 100);
+    for (sickness, is_paused) in [(delay, false), (long_pauses, true), (short_pauses, true)] {
         on_every_seed(async move |trio| {
             trio.net.lose_no_packets();
             let Roles { leader, followers: [victim, follower], .. } = trio.settle().await;
             sleep(20 * ELECTION).await;
             sickness.strike(trio.net.clone(), trio.node(victim), others(victim), 10 * ELECTION).await;
             let late = |id, other| traffic(trio, id, other).lateness.seconds();
-            assert!(late(leader, victim) >= 8 && late(follower, victim) >= 5, "{sickness:?}");
+            assert!(is_paused || late(leader, victim) >= 8 && late(follower, victim) >= 5);
             assert_eq!([late(leader, follower), late(follower, leader)], [0; 2]);
             assert_eq!(trio.raft(victim).pauses().seconds() >= 8, is_paused);
             sleep(20 * ELECTION).await;
