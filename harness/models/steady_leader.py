@@ -34,12 +34,11 @@ PERIOD_SECONDS = 60
 
 
 def start(command: list[str], cleanup: contextlib.ExitStack) -> None:
-    process = cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
-    cleanup.callback(process.terminate)
+    """The command must end by itself. `cleanup` waits for that."""
+    cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
 
 
 def overload(stage: Stage, seconds: float, cleanup: contextlib.ExitStack) -> None:
-    """The processes also end by themselves, in case this script is killed."""
     for _ in range(BUSY_LOOPS):
         start(["timeout", str(seconds), "sh", "-c", "while :; do :; done"], cleanup)
     endpoints = ",".join(member.client_url() for member in stage.members)

@@ -25,6 +25,11 @@ fn the_walk_knows_each_command_and_all_advice_parses() {
     script_passes("models.tenant_walk", &["--states"]);
 }
 
+#[test]
+fn a_jump_of_the_leaders_clock_is_reported_and_loses_no_bookmark() {
+    script_passes("models.clock_jump", &[]);
+}
+
 /// The time at the end of the present second, after that has passed.
 fn end_of_second() -> String {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
