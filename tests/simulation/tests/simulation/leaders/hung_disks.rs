@@ -178,9 +178,9 @@ fn a_follower_whose_disk_hangs_does_not_campaign() {
         trio.write_for(ELECTION, &[leader], HEARTBEAT).await;
         trio.node(leader).kill();
         sleep(3 * ELECTION).await;
-        // The only election waits for its vote.
-        assert_eq!(trio.leader_of(&[hangs, other]).await, other);
-        assert_eq!(trio.raft(other).term(), term + 1);
+        // The other follower needs its vote, so there is no election until the disk is back.
+        assert_eq!([hangs, other].map(|id| trio.raft(id).term()), [term; 2]);
+        trio.write(&[trio.leader_of(&[hangs, other]).await]).await;
     });
 }
 
