@@ -107,7 +107,7 @@ class Operator:
     def findings(self) -> list[dict[str, str]]:
         done = self.stage.daymark("status", "-w", "json", "--command-timeout=3s", *[f"--tenant={self.tenant}"] * bool(self.tenant))
         # Other clusters share the machine, so calls may really be slow.
-        lingering = ("calls-slow", "disk-slow", "frequent-elections", "slow-link", "member-pauses")
+        lingering = ("calls-slow", "disk-slow", "frequent-elections", "slow-leader", "slow-link", "member-pauses")
         findings = [it for it in json.loads(done.stdout)["findings"] if it["kind"] not in lingering]
         self.log += [f"  {it['kind']}: {it['summary']} {it['cause']} => {it['remedy']}" for it in findings] or ["  no findings"]
         return findings

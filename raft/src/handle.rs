@@ -368,6 +368,11 @@ impl Handle {
         reachability::too_far(&self.inner.peers)
     }
 
+    /// The last leader that this member has found much slower than the others, and how long ago.
+    pub fn last_slow_leader(&self) -> Option<(u64, Duration)> {
+        self.inner.shared.doubt.last_slow()
+    }
+
     /// When this member has lately stood still, for example because its machine swaps. A sole voter does not notice that.
     pub fn pauses(&self) -> Lateness {
         *self.inner.shared.pauses.lock()

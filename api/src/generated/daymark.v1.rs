@@ -1834,6 +1834,9 @@ pub mod member_status {
         /// How far its clock is at least ahead of this member's; negative if it is behind.
         #[prost(double, tag = "5")]
         pub clock_ahead_seconds: f64,
+        /// Set if it is the last leader that this member has found much slower than the others: how long ago that was.
+        #[prost(uint64, optional, tag = "6")]
+        pub slow_leader_seconds_ago: ::core::option::Option<u64>,
     }
     /// A member that this one has failed to reach.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

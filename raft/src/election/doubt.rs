@@ -73,9 +73,14 @@ impl LeaderDoubt {
         self.doubt.lock().take_if(|doubt| doubt.reason == Reason::Slow);
     }
 
+    /// The last leader that was doubted as slow, and how long ago.
+    pub(crate) fn last_slow(&self) -> Option<(u64, Duration)> {
+        self.slow.lock().map(|(leader, at)| (leader, at.elapsed()))
+    }
+
     /// Whether `member` was doubted as a slow leader at most `within` ago.
     pub(crate) fn was_slow(&self, member: u64, within: Duration) -> bool {
-        self.slow.lock().is_some_and(|(leader, at)| leader == member && at.elapsed() < within)
+        self.last_slow().is_some_and(|(leader, ago)| leader == member && ago < within)
     }
 
     /// Why this member doubts the leader that was elected with `vote`; `None` if it has no doubt. A doubt about another

@@ -74,6 +74,19 @@ fn a_member_that_pauses_or_has_another_problem_explains_its_late_answers() {
 }
 
 #[test]
+fn a_leader_that_a_majority_has_replaced_is_named_for_a_while() {
+    let after = |doubters: &str, secs, leader| {
+        let mut survey = cluster(3, |by, of, peer| {
+            peer.slow_leader_seconds_ago = (of == 'c' && doubters.contains(by)).then_some(secs);
+        });
+        facts(&mut survey, leader).is_leader = true;
+        summaries(lateness::findings(&survey, &[]))
+    };
+    assert_eq!(after("ab", 40, 0), ["c was replaced as leader 40 seconds ago."]);
+    assert!([after("a", 40, 0), after("ab", 400, 0), after("ab", 40, 2)].iter().all(Vec::is_empty));
+}
+
+#[test]
 fn a_dead_link_between_two_followers_is_a_problem() {
     let mut survey = cluster(3, |by, of, peer| peer.is_connected = by == 'a' || of == 'a');
     let failed = |of: char| vec![Unreachable { id: of.into(), ..Unreachable::default() }];

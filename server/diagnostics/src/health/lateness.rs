@@ -8,11 +8,11 @@ use std::time::Duration;
 use daymark_api::daymark::v1::member_status::Lateness;
 
 use super::finding::Severity::{Problem, Warning};
-use super::finding::{Finding, listing, millis};
+use super::finding::{Finding, listing, millis, span};
 use super::remedies;
 use super::survey::{Member, Survey};
 
-/// The kinds of these findings.
+/// The kinds of the findings that explain why calls are slow now.
 pub(super) const KINDS: [&str; 2] = ["member-pauses", "slow-link"];
 /// The time over which members count late seconds.
 pub const WINDOW_SECS: u32 = 15;
@@ -21,6 +21,9 @@ pub const LATE_SECS_MIN: u32 = 5;
 /// So many on each of a member's other links show that the fault is at that member. Only the leader's links carry
 /// heartbeats, so the others have fewer messages that could be lost.
 const CONFIRMING_SECS_MIN: u32 = 2;
+
+/// For so long, a leader that was replaced for its slowness is reported.
+const REPLACED_SECS_MAX: u64 = 5 * 60;
 
 /// The connections between two members, as reported by the end that has waited more often.
 struct Link<'a> {
@@ -76,7 +79,23 @@ pub fn findings(survey: &Survey, causes: &[Finding]) -> Vec<Finding> {
     links.retain(Link::is_late);
     let whose = if is_general { "between all members".to_owned() } else { listing(links.iter().map(Link::name)) };
     findings.extend(slow_network(&whose, &links));
+    members.retain(|member| findings.iter().all(|finding| finding.member_id != Some(member.listed.id)));
+    findings.extend(members.into_iter().filter_map(|member| replaced(survey, member)));
     findings
+}
+
+/// Reports a leader that a majority has found slow. A fault that slows every request may hardly show on a follower.
+fn replaced(survey: &Survey, member: &Member) -> Option<Finding> {
+    let doubts = survey.answers().filter_map(|(_, report)| report.peer(member.listed.id)?.slow_leader_seconds_ago);
+    let doubts: Vec<_> = doubts.filter(|secs| *secs < REPLACED_SECS_MAX).collect();
+    let has_successor = survey.leader().is_some_and(|(leader, _)| leader.listed.id != member.listed.id);
+    let ago = span(*doubts.iter().min().filter(|_| has_successor && doubts.len() >= survey.quorum())?);
+    let name = member.label();
+    let summary = format!("{name} was replaced as leader {ago} ago.");
+    let cause = "It answered much more slowly than the other members.";
+    let remedy =
+        format!("Check the network of {name} for delay, loss and a low bandwidth, and its machine for pauses.");
+    Some(Warning.of("slow-leader", summary, cause, remedy).about(member.listed.id))
 }
 
 /// The member whose best link is worst, if that is at least twice as late as the best link between the others.

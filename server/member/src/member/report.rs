@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use daymark_api::daymark::v1::bookmark::State;
 use daymark_api::daymark::v1::member_status::unreachable::Kind;
@@ -89,7 +89,7 @@ impl Reporter {
             recent_elections: sampling::recent_elections(published) as u64,
             replica_lag_seconds: (published.role() == Role::Replica).then(|| raft.lag().time.as_secs_f64()),
             members: self.members(shows_addresses),
-            peers: raft.peer_traffic().iter().map(peer).collect(),
+            peers: raft.peer_traffic().iter().map(|traffic| peer(traffic, raft.last_slow_leader())).collect(),
             unreachable: self.unreachable(shows_addresses),
             too_far: raft.too_far().and_then(too_far),
             strangers_asking_seconds: published.diagnosis.asked_for(Instant::now()).as_secs(),
@@ -166,7 +166,7 @@ impl Reporter {
     }
 }
 
-fn peer(traffic: &daymark_raft::PeerTraffic) -> Peer {
+fn peer(traffic: &daymark_raft::PeerTraffic, slow_leader: Option<(u64, Duration)>) -> Peer {
     let is_connected = traffic.open > 0;
     Peer {
         id: traffic.member_id,
@@ -174,6 +174,7 @@ fn peer(traffic: &daymark_raft::PeerTraffic) -> Peer {
         lateness: lateness(traffic.lateness),
         round_trip_seconds: traffic.round_trip().map(|time| time.as_secs_f64()),
         clock_ahead_seconds: traffic.clock_ahead_ms().filter(|_| is_connected).map_or(0.0, |ms| ms as f64 / 1000.0),
+        slow_leader_seconds_ago: slow_leader.filter(|(id, _)| *id == traffic.member_id).map(|(_, ago)| ago.as_secs()),
     }
 }
 
