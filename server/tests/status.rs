@@ -3,7 +3,7 @@
 use daymark_admin::Access;
 use daymark_admin::cluster::{Connection, probe};
 use daymark_api::daymark::v1::MemberStatus;
-use daymark_api::daymark::v1::member_status::TenantTotals;
+use daymark_api::daymark::v1::member_status::{Peer, TenantTotals};
 use daymark_api::etcdserverpb::{AlarmMember, AlarmType};
 use daymark_client::Config;
 use daymark_diagnostics::health::from_metrics;
@@ -49,7 +49,11 @@ async fn the_status_agrees_with_the_metrics() {
 
     // Indexes and lags may change between the two readings.
     eventually_async("the two agree", async || {
-        let status = typed(&cluster).await;
+        let mut status = typed(&cluster).await;
+        // The servers whose metrics are converted do not time their peers.
+        for peer in &mut status.peers {
+            *peer = Peer { id: peer.id, is_connected: peer.is_connected, ..Peer::default() };
+        }
         let converted = from_metrics::status(&metrics(&cluster));
         let fields = differing!(status, converted:
             member_id cluster_id name version api_version is_waiting has_leader is_leader committed_index applied_index
