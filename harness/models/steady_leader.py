@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -85,13 +86,18 @@ def main() -> int:
     parser.add_argument("setting", choices=ROUND_TRIPS)
     parser.add_argument("--daymark", metavar="FILE", type=os.path.abspath, default=default_daymark())
     parser.add_argument("--seconds", type=float, default=1800, help="default: %(default)s")
+    parser.add_argument("--logs", metavar="DIRECTORY", default=f"{tempfile.gettempdir()}/steady-leader-logs",
+                        help="where the members' logs are kept; default: %(default)s")
     options = parser.parse_args()
+    os.makedirs(options.logs, exist_ok=True)
     clean_up_at_sigterm()
     isolate()
     if options.setting == "overloaded":
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     with tempfile.TemporaryDirectory(prefix="steady-leader-") as directory, contextlib.ExitStack() as cleanup:
         stage = Stage(options.daymark, build_library(directory), directory, 3, cleanup, plain="daymark")
+        for member in stage.members:
+            cleanup.callback(shutil.copy, f"{member.dir}.log", f"{options.logs}/{options.setting}-{member.name}.log")
         run([options.daymark, "--endpoints", stage.members[0].client_url(), "tenant", "create", TENANT, "--open", "--allow-unprotected"])
         outcome = asyncio.run(play(stage, options.setting, options.seconds))
     for finding in outcome.violations:
